@@ -127,7 +127,6 @@ class _Stream:
 
     async def close(self) -> None:
         self._end(IndefiniteError(CLOSED))
-        self._is_taken.set()  # Nothing is left to send but the end.
         try:
             # In peace: gRPC tells of a cancelled call's end only later, to a loop that may be closed by then, and that
             # prints a traceback in whichever other loop the process has.
@@ -156,10 +155,12 @@ class _Stream:
                 problem = IndefiniteError(CLOSED)
                 raise
         finally:
-            writer.cancel()
             self._end(problem)
             self._call.cancel()
-            await asyncio.gather(writer, return_exceptions=True)
+            # The writer ends by itself. Word of its last write may be overtaken by that of the call's end, where
+            # another loop's thread hands it on, and must find this loop still open.
+            with suppress(TimeoutError):
+                await asyncio.wait_for(asyncio.gather(writer, return_exceptions=True), CLOSE_TIMEOUT_S)
 
     def _on_written(self, writer: asyncio.Task[None]) -> None:
         """Without a writer nobody would ever be answered: the call ends, and the next operation opens another one."""
@@ -205,5 +206,6 @@ class _Stream:
 
     def _end(self, problem: CoordinatorError) -> None:
         self._ask_no_more(problem if problem.DEFINITE else None)
+        self._is_taken.set()  # Nothing is left to send but the end.
         for number in list(self._waiting):
             self._fail(number, problem)

@@ -290,6 +290,28 @@ async def test_a_closed_client_leaves_nothing_to_other_event_loops(runs_by_itsel
     assert problems == []
 
 
+@pytest.mark.parametrize("is_ever_told", [True, False])
+async def test_closing_waits_for_the_end_of_the_last_write(is_ever_told: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Word of it may come after that of the call's end, through another loop's thread; it is awaited, not for ever."""
+    async with pipeline() as (_, _worker, client):
+        await client.ask(read("nobody"), 5.0, 1, 1)
+        assert client._stream is not None
+        call, loop = client._stream._call, asyncio.get_running_loop()
+        done_writing, is_told, is_heard = call.done_writing, asyncio.Event(), asyncio.Event()
+
+        async def told_late() -> None:
+            await done_writing()
+            await call.code()
+            if is_ever_told:
+                loop.call_later(0.05, is_told.set)
+            await is_told.wait()
+            is_heard.set()
+
+        monkeypatch.setattr(call, "done_writing", told_late)
+        await client.close()
+        assert is_heard.is_set() == is_ever_told
+
+
 async def test_who_asks_faster_than_he_is_answered_is_held_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """The worker begins only so many operations at once, and answers all of them in the end."""
     monkeypatch.setattr("worker_agent.state_pipeline.OPEN_MAX", 3)
