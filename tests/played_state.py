@@ -203,7 +203,7 @@ class PlayedWorker:
         self.service = StateService(host, settings or StateSettings(), node_id, None)
         self.core = self.service.core
         self.asked: list[str] = []
-        """Kinds of the operations that clients asked for, one by one or many at once."""
+        """Kinds of the operations that clients and other workers asked for, one by one or many at once."""
         start = self.service._operations.start
 
         def started(operation: state_pb2.Operation, give_up_at_s: float, known: Known = NOTHING_KNOWN) -> Started:

@@ -72,7 +72,7 @@ class StateCore:
         async def here(shard: HostedShard) -> state_pb2.WriteResponse:
             return await self._write(shard, request, scope)
 
-        return await self._router.answer(key_hash(request.user), scope, here, "Write", request)
+        return await self._router.answer(key_hash(request.user), scope, here, request)
 
     async def read(self, request: state_pb2.ReadRequest, scope: Scope) -> state_pb2.ReadResponse:
         """The keys that exist."""
@@ -82,7 +82,7 @@ class StateCore:
         async def here(shard: HostedShard) -> state_pb2.ReadResponse:
             return await self._look(shard, lambda reader: user_state.read(request, reader), scope)
 
-        return await self._router.answer(key_hash(request.user), scope, here, "Read", request)
+        return await self._router.answer(key_hash(request.user), scope, here, request)
 
     async def scan(self, request: state_pb2.ScanRequest, scope: Scope) -> state_pb2.ScanResponse:
         """A page of keys."""
@@ -92,7 +92,7 @@ class StateCore:
         async def here(shard: HostedShard) -> state_pb2.ScanResponse:
             return await self._look(shard, lambda reader: user_state.scan(request, reader), scope)
 
-        return await self._router.answer(key_hash(request.user), scope, here, "Scan", request)
+        return await self._router.answer(key_hash(request.user), scope, here, request)
 
     async def describe(
         self, request: state_pb2.DescribeUserRequest, scope: Scope
@@ -106,7 +106,7 @@ class StateCore:
             response.shard_id, response.key_hash = shard.shard_id, key_hash(request.user)
             return response
 
-        return await self._router.answer(key_hash(request.user), scope, here, "DescribeUser", request)
+        return await self._router.answer(key_hash(request.user), scope, here, request)
 
     async def users(self, shard_id: int, lo: int, after: str, limit: int, scope: Scope) -> list[str]:
         """A page of the users of a shard that is served here, from behind `after` on, as of one moment."""
@@ -116,7 +116,7 @@ class StateCore:
                 raise NotPrimary(f"shard {shard_id} was cut or joined; {shard.shard_id} is in its place")
             return await self._look(shard, lambda reader: reader.users(after, limit), scope)
 
-        return await self._router.answer(lo, scope, here, "", None)
+        return await self._router.answer(lo, scope, here, None)
 
     # At once
 

@@ -4,9 +4,10 @@ Every change that is planned (a move, a drain, a cut) shows to clients as a paus
 is primary and does not serve (it takes over, cedes, or is sealed) requests wait, and go on here or are passed on as
 soon as that is decided. They wait within their deadline, and not too many of them.
 
-A request is passed on once at most (`is_forwarded`). With it goes the epoch that the sender knows of the shard, in the
-metadata `coordinator-shard`: a worker whose assignment is older waits for the newer one instead of sending the request
-back. Clients say the epoch of their map in the same way.
+A request is passed on once at most (`is_forwarded`), over a pipeline as a client's, which is opened before a shard
+leaves: a call of its own would begin within the pause. With it goes the epoch that the sender knows of the shard: a
+worker whose assignment is older waits for the newer one instead of sending the request back. Clients say the epoch of
+their map in the same way.
 
 What was not begun is told by definite errors; a failure that leaves the outcome open makes every later one open too.
 """
@@ -19,9 +20,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
-from grpc import aio
-
-from coordinator.client.errors import error_of
+from coordinator.client.errors import CLOSED, told_as_ours
 from coordinator.client.workers import WorkerLink, WorkerLinks
 from coordinator.model.errors import (
     CoordinatorError,
@@ -35,8 +34,6 @@ from coordinator.model.errors import (
 )
 from worker_agent.state_interface import Elsewhere, HostedShard, Place, ShardHost
 
-SHARD_METADATA = "coordinator-shard"
-"""Metadata "ID:EPOCH": a shard, and the epoch of it that the sender knows."""
 NEWS_WAIT_S = 1.0
 """How long a request waits for an assignment that others seem to have already."""
 AGAIN_WAIT_S = 0.05
@@ -63,11 +60,6 @@ def known_of(value: str) -> Known:
         return Known(int(shard_id), int(epoch))
     except ValueError:
         return Known()
-
-
-def metadata_of(known: Known) -> tuple[tuple[str, str], ...]:
-    """The metadata that says it."""
-    return ((SHARD_METADATA, f"{known.shard_id}:{known.epoch}"),) if known.shard_id else ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,10 +173,9 @@ class Router:
         key_hash: int,
         scope: Scope,
         here: Callable[[HostedShard], Awaitable[Answer]],
-        method: str,
         request: Any,
     ) -> Answer:
-        """Runs `here` on the shard when it serves here, else asks the primary's StateService for `method`.
+        """Runs `here` on the shard when it serves here, else passes `request` on to the primary.
 
         `here` raises Again when the shard stops serving before it is done. Raises what the primary raised; NotPrimary
         and Expired when nobody could be asked in time.
@@ -197,7 +188,7 @@ class Router:
                     case PassOn():
                         link = await self._connect(direction, scope)
                         if link is not None:
-                            return cast("Answer", await self._pass_on(link, direction, scope, method, request))
+                            return cast("Answer", await self._pass_on(link, direction, scope, request))
                     case Hold():
                         await self._hold(direction, scope)
                     case NotPrimary():
@@ -229,19 +220,20 @@ class Router:
         await self._hold(Hold(Wait.FOR_NEWS, told), scope)
         return None
 
-    async def _pass_on(
-        self, link: WorkerLink, direction: PassOn, scope: Scope, method: str, request: Any
-    ) -> Any:
+    async def _pass_on(self, link: WorkerLink, direction: PassOn, scope: Scope, request: Any) -> Any:
         left_s = scope.give_up_at_s - asyncio.get_running_loop().time()
         if left_s <= 0:
             raise Expired("the deadline came before the request could be passed on")
         self.forwarded += 1
         request.is_forwarded = True
         try:
-            call = getattr(link.state, method)
-            response = await call(request, timeout=left_s, metadata=metadata_of(direction.known))
-        except aio.AioRpcError as failure:
-            raise error_of(failure, link.address) from None
+            with told_as_ours(link.address):
+                response = await link.ask(request, left_s, direction.known.shard_id, direction.known.epoch)
+        except IndefiniteError as error:
+            if str(error) != CLOSED:
+                raise
+            # A client that hears that it was closed asks no more; but it is this worker that stops.
+            raise OutcomeUnknown(f"{self._node_id} stopped before {link.address} answered") from None
         if not getattr(request, "stale", False):  # What may be stale any replica answers.
             response.answered_by = link.address
         return response

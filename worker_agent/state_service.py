@@ -14,7 +14,7 @@ from typing import Any
 from grpc import aio
 
 from coordinator.api.v1 import state_pb2, state_pb2_grpc
-from coordinator.client.workers import WorkerLinks
+from coordinator.client.workers import SHARD_METADATA, WorkerLinks
 from coordinator.config import StateSettings
 from coordinator.model.errors import InvalidRequest, Overloaded
 from coordinator.security.credentials import Credentials
@@ -32,7 +32,7 @@ from worker_agent.state_operations import (
     scope_of,
 )
 from worker_agent.state_pipeline import Pipeline
-from worker_agent.state_route import SHARD_METADATA, Known, Router, Scope, known_of
+from worker_agent.state_route import Known, Router, Scope, known_of
 
 OPERATIONS_MAX = 1_000
 FINISH_S = 1.0

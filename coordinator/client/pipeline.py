@@ -68,11 +68,18 @@ class Pipeline:
         """
         if (size := operation.ByteSize()) > OPERATION_BYTES_MAX:
             raise InvalidRequest(f"one operation has at most {OPERATION_BYTES_MAX} bytes, this one has {size}")
+        return self._open_stream().ask(operation, timeout_s, shard_id, epoch)
+
+    def open(self) -> None:
+        """Begins the stream unless there is one, so that the first operation need not wait for that."""
+        self._open_stream()
+
+    def _open_stream(self) -> _Stream:
         if self._stream is None or self._stream.is_over:
             stream = self._stream = _Stream(self._address, self._open_call())
             self._streams.add(stream)
             stream.task.add_done_callback(lambda _: self._streams.discard(stream))
-        return self._stream.ask(operation, timeout_s, shard_id, epoch)
+        return self._stream
 
     async def close(self) -> None:
         """Ends the stream; who still waits hears that the client was closed."""

@@ -41,7 +41,6 @@ from coordinator.model.errors import (
 )
 from coordinator.security.credentials import Credentials
 
-SHARD_METADATA = "coordinator-shard"
 WATCH_S = 0.5
 ATTEMPT_S_MIN = 1.0
 """One attempt takes at most half of the time left, but at least this."""
@@ -200,7 +199,7 @@ class StateCalls:
                 if not address:
                     raise NotPrimary(f"shard {target.shard_id} has no primary at the moment", shard_id=target.shard_id)
                 link = await self.connect(address, clock)
-                call = _begin(link, message, clock.attempt_s(), target)
+                call = link.ask(message, clock.attempt_s(), target.shard_id, target.epoch)
                 response = await self.watched(call, link, [(message.user, target)])
                 self.follow(table, target.shard_id, response.answered_by)
                 return response
@@ -250,21 +249,6 @@ class StateCalls:
                 raise OutcomeUnknown(f"{link.address} did not answer, and is no longer the primary") from None
             finally:
                 watch.stop()
-
-
-def _begin(link: WorkerLink, message: Message, timeout_s: float, target: Target) -> Any:
-    """One attempt; can be awaited and cancelled."""
-    match message:
-        case state_pb2.WriteRequest():
-            operation = state_pb2.Operation(write=message)
-        case state_pb2.ReadRequest():
-            operation = state_pb2.Operation(read=message)
-        case state_pb2.ScanRequest():
-            operation = state_pb2.Operation(scan=message)
-        case state_pb2.DescribeUserRequest():  # Asked seldom, and also by who may not read what users keep.
-            metadata = ((SHARD_METADATA, f"{target.shard_id}:{target.epoch}"),)
-            return link.state.DescribeUser(message, timeout=timeout_s, metadata=metadata)
-    return link.pipeline.ask(operation, timeout_s, target.shard_id, target.epoch)
 
 
 class _Watch:

@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
+from typing import Any
 
 import grpc
 from grpc import aio
 
-from coordinator.api.v1 import launch_pb2_grpc, state_pb2_grpc
+from coordinator.api.v1 import launch_pb2_grpc, state_pb2, state_pb2_grpc
 from coordinator.client.channels import channel_options
 from coordinator.client.pipeline import Pipeline
+from coordinator.client.state_types import Message
 from coordinator.model.errors import Unreachable
 from coordinator.security.certificates import Role
 from coordinator.security.credentials import Credentials, open_channel
@@ -22,6 +24,8 @@ from coordinator.security.credentials import Credentials, open_channel
 CONNECT_TIMEOUT_S = 1.5
 IDLE_S = 600.0
 """Longer than any call may take, but for a stream that is followed."""
+SHARD_METADATA = "coordinator-shard"
+"""Metadata "ID:EPOCH" of a call: a shard, and the epoch of it that the sender knows."""
 
 
 @dataclass(slots=True)
@@ -37,6 +41,23 @@ class WorkerLink:
     used_at_s: float
     streams: int = 0
     """Those that go on for as long as their caller likes."""
+
+    def ask(self, request: Message, timeout_s: float, shard_id: int, epoch: int) -> Any:
+        """One attempt, which can be awaited and cancelled; `epoch` is the latest of the shard that the caller knows.
+
+        Fails as `Pipeline.ask` does, or with gRPC's own error.
+        """
+        match request:
+            case state_pb2.WriteRequest():
+                operation = state_pb2.Operation(write=request)
+            case state_pb2.ReadRequest():
+                operation = state_pb2.Operation(read=request)
+            case state_pb2.ScanRequest():
+                operation = state_pb2.Operation(scan=request)
+            case state_pb2.DescribeUserRequest():  # Asked seldom, and also by who may not read what users keep.
+                metadata = ((SHARD_METADATA, f"{shard_id}:{epoch}"),)
+                return self.state.DescribeUser(request, timeout=timeout_s, metadata=metadata)
+        return self.pipeline.ask(operation, timeout_s, shard_id, epoch)
 
     async def close(self) -> None:
         """Ends it."""
@@ -66,8 +87,8 @@ class WorkerLinks:
         return link is not None and link.channel.get_state() is grpc.ChannelConnectivity.READY
 
     def expect(self, address: str) -> None:
-        """Begins to connect: a call to that worker may come soon, and shall not wait for the handshake."""
-        self._link(address).channel.get_state(try_to_connect=True)
+        """Begins to connect: an operation for that worker may come soon, and shall find its stream open."""
+        self._link(address).pipeline.open()
 
     async def connect(self, address: str, timeout_s: float) -> WorkerLink:
         """An open connection. Raises Unreachable when there is none within CONNECT_TIMEOUT_S."""

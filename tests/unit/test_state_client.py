@@ -101,7 +101,8 @@ async def test_who_was_passed_on_goes_straight_there_the_next_time() -> None:
         await c.client.execute([Write(ANN, [Put("a", b"2")])])
         await asyncio.gather(*c.client._calls._following.values())
         assert (await c.client.put(ANN, "a", b"3")).version == 3
-        assert (c.workers[0].asked, c.workers[1].asked) == (["write", "write"], ["write"])
+        assert (c.workers[0].asked, c.workers[1].asked) == (["write", "write"], ["write", "write"])
+        assert c.workers[0].service.router.forwarded == 1
         promote(c, to=0, told=False)
         await c.client.get(ANN, "a")
         await c.client.get(ANN, "a")

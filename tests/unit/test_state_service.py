@@ -29,7 +29,9 @@ from coordinator.model.errors import (
 from tests.played_state import PlayedHost, PlayedShard, PlayedWorker, Rows, played_workers
 from worker_agent import state_route
 from worker_agent.state_interface import Elsewhere, Place
-from worker_agent.state_route import Known, Scope, known_of, metadata_of
+from worker_agent.state_operations import Operations
+from worker_agent.state_pipeline import Pipeline
+from worker_agent.state_route import Known, Scope, known_of
 from worker_agent.store_interface import StateItem, StoreFull
 
 ANN = "ann"
@@ -110,10 +112,10 @@ async def test_a_stale_read_says_how_old_it_may_be() -> None:
         assert (await two.core.read(get("a", stale=True), scope())).age_s == 0.7
         page = await two.core.scan(state_pb2.ScanRequest(user=ANN, stale=True), scope())
         assert page.age_s == 0.7
-        assert one.calls == []
+        assert one.asked == []
         replica.age_s = None
         assert (await two.core.read(get("a", stale=True), scope())).age_s == 0.0
-        assert one.calls == [("Read", "OK")]
+        assert one.asked == ["read"]
 
 
 class Damageable(Rows):
@@ -156,7 +158,7 @@ async def test_damage_is_answered_by_another_copy() -> None:
         primary.is_primary = primary.is_serving = True
         assert (await one.core.write(put("bad", b"2", expected=1), scope())).version == 2
         assert len(primary.damages) == 5
-        assert {method for method, _ in two.calls} == {"Read", "Write"}
+        assert set(two.asked) == {"read", "write"}
         primary.is_primary = primary.is_serving = True
         primary.in_sync_count = 1
         with pytest.raises(Damaged, match="does not match"):
@@ -339,6 +341,58 @@ async def test_what_a_shard_passes_on_that_has_ceded_waits_for_the_next_epoch() 
         assert (await writing).version == 1
 
 
+@asynccontextmanager
+async def after_a_cutover() -> AsyncIterator[tuple[PlayedShard, PlayedWorker, PlayedWorker]]:
+    """A shard at its new primary; the worker that has ceded it, and that one."""
+    rows = Rows()
+    old, new = PlayedShard(rows), PlayedShard(rows, node_id="w2")
+    async with played_workers(PlayedHost(old), PlayedHost(new)) as [one, two]:
+        old.is_serving, old.is_primary, old.has_ceded, old.primary = False, False, True, two.place
+        yield new, one, two
+
+
+async def test_what_is_passed_on_finds_its_stream_open(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The stream to a successor begins before any request needs it, and carries all that were held."""
+    is_open = asyncio.Event()
+
+    def opened(operations: Operations) -> Pipeline:
+        is_open.set()
+        return Pipeline(operations)
+
+    monkeypatch.setattr("worker_agent.state_service.Pipeline", opened)
+    async with after_a_cutover() as (_, one, two):
+        one.service.expect(two.address)
+        await asyncio.wait_for(is_open.wait(), 10)
+        responses = await asyncio.gather(*(one.core.write(put(f"{number}"), scope()) for number in range(50)))
+        assert [response.version for response in responses] == list(range(1, 51))
+        assert {response.answered_by for response in responses} == {two.address}
+        await one.service.close()
+        assert two.calls == [("Pipeline", "OK")]
+
+
+@pytest.mark.parametrize("is_sender", [True, False])
+async def test_a_write_that_was_passed_on_may_be_repeated_whoever_stops(is_sender: bool) -> None:
+    """Its outcome is unknown, which clients ask about again, whichever end of the stream goes."""
+    async with after_a_cutover() as (shard, one, two):
+        shard.is_held = True
+        writing = asyncio.create_task(one.core.write(put("a", request_id="r1"), scope()))
+        await shard.has_submitted.wait()
+        await (one if is_sender else two).stop()
+        with pytest.raises(OutcomeUnknown):
+            await writing
+
+
+async def test_a_question_for_a_users_size_is_passed_on_with_the_epoch() -> None:
+    """It has a call of its own, and waits like the others at a successor that does not know yet."""
+    async with after_a_cutover() as (shard, one, two):
+        shard.is_serving, shard.is_primary, shard.primary = False, False, one.place
+        asking = asyncio.create_task(one.core.describe(state_pb2.DescribeUserRequest(user=ANN), scope()))
+        await asyncio.wait_for(two.host.waits.wait(), 10)
+        shard.is_serving = shard.is_primary = True
+        two.host.tell()
+        assert (await asking).answered_by == two.address
+
+
 async def test_a_write_in_flight_goes_on_when_the_shard_stops() -> None:
     """A write that was in flight is tried again: always when it is definite, else only with a request id."""
     for error, request, expected in (
@@ -422,7 +476,7 @@ async def test_a_request_for_elsewhere_is_passed_on_once() -> None:
     async with played_workers(far, PlayedHost(held)) as [one, two]:
         far.elsewhere = Elsewhere(1, 3, two.place)
         assert (await one.core.write(put("a"), scope())).version == 1
-        assert two.calls == [("Write", "OK")]
+        assert two.asked == ["write"]
         held.is_primary = held.is_serving = False
         held.primary, held.epoch = Place("w3", "127.0.0.1:9"), 4
         with pytest.raises(NotPrimary) as caught:
@@ -608,6 +662,5 @@ async def test_a_user_is_described_with_its_limits_and_its_shard() -> None:
 
 def test_metadata_reads_back() -> None:
     """What is known of a shard travels as metadata; what cannot be read is nothing known."""
-    assert known_of(dict(metadata_of(Known(7, 3)))["coordinator-shard"]) == Known(7, 3)
-    assert metadata_of(Known()) == ()
+    assert known_of("7:3") == Known(7, 3)
     assert known_of("seven") == known_of("7:") == Known()
