@@ -12,6 +12,7 @@ Ours has the default number of shards where no other one is said; more of them s
   that was moved and watched, the longest read that was on its way during the cutover. With `moves 1` the moves go one
   at a time, on a small cluster, which shows the cutovers by themselves; `moves many` are as many at once as the default
   settings let, all of them in want of the same cores. Each without other writes, and with those of the timetable.
+  One rebalancing has too few cutovers for a last percent, so the new workers are drained and filled again in turns.
 - `unserved_ms`: in the same runs, for how long nobody served each shard that got another primary, as the old one says
   in `handover_seconds`: at most so long, by the bounds of that histogram. What its client adds is in `pause_ms`.
 - `longest_before_ms`: the longest of as many reads just before each of these cutovers: what the machine did by itself.
@@ -66,15 +67,17 @@ class Size:
     """Ours, each in turn; beside more than the first load the first of them only."""
     single_numbers: int = 20_000
     """Ours, while moves go one at a time."""
+    cutovers: int = 300
+    """So many at least are watched for each row of pauses."""
     is_watched: bool = False
     """The cutovers' pauses are measured, and no speed."""
 
 
-QUICK = Size(numbers=10_000, loads=(50.0,), before_s=3.0, shards=(DEFAULT_SHARDS,), single_numbers=2_000)
+QUICK = Size(numbers=10_000, loads=(50.0,), before_s=3.0, shards=(DEFAULT_SHARDS,), single_numbers=2_000, cutovers=0)
 
 
 def run(emit: Emit, size: Size | None = None) -> None:
-    """Measures everything; about a quarter of an hour."""
+    """Measures everything; about twenty minutes."""
     size = size or Size()
     for writes_per_s in size.loads:
         load = _load(writes_per_s)
@@ -127,6 +130,9 @@ def _run_ours(
     shards: int,
 ) -> None:
     def changed(config: ClusterConfig) -> ClusterConfig:
+        if size.is_watched:  # Shards go back at once, and find no old copy to catch up from.
+            placement, state = replace(config.placement, dwell_s=0.0), replace(config.state, forget_s=QUIET_S)
+            config = replace(config, placement=placement, state=state)
         return replace(config, placement=change(replace(config.placement, shards=shards)))
 
     with tempfile.TemporaryDirectory(prefix="coordinator-bench-") as directory:
@@ -162,6 +168,8 @@ async def _measure_ours(
                     moves_s = time.perf_counter()
                     await client.change_settings(rebalance_paused=False)
                     end_s = await _wait_moved(client)
+                if size.is_watched:
+                    await _move_to_and_fro(client, watch, size.cutovers)
             if size.is_watched:
                 if watch.pauses_ms:
                     emit_quantiles(emit, OURS, "pause_ms", "ms", params, watch.pauses_ms)
@@ -179,6 +187,18 @@ async def _measure_ours(
     finally:
         await store.close()
         await watching.close()
+
+
+async def _move_to_and_fro(client: AsyncClusterClient, watch: PauseWatch, cutovers: int) -> None:
+    """Drains the new workers and fills them again, until so many cutovers were watched."""
+    while (watched := len(watch.pauses_ms)) < cutovers:
+        for change in (client.drain_node, client.undrain_node):
+            async with watch:
+                for worker in JOINING:
+                    await change(worker)
+                await _wait_moved(client)
+        if len(watch.pauses_ms) == watched:
+            raise RuntimeError(f"shards went to and fro, and no cutover was seen; {watched} of {cutovers} were before")
 
 
 async def _wait_moved(client: AsyncClusterClient) -> float:

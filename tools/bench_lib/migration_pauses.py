@@ -58,7 +58,7 @@ def unserved_ms(addresses: Iterable[str]) -> list[float]:
 
 
 class PauseWatch:
-    """An async context manager: cutovers inside it are watched."""
+    """An async context manager: cutovers inside it are watched, one for each shard. Entered again, it adds to them."""
 
     def __init__(self, client: AsyncClusterClient, state: AsyncStateClient, users: Mapping[int, str]) -> None:
         """`users` has a user of every shard, by shard id."""
@@ -89,6 +89,8 @@ class PauseWatch:
         for watched in self._moving.values():
             watched.is_over.set()
         await asyncio.gather(*self._watches)
+        self._moving.clear()
+        self._watches.clear()
 
     async def _follow(self) -> None:
         primaries = {shard.id: shard.primary for shard in (await self._client.list_shards()).shards}
