@@ -151,6 +151,7 @@ class WorkerAgent:
         discovery = make_discovery(self._config)
         node = self._join(discovery, stored, credentials)
         self.grpc_address = node.grpc_address = await self._reachable(await self._server.start())
+        stack.push_async_callback(self._state.close)  # Once more: calls are passed on until the server has stopped.
         stack.push_async_callback(self._server.stop)
         stack.push_async_callback(self._replication.close)
         stack.push_async_callback(self._shards.close)

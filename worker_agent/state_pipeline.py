@@ -144,7 +144,7 @@ class Pipeline:
 
     def _on_ended(self, number: int, task: asyncio.Task[Outcome]) -> None:
         self._tasks.discard(task)
-        if task.cancelled():  # As what was passed on, when the connections to other workers end.
+        if task.cancelled():
             self._answer(number, failed(OutcomeUnknown("the worker stopped before this was answered")))
         else:
             error = task.exception()

@@ -4,8 +4,8 @@ Every change that is planned (a move, a drain, a cut) shows to clients as a paus
 is primary and does not serve (it takes over, cedes, or is sealed) requests wait, and go on here or are passed on as
 soon as that is decided. They wait within their deadline, and not too many of them.
 
-A request is passed on once at most (`is_forwarded`), over a pipeline as a client's, which is opened before a shard
-leaves: a call of its own would begin within the pause. With it goes the epoch that the sender knows of the shard: a
+A request is passed on once at most (`is_forwarded`), as a client would ask it. A move opens the pipeline for that
+early: a call of its own would begin within the pause. With it goes the epoch that the sender knows of the shard: a
 worker whose assignment is older waits for the newer one instead of sending the request back. Clients say the epoch of
 their map in the same way.
 
@@ -186,9 +186,8 @@ class Router:
             try:
                 match direction:
                     case PassOn():
-                        link = await self._connect(direction, scope)
-                        if link is not None:
-                            return cast("Answer", await self._pass_on(link, direction, scope, request))
+                        if (response := await self._pass_on(direction, scope, request)) is not None:
+                            return cast("Answer", response)
                     case Hold():
                         await self._hold(direction, scope)
                     case NotPrimary():
@@ -208,19 +207,20 @@ class Router:
                     raise with_doubt(doubt, error) from None
                 raise
 
-    async def _connect(self, direction: PassOn, scope: Scope) -> WorkerLink | None:
-        """The connection to pass a request on; None when there was none, and then a change. Raises NotPrimary."""
+    async def _pass_on(self, direction: PassOn, scope: Scope, request: Any) -> Any:
+        """The primary's answer; None when nothing could be sent, and then came a change. Raises NotPrimary without."""
         primary, shard_id = direction.primary, direction.known.shard_id
         left_s = scope.give_up_at_s - asyncio.get_running_loop().time()
         try:
-            return await self._links.connect(primary.address, left_s)
+            link = await self._links.connect(primary.address, left_s)
+            return await self._ask(link, direction.known, scope, request)
         except Unreachable as error:
             # Nothing was sent. If it is gone for good, word of its successor will come.
             told = NotPrimary(f"{error}; it is {primary.node_id}, primary of shard {shard_id}", shard_id=shard_id)
         await self._hold(Hold(Wait.FOR_NEWS, told), scope)
         return None
 
-    async def _pass_on(self, link: WorkerLink, direction: PassOn, scope: Scope, request: Any) -> Any:
+    async def _ask(self, link: WorkerLink, known: Known, scope: Scope, request: Any) -> Any:
         left_s = scope.give_up_at_s - asyncio.get_running_loop().time()
         if left_s <= 0:
             raise Expired("the deadline came before the request could be passed on")
@@ -228,7 +228,7 @@ class Router:
         request.is_forwarded = True
         try:
             with told_as_ours(link.address):
-                response = await link.ask(request, left_s, direction.known.shard_id, direction.known.epoch)
+                response = await link.ask(request, left_s, known.shard_id, known.epoch)
         except IndefiniteError as error:
             if str(error) != CLOSED:
                 raise

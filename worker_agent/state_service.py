@@ -1,7 +1,7 @@
 """The gRPC StateService of a worker: requests in, the core's answers out, deadlines and forwarding hints between.
 
 `Execute` starts all its operations before it waits for any, so that their writes reach the disks together; `Pipeline`
-(state_pipeline.py) does the same with whatever has come, and is what the Python client uses.
+(state_pipeline.py) does the same with whatever has come, and is what the Python client and other workers use.
 """
 
 from __future__ import annotations

@@ -307,6 +307,8 @@ async def test_closing_waits_for_the_end_of_the_last_write(is_ever_told: bool, m
             await is_told.wait()
             is_heard.set()
 
+        if is_ever_told:  # Then it is awaited, not timed.
+            monkeypatch.setattr("coordinator.client.pipeline.CLOSE_TIMEOUT_S", 60.0)
         monkeypatch.setattr(call, "done_writing", told_late)
         await client.close()
         assert is_heard.is_set() == is_ever_told

@@ -106,7 +106,8 @@ async def test_who_was_passed_on_goes_straight_there_the_next_time() -> None:
         promote(c, to=0, told=False)
         await c.client.get(ANN, "a")
         await c.client.get(ANN, "a")
-        assert (c.workers[0].asked[2:], c.workers[1].asked[1:]) == (["read"], ["read"])
+        assert (c.workers[0].asked[2:], c.workers[1].asked[2:]) == (["read", "read"], ["read"])
+        assert c.workers[1].service.router.forwarded == 1
         assert [type(request).__name__ for request in c.master.requests].count("ListShardsRequest") == 1
 
 

@@ -360,6 +360,7 @@ async def test_what_is_passed_on_finds_its_stream_open(monkeypatch: pytest.Monke
         return Pipeline(operations)
 
     monkeypatch.setattr("worker_agent.state_service.Pipeline", opened)
+    monkeypatch.setattr("coordinator.client.pipeline.CLOSE_TIMEOUT_S", 60.0)  # Its end is awaited, not timed.
     async with after_a_cutover() as (_, one, two):
         one.service.expect(two.address)
         await asyncio.wait_for(is_open.wait(), 10)
@@ -380,6 +381,21 @@ async def test_a_write_that_was_passed_on_may_be_repeated_whoever_stops(is_sende
         await (one if is_sender else two).stop()
         with pytest.raises(OutcomeUnknown):
             await writing
+
+
+async def test_what_a_stream_never_took_waits_for_news(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The successor's stream ends before the write is sent: it goes on where the shard is served next."""
+
+    async def ends_at_once(*_: object) -> None:
+        pass
+
+    monkeypatch.setattr(Pipeline, "run", ends_at_once)
+    async with after_a_cutover() as (_, one, _two):
+        writing = asyncio.create_task(one.core.write(put("a"), scope(may_repeat=False)))
+        await asyncio.wait_for(one.host.waits.wait(), 10)
+        one.host.shards[0].is_serving = True
+        one.host.tell()
+        assert (await writing).version == 1
 
 
 async def test_a_question_for_a_users_size_is_passed_on_with_the_epoch() -> None:

@@ -12,7 +12,8 @@ Ours has the default number of shards where no other one is said; more of them s
   that was moved and watched, the longest read that was on its way during the cutover. With `moves 1` the moves go one
   at a time, on a small cluster, which shows the cutovers by themselves; `moves many` are as many at once as the default
   settings let, all of them in want of the same cores. Each without other writes, and with those of the timetable.
-  One rebalancing has too few cutovers for a last percent, so the new workers are drained and filled again in turns.
+  One rebalancing has too few cutovers for a last percent, so the new workers are drained and filled again in turns,
+  without `dwell_s`; old copies are deleted after a second, beside the cutovers that follow.
 - `unserved_ms`: in the same runs, for how long nobody served each shard that got another primary, as the old one says
   in `handover_seconds`: at most so long, by the bounds of that histogram. What its client adds is in `pause_ms`.
 - `longest_before_ms`: the longest of as many reads just before each of these cutovers: what the machine did by itself.
