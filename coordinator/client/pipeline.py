@@ -1,7 +1,7 @@
 """Operations on users' state over one stream to each worker, which costs less than a call for each.
 
 What is asked while a message is being written goes with the next one, so the busier a client is, the less each of its
-operations costs it and the worker. Answers come in any order: none waits for another one.
+operations costs it and the worker. Answers come in any order: none that was sent waits for another one.
 
 That alone does not help a worker that is busier than its client: gRPC takes every message at once, and hands the worker
 one for each turn of its event loop. Seconds of single operations would queue up there, unseen by the pace of moves. So
