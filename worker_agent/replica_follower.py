@@ -27,7 +27,7 @@ from coordinator.model import Monotonic, WallMs
 from worker_agent.replica_core import LONG_AGO
 from worker_agent.replica_messages import record_bytes
 from worker_agent.shard_interface import ReplicaTimes
-from worker_agent.store_interface import LogRecord, StorePosition
+from worker_agent.store_interface import CopyChunk, LogRecord, StorePosition
 
 WINDOW_RECORDS = 2_048
 WINDOW_BYTES = 4 << 20
@@ -285,6 +285,16 @@ class Follower:
             if self.behind_since is None:
                 self.behind_since = now
 
+    def note_chunk(self, now: Monotonic, copy: Copy, chunk: CopyChunk) -> None:
+        """A chunk of its copy goes out."""
+        copy.cursor, copy.is_begun, copy.is_read, copy.moved_at = chunk.next_cursor, True, chunk.is_last, now
+        copy.unacknowledged.append(chunk.next_cursor)
+        self.copied_rows += chunk.count
+        self.copied_bytes += len(chunk.rows)
+        if chunk.is_last and chunk.read_at > copy.start:
+            # It is complete once it has applied all that these rows saw, and only an Append tells it that it may.
+            self.sent_at = LONG_AGO
+
     def note_durable(self, now: Monotonic, durable: int) -> None:
         """It has everything up to there on disk."""
         if durable <= self.durable:
@@ -331,11 +341,14 @@ class Follower:
         Heartbeats fall on moments that all shards of the process have in common, a little early rather than late: those
         of many shards leave in one frame, and are answered in one.
         """
+        if self.copy is not None and not self.copy.is_begun:
+            return math.inf  # Nothing goes ahead of the first chunk.
         if self.sent_at == LONG_AGO:
             return LONG_AGO
         if is_hurried:
             return self.sent_at + HURRIED_BEAT_S
-        if self.is_joining and self.is_complete and not self.is_told:
+        has_all_rows = self.is_complete or (self.copy is not None and self.copy.is_read)
+        if self.is_joining and has_all_rows and not self.is_told:
             return self.sent_at + times.probe_s
         moment_s = times.heartbeat_s / BEAT_MOMENTS
         due = self.sent_at + times.heartbeat_s + BEAT_EARLY_S

@@ -284,10 +284,7 @@ class Streams:
             return
         message = self._core.message(self.epoch)
         fill_chunk(message.copy_chunk, chunk, copy.start, copy.start_epoch)
-        copy.cursor, copy.is_begun, copy.is_read, copy.moved_at = chunk.next_cursor, True, chunk.is_last, now
-        copy.unacknowledged.append(chunk.next_cursor)
-        follower.copied_rows += chunk.count
-        follower.copied_bytes += len(chunk.rows)
+        follower.note_chunk(now, copy, chunk)
         self._core.send(follower.node_id, message, is_answer=False)
 
     def on_chunk_failed(self, operation: ReadChunk, reason: str) -> None:

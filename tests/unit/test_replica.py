@@ -503,8 +503,8 @@ def test_a_joining_replica_that_gets_no_further_is_named(where: str) -> None:
     assert primary.settled[1_000].sequence == 151, "nobody waits for it"
 
 
-def test_a_copy_that_waits_for_this_side_is_no_stall() -> None:
-    """The throttle may hold a chunk back for long: that is not the receiver's fault."""
+def begin_held_copy() -> tuple[Cluster, Node]:
+    """w2 joins, and the first chunk of the primary's rows is not read yet."""
     cluster = Cluster("w1")
     primary = cluster.form("w1")
     primary.submit(1)
@@ -512,10 +512,41 @@ def test_a_copy_that_waits_for_this_side_is_no_stall() -> None:
     cluster.add("w2", SimStore(is_complete=False))
     primary.holds_chunks = True
     cluster.assign(cluster.view(2, "w1", joining=("w2",)))
+    cluster.settle()
+    return cluster, primary
+
+
+def test_a_copy_that_waits_for_this_side_is_no_stall() -> None:
+    """The throttle may hold a chunk back for long: that is not the receiver's fault."""
+    cluster, primary = begin_held_copy()
     cluster.pass_time(4 * TIMES.stall_s)
     assert not primary.report.lagging
     primary.holds_chunks = False
     cluster.pass_time(1.0)
+    assert primary.report.caught_up == ("w2",)
+
+
+def test_a_primary_sleeps_until_the_first_chunk_is_read() -> None:
+    """No heartbeat may go ahead of it, so none is due: behind a throttle that would be minutes of waking in vain."""
+    cluster, primary = begin_held_copy()
+    assert primary.next_wake is not None
+    assert primary.next_wake >= cluster.now + TIMES.probe_s
+
+
+def test_a_copy_that_saw_a_write_waits_for_no_heartbeat() -> None:
+    """Its receiver hears with the last chunk that the write is committed, and has caught up without time passing."""
+    cluster, primary = begin_held_copy()
+    for token in range(2, 50):
+        primary.submit(token, f"k{token}")
+    cluster.settle()
+    primary.holds_chunks = False
+    primary.work(1)
+    primary.holds_chunks = True
+    primary.submit(50)
+    cluster.settle()
+    assert primary.queue, "more chunks are to come"
+    primary.holds_chunks = False
+    cluster.settle()
     assert primary.report.caught_up == ("w2",)
 
 
