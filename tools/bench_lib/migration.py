@@ -49,7 +49,7 @@ SINGLE_SHARDS = 96
 """While moves go one at a time: half of them are primaries', each a sample."""
 WATCH_USERS = 9_999
 """Among so many are some of every shard."""
-POLL_S = 0.05
+POLL_S = 0.5
 QUIET_S = 1.0
 """Nothing moves for so long: the moves are over."""
 MOVES_TIMEOUT_S = 600.0
@@ -203,25 +203,18 @@ async def _move_to_and_fro(client: AsyncClusterClient, watch: PauseWatch, cutove
 
 
 async def _wait_moved(client: AsyncClusterClient) -> float:
-    """When the last move was over."""
-    give_up_at_s = time.perf_counter() + MOVES_TIMEOUT_S
-    quiet_since_s = 0.0
-    has_moved = False
-    while True:
-        moves = (await client.list_moves()).moves
-        now_s = time.perf_counter()
-        if moves or not has_moved:
-            has_moved = has_moved or bool(moves)
-            quiet_since_s = 0.0
-        elif not quiet_since_s:
-            quiet_since_s = now_s
-        elif now_s - quiet_since_s > QUIET_S:
-            if not (await client.plan_rebalance()).moves:
-                return quiet_since_s
-            quiet_since_s = 0.0  # They rest, for the sake of the clients.
-        if now_s > give_up_at_s:
-            raise RuntimeError(f"{len(moves)} moves are still going on after {MOVES_TIMEOUT_S:g} s")
+    """When the last move was over, by the masters' record: to ask often enough would be load that Redis has not."""
+    begin_s, begin_unix_s = time.perf_counter(), time.time()
+    while time.perf_counter() < begin_s + MOVES_TIMEOUT_S:
         await asyncio.sleep(POLL_S)
+        # With a plan and no moves they rest, for the sake of the clients.
+        if (await client.list_moves()).moves or (await client.plan_rebalance()).moves:
+            continue
+        moves = (await client.list_moves(include_ended=True)).moves
+        end_unix_s = max((move.phase_since_unix_ms / 1_000 for move in moves), default=0.0)
+        if begin_unix_s < end_unix_s < time.time() - QUIET_S:
+            return begin_s + end_unix_s - begin_unix_s
+    raise RuntimeError(f"the moves are not over after {MOVES_TIMEOUT_S:g} s")
 
 
 async def _copies_on(client: AsyncClusterClient, workers: tuple[str, ...], numbers: int) -> int:
