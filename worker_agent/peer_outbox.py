@@ -39,11 +39,11 @@ class PeerOutbox(Outbox[ShardMessage]):
         """Adds a message; at the end it is dropped."""
         if self.is_empty:
             self._waits_since = asyncio.get_running_loop().time()
-        if message.HasField("copy_chunk") or self._behind[message.shard_id]:
+        if message.HasField("copy_chunk") or message.shard_id in self._behind:
             if not self.is_over:
                 self._rows.append(message)
                 self._behind[message.shard_id] += 1
-                self.bytes += message.ByteSize()
+                self.bytes += _size(message)
                 self._filled.set()
         else:
             super().put(message)
@@ -61,11 +61,11 @@ class PeerOutbox(Outbox[ShardMessage]):
         self._waits_since = asyncio.get_running_loop().time()
         before = self.bytes
         part = super()._part()
-        if self._waiting:
-            return part  # Some of it may be of a shard whose rows were said later.
+        if self._waiting or not self._rows:
+            return part  # What still waits may be of a shard whose rows were said later.
         has_chunk, rows_bytes, beside_bytes = False, 0, before - self.bytes
         while self._rows and rows_bytes < PART_BYTES and not (has_chunk and self._rows[0].HasField("copy_chunk")):
-            size = self._rows[0].ByteSize()
+            size = _size(self._rows[0])
             if part and beside_bytes + rows_bytes + size > FRAME_BYTES_MAX:
                 break
             message = self._rows.popleft()
@@ -76,3 +76,8 @@ class PeerOutbox(Outbox[ShardMessage]):
         self.bytes -= rows_bytes
         self._behind += Counter()  # Forgets those with none.
         return part
+
+
+def _size(message: ShardMessage) -> int:
+    """In bytes, about. To tell the exact one protobuf writes the whole message, which is dear for a chunk."""
+    return len(message.copy_chunk.rows) if message.HasField("copy_chunk") else message.ByteSize()
