@@ -115,7 +115,7 @@ class Shard:
         _log.error("shard %d: this replica has no data that can be used: %s", self.view.shard_id, reason)
         self._report(ReportReplica(self.view.epoch, Progress.LOST, reason=reason))
 
-    async def close(self) -> None:
+    async def close(self, *, checkpoints: bool = True) -> None:
         """Ends it; what was not settled is unknown."""
         self._is_closed = True
         self._replica = None
@@ -128,13 +128,13 @@ class Shard:
         if self._again is not None:
             self._again.cancel()
             await asyncio.gather(self._again, return_exceptions=True)
-        await self._close_store()
+        await self._close_store(checkpoints=checkpoints)
         self._context.on_changed()
 
-    async def _close_store(self) -> None:
+    async def _close_store(self, *, checkpoints: bool = True) -> None:
         queue, self._queue = self._queue, None
         if queue is not None:
-            await queue.close()
+            await queue.close(checkpoints=checkpoints)
 
     # Events
 

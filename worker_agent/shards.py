@@ -222,7 +222,8 @@ class Shards:
         if shard.care.is_given_up:
             self._damaged.add(shard_id)
         self._gone.add(view.lo, view.hi, Elsewhere(shard_id, view.epoch, shard.primary))
-        closing = asyncio.create_task(shard.close(), name=f"close shard {shard_id}")
+        # Unless children are made of it, a checkpoint would write and sync megabytes that are deleted next.
+        closing = asyncio.create_task(shard.close(checkpoints=view.is_sealed), name=f"close shard {shard_id}")
         self._closing[shard_id] = closing
         closing.add_done_callback(lambda _: self._closing.pop(shard_id, None))
         self._forget_later(shard_id)

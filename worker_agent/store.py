@@ -390,11 +390,11 @@ class ShardStore:
         with told(self.path):
             self._mark_file.write(mark, sync=True)
 
-    def close(self) -> None:
-        """Closes; what was applied is then on disk too. Closing twice does nothing."""
+    def close(self, *, checkpoints: bool = True) -> None:
+        """Closes; with a checkpoint, what was applied is then on disk too. Closing twice does nothing."""
         try:
             if self._reader is not None:
                 self._reader.close()
-            self._writer.close()
+            self._writer.close(checkpoints=checkpoints)
         finally:
             self._mark_file.close()

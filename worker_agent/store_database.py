@@ -233,7 +233,7 @@ def make_database(new_path: Path, meta: Meta) -> sqlite3.Connection:
         f"{new_path.absolute().as_uri()}?mode=rwc", uri=True, isolation_level=None, check_same_thread=False
     )
     try:
-        connection.executescript("PRAGMA synchronous=OFF; PRAGMA journal_mode=MEMORY;" + SCHEMA)
+        connection.executescript(f"PRAGMA synchronous=OFF; PRAGMA journal_mode=MEMORY; BEGIN; {SCHEMA} COMMIT")
         write_meta(connection, meta)
     except BaseException:
         connection.close()
@@ -307,11 +307,11 @@ class Writer:
         except (StoreFull, OSError):
             pass  # The write-ahead log stays; the next one tries again.
 
-    def close(self) -> None:
-        """Closes; as the last connection it also makes a checkpoint, where the disk lets it."""
+    def close(self, *, checkpoints: bool = True) -> None:
+        """Closes; as the last connection it also makes a checkpoint, where that is wanted and the disk lets it."""
         with told(self._path), ExitStack() as last:
-            if self._failure is not None:
-                # The pages of the log may be gone from memory and never have been on disk: no checkpoint out of them.
+            # After a failure the pages of the log may be gone from memory and never have been on disk.
+            if self._failure is not None or not checkpoints:
                 # Whoever closes last makes one, unless it only reads.
                 with suppress(sqlite3.Error):
                     reader = last.enter_context(closing(connect_reader(self._path)))

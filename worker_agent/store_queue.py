@@ -234,13 +234,13 @@ class StoreQueue:
         self._unread.clear()
         self._is_reading_dropped = self._reading is not None
 
-    async def close(self) -> None:
+    async def close(self, *, checkpoints: bool = True) -> None:
         """Drops what is queued, waits for what runs, and closes the store."""
         self._is_closed = True
         self._drop()
         if running := [one for one in (self._batch, self._reading, self._renewal) if one is not None]:
             await asyncio.wait(running)
-        await self._loop.run_in_executor(self._pool, self.store.close)
+        await self._loop.run_in_executor(self._pool, partial(self.store.close, checkpoints=checkpoints))
 
 
 def _cancel(dropped: Iterable[interface.StoreOperation | _Call]) -> None:

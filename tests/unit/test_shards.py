@@ -105,6 +105,27 @@ async def test_both_halves_of_a_cut_are_made_at_once(tmp_path: Path, caplog: pyt
         await shards.close()
 
 
+async def test_a_store_that_is_given_up_is_not_written_once_more(tmp_path: Path) -> None:
+    """Its database stays as it is, and whoever comes back to the shard finds the rest in the write-ahead log."""
+    path = tmp_path / "1.sqlite"
+    store = create_store(path, 1, 0, HASH_SPACE)
+    empty = path.read_bytes()
+    store.append([LogRecord(1, 1, WallMs(0), replication_pb2.Effects(user="ann").SerializeToString())])
+    store.close(checkpoints=False)
+    shards, _ = make(tmp_path)
+    try:
+        shards.follow([JOINING], {}, 0)
+        async with asyncio.timeout(10):
+            while not shards.shards[0].is_open:
+                await shards.changed()
+        shards.follow([], {}, 0)
+    finally:
+        await shards.close()
+    assert path.read_bytes() == empty
+    with closing(open_store(path, 1, 0, HASH_SPACE)) as kept:
+        assert kept.position().last == 1
+
+
 async def test_who_has_a_shard_that_has_gone_is_known_although_nothing_is_shared_with_him(tmp_path: Path) -> None:
     """The assignment that takes the last shard away names no peers; requests are passed on all the same."""
     shards, _ = make(tmp_path)
