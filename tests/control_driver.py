@@ -110,6 +110,7 @@ def report(
     lagging: str = "",
     last_sequence: int = 0,
     reason: str = "",
+    is_unconfirmed: bool = False,
 ) -> interface.ReplicasReported:
     """A worker's report on one shard."""
     said = session_pb2.ReplicaReport(
@@ -119,6 +120,7 @@ def report(
         caught_up=[caught_up] if caught_up else [],
         lagging=lagging.split(),
         last_sequence=last_sequence,
+        is_unconfirmed=is_unconfirmed,
         reason=reason,
     )
     return interface.ReplicasReported(session, name, (said,))

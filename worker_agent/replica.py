@@ -27,6 +27,7 @@ not know of: the start of the process, or when an earlier machine of the shard w
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 from coordinator.api.v1 import replication_pb2
 from coordinator.model import Monotonic
@@ -225,8 +226,13 @@ class Replica:
             self._lost_reason = ""
             core.disk.load(event.position)
             core.seen = core.used_epoch = max(core.seen, event.position.epoch_seen)
+            core.is_unconfirmed = view.is_formed and not view.parents
             is_first = True
-        if self._lost_reason or self._lacks_rows(view):
+        if view.role is ReplicaRole.JOINING or len(view.in_sync) < 2:
+            core.is_unconfirmed = False  # Nobody relies on it, or nobody could tell.
+        if not self._lost_reason and (reason := core.lack_reason(view)):
+            self._lose(reason)
+        if self._lost_reason:
             return
         if view.role is ReplicaRole.PRIMARY:
             self._become_primary(now, view, is_first=is_first)
@@ -236,17 +242,6 @@ class Replica:
         if core.seen == 0:
             # From now on a store that knows no epoch is one that was lost.
             core.see(view.epoch)
-
-    def _lacks_rows(self, view: ShardView) -> bool:
-        """True when the store should have rows and has none; then that is noted."""
-        position = self._core.disk.position
-        if view.role is ReplicaRole.JOINING or not view.is_formed:
-            return False
-        if not position.is_complete:
-            self._lose("the store has not all rows although the replica is in sync")
-        elif position.epoch_seen == 0 and self._core.seen == 0 and not view.parents:
-            self._lose("the store is empty and new although the shard has been formed")
-        return bool(self._lost_reason)
 
     def _become_primary(self, now: Monotonic, view: ShardView, *, is_first: bool) -> None:
         core, role = self._core, self._role
@@ -385,7 +380,7 @@ class Replica:
         if view is None:
             return
         state = (role.state, role.streams.told_count) if isinstance(role, Primary) else None
-        looked = (view, role, state, self._lost_reason, core.block_reason, core.has_seen_durably)
+        looked = (view, role, state, self._lost_reason, core.block_reason, core.has_seen_durably, core.is_unconfirmed)
         if now < self._look_at and looked == self._looked:
             return
         self._looked, self._look_at = looked, Monotonic(now + LOOK_S)
@@ -395,6 +390,8 @@ class Replica:
             return
         else:
             report = role.report(now, view)
+            if core.is_unconfirmed:
+                report = replace(report, is_unconfirmed=True)
         if report != self._reported:
             self._reported = report
             core.actions.append(report)

@@ -193,6 +193,7 @@ class Backup:
         self._note_sent(append.sent_at_us)
         self._take_records(append)
         self._matched = max(self._matched, previous + len(append.records))
+        self._core.is_unconfirmed &= self._matched < append.last_sequence
         limit = max(append.last_sequence, self._matched, disk.applying)
         if self._end > limit and self._core.protections.truncates_conflicts:
             self._cut(limit)

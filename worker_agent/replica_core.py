@@ -28,6 +28,7 @@ from worker_agent.shard_interface import (
     ReadChunk,
     ReadLog,
     ReplicaAction,
+    ReplicaRole,
     ReplicaTimes,
     SeeEpoch,
     SendToPeer,
@@ -248,6 +249,8 @@ class Core:
         """Until then somebody else may rely on a lease of this worker; a new process has forgotten which it gave."""
         self.cession: Cession | None = None
         """The last word of a primary that ceded to this worker."""
+        self.is_unconfirmed = False
+        """The store is an earlier process's, and only another replica's log can show that it is not an older one."""
         self.blocked_until = LONG_AGO
         """The store is not written before; it failed."""
         self.block_reason = ""
@@ -305,6 +308,17 @@ class Core:
         return lease_s
 
     # Store
+
+    def lack_reason(self, view: ShardView) -> str:
+        """Says that the store should have rows and has none; empty when that is not so."""
+        position = self.disk.position
+        if view.role is ReplicaRole.JOINING or not view.is_formed:
+            return ""
+        if not position.is_complete:
+            return "the store has not all rows although the replica is in sync"
+        if position.epoch_seen == 0 and self.seen == 0 and not view.parents:
+            return "the store is empty and new although the shard has been formed"
+        return ""
 
     def block(self, now: Monotonic, operation: StoreOperation, reason: str) -> None:
         """The store failed: it is left alone for a while."""

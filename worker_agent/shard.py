@@ -236,7 +236,7 @@ class Shard:
             future.set_result(sequence)
 
     def _report(self, action: ReportReplica) -> None:
-        report = session_pb2.ReplicaReport(
+        report = self.last_report = session_pb2.ReplicaReport(
             shard_id=self.view.shard_id,
             epoch=action.epoch,
             progress=session_pb2.ReplicaProgress.ValueType(action.progress.value),
@@ -244,8 +244,8 @@ class Shard:
             lagging=action.lagging,
             last_sequence=self.last_sequence,
             reason=action.reason,
+            is_unconfirmed=action.is_unconfirmed,
         )
-        self.last_report = report
         self._context.report(report)
 
     def _on_store(self, event: StoreDone | StoreFailed) -> None:

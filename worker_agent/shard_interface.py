@@ -280,6 +280,8 @@ class ReportReplica:
     """In-sync replicas that do not follow, to be removed by a command; joining ones that get no further, and beside
     them this worker where the fault is its own."""
     reason: str = ""
+    is_unconfirmed: bool = False
+    """Its store may be older than it was: no other replica has been heard on that since this process began."""
 
 
 ReplicaAction = StoreOperation | SendToPeer | Settle | ReportReplica

@@ -105,7 +105,13 @@ class LeaderControl:
             state, config.placement, tokens, now, crowded=relief.crowded, stalls=stalls, pace=self._pace
         )
         self._replicas = ReplicaControl(
-            state, self._reports, tokens, now, config.raft.command_bytes_max, self._membership.heard
+            state,
+            self._reports,
+            tokens,
+            now,
+            config.raft.command_bytes_max,
+            self._membership.heard,
+            config.placement.hold_s,
         )
         self._cron = CronControl(state, config.cron, tokens, now, wall)
         self._reshape = ReshapeControl(state, config.placement, self._figures, tokens)
@@ -148,7 +154,8 @@ class LeaderControl:
 
     def problems(self) -> tuple[str, ...]:
         """What of the configuration could not be applied, and what waits for an operator; one sentence each."""
-        return (*self._founding.problems, *self._reshape.problems(), *self._pace.problems(self._now))
+        waiting = (*self._replicas.problems(), *self._reshape.problems(), *self._pace.problems(self._now))
+        return (*self._founding.problems, *waiting)
 
     def figure(self, shard: Shard) -> session_pb2.ShardFigure | None:
         """How much is in a shard; None while its primary has not said so."""

@@ -11,10 +11,15 @@ replica that serves is never taken out: its shard waits, and is shown (`lost_cop
 
 A replica that was taken out keeps its place (`absent`); when its worker lives the planner's repair brings it back at
 once, and it catches up from where its log ends.
+
+After all replicas of a shard were away, the first one back is *unconfirmed*: its machine may have been restored from an
+image, and only a second log can show that. The others are not taken out for it until one of them is back, or their
+places have been kept for `hold_s`. (Kafka's unclean recovery, KIP-966, also asks the replicas before it chooses.)
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
@@ -34,6 +39,8 @@ FORMED_PER_COMMAND = 5_000
 """At 15 bytes each 75 kB, far below the limit of a command."""
 HEARD_PAUSE_S = 0.2
 """Until it is looked again whether somebody is heard who could take over."""
+HOLD_S_MAX = 30.0
+"""A long `hold_s` is meant to spare copies, and not to keep users waiting."""
 FORM = "form"
 """Subject of the FormShards on its way; drops have the shard's id."""
 
@@ -58,10 +65,16 @@ class ReplicaControl:
         now: Monotonic,
         command_bytes_max: int,
         heard: Callable[[Monotonic], frozenset[str]],
+        hold_s: float,
     ) -> None:
         self._state = state
         self._reports = reports
         self._heard = heard
+        self._hold_s = min(hold_s, HOLD_S_MAX)
+        self._hold_ends: dict[tuple[str, str], Monotonic] = {}
+        """By worker and incarnation, from when on its unconfirmed copies count."""
+        self._held: dict[int, str] = {}
+        """Shards that wait for a second replica, with the one that is there."""
         self._proposals = Proposals("replicas", tokens)
         self._forming = {shard.id for shard in state.shards.values() if _is_forming(shard)}
         self._formed_max = max(1, min(FORMED_PER_COMMAND, command_bytes_max // 64))
@@ -72,7 +85,7 @@ class ReplicaControl:
         self._failing = {shard.id for shard in state.shards.values() if self._is_orphan(shard)}
         """Shards of which a replica failed, at the present epoch when it was last looked at."""
         self._look_at: Monotonic | None = now
-        """When to look again whether somebody is heard who could take over."""
+        """When to look again whether somebody is heard who could take over, or a hold is over."""
 
     def lost_copies(self) -> tuple[LostCopy, ...]:
         """Shards whose last replica is lost, by id."""
@@ -83,6 +96,14 @@ class ReplicaControl:
             if said is not None and said.progress == LOST:
                 found.append(LostCopy(shard_id, shard.primary, said.reason))
         return tuple(found)
+
+    def problems(self) -> tuple[str, ...]:
+        """A sentence for each worker whose copies wait for a second one."""
+        return tuple(
+            f"{name} is the first one back for {count} of its shards, which wait up to {self._hold_s:g} s for a second "
+            f"replica; if {name} was restored from an image, stop it now, and start it after the others"
+            for name, count in sorted(Counter(self._held.values()).items())
+        )
 
     # Controller
 
@@ -119,6 +140,8 @@ class ReplicaControl:
                     self._failing.add(shard.id)
                 concerned |= {change.after.id} & self._failing if change.after is not None else set()
             elif isinstance(change, NodeChanged):
+                if (gone := change.before) and (change.after is None or change.after.incarnation != gone.incarnation):
+                    self._hold_ends.pop((gone.id, gone.incarnation), None)
                 if change.after is not None and not change.after.is_serving:
                     self._failing |= {shard.id for shard in event.state.shards.values() if self._is_orphan(shard)}
                 concerned |= self._failing
@@ -136,6 +159,7 @@ class ReplicaControl:
             self._ready.pop(shard.id, None)
         if change.after is None:
             self._failing.discard(shard.id)
+            self._held.pop(shard.id, None)
             self._proposals.forget(str(shard.id))
 
     def _take_reports(self, now: Monotonic, event: ReplicasReported) -> set[int]:
@@ -192,6 +216,7 @@ class ReplicaControl:
 
     def _look(self, now: Monotonic, shard_id: int, heard: frozenset[str]) -> Iterator[Action]:
         """Takes a replica out that fails. Harmless at any time."""
+        self._held.pop(shard_id, None)
         shard = self._state.shards.get(shard_id)
         failing = self._first_failing(shard) if shard is not None else None
         if shard is None or failing is None:
@@ -207,6 +232,8 @@ class ReplicaControl:
             others = able
         if not others or (shard.quarantine and node_id == shard.primary):
             return
+        if len(able) < 2 and not self._reports.has_said(node_id, shard, LOST) and self._hold(now, shard, others):
+            return
         drop = command_pb2.DropReplica(
             shard_id=shard.id,
             expected_epoch=shard.epoch,
@@ -216,6 +243,17 @@ class ReplicaControl:
         )
         command = command_pb2.Command(drop_replica=drop)
         yield from self._proposals.propose(now, self._state.index, str(shard.id), command)
+
+    def _hold(self, now: Monotonic, shard: Shard, staying: set[str]) -> bool:
+        """Lets the shard wait, and is True, while the copy that would be left may be an old one."""
+        for name in sorted(staying):
+            if self._reports.is_unconfirmed(name, shard.id):
+                process = (name, self._state.nodes[name].incarnation)
+                end = self._hold_ends.setdefault(process, Monotonic(now + self._hold_s))
+                if now < end:
+                    self._held[shard.id], self._look_at = name, earliest(self._look_at, end)
+                    return True
+        return False
 
     def _first_failing(self, shard: Shard) -> tuple[str, str] | None:
         """A replica to be taken out, and why: lost ones before a primary that does not serve, then those that lag."""

@@ -32,6 +32,7 @@ class Said:
     lagging: tuple[str, ...] = ()
     last_sequence: int = 0
     reason: str = ""
+    is_unconfirmed: bool = False
 
     @property
     def has_store(self) -> bool:
@@ -88,6 +89,11 @@ class Reports:
         said = self._said.get(node_id, {}).get(shard_id)
         return said is not None and said.has_store
 
+    def is_unconfirmed(self, node_id: str, shard_id: int) -> bool:
+        """True when its store may have been an old one when it last spoke of the shard, at whatever epoch."""
+        said = self._said.get(node_id, {}).get(shard_id)
+        return said is not None and said.is_unconfirmed
+
     def last_sequence(self, node_id: str, shard_id: int) -> int:
         """How far the worker's log reached when it last spoke of the shard, at whatever epoch; 0 when it never did."""
         said = self._said.get(node_id, {}).get(shard_id)
@@ -128,7 +134,7 @@ class LossWishes:
         """Fills the rules in where the command has some. `held` are the shards that the worker holds.
 
         Who is not `heard` may have stopped at the same moment, as in a power cut, and who is back from that has to show
-        its copy first: they take nothing over.
+        its copy first, and that it is no old one: they take nothing over.
         """
         operation = command.WhichOneof("operation")
         if operation not in ("register_node", "suspect_node", "expire_node"):
@@ -138,6 +144,7 @@ class LossWishes:
         for shard_id in sorted(held):
             shard = state.shards[shard_id]
             able = {name for name in shard.in_sync if name in heard and self._reports.has_store(name, shard_id)}
+            able = {name for name in able if not self._reports.is_unconfirmed(name, shard_id)}
             passed_over |= {*shard.in_sync} - able
             if shard.primary == node_id and len(rules.heirs) < self._heirs_max:
                 heir = self._reports.best_heir(state, shard, node_id, able)
@@ -157,4 +164,5 @@ def _said(report: session_pb2.ReplicaReport) -> Said:
         lagging=tuple(report.lagging),
         last_sequence=report.last_sequence,
         reason=report.reason,
+        is_unconfirmed=report.is_unconfirmed,
     )

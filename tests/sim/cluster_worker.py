@@ -201,6 +201,7 @@ class Slot:
             epoch=said.epoch,
             progress=session_pb2.ReplicaProgress.ValueType(said.progress.value),
             caught_up=said.caught_up,
+            is_unconfirmed=said.is_unconfirmed,
             lagging=said.lagging,
             last_sequence=self.hosted.machine.last_sequence if self.hosted is not None else 0,
             reason=said.reason,

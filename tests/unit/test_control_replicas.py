@@ -5,7 +5,7 @@ from __future__ import annotations
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.config import MoveSettings
 from coordinator.control.interface import Applied, Propose, ReplicasReported
-from coordinator.control.replicas import FORM_PAUSE_S, GATHER_S, HEARD_PAUSE_S, ReplicaControl
+from coordinator.control.replicas import FORM_PAUSE_S, GATHER_S, HEARD_PAUSE_S, HOLD_S_MAX, ReplicaControl
 from coordinator.control.reports import LossWishes
 from coordinator.model.errors import NoLeader
 from tests.control_driver import ControlDriver, only, operations, report
@@ -33,7 +33,7 @@ class Scene(ControlDriver):
         self.reports = type(self.reports)()
         self.heard = frozenset(self.machine.state.nodes)
         self.replicas = ReplicaControl(
-            self.machine.state, self.reports, self.tokens, self.now, 1 << 20, lambda now: self.heard
+            self.machine.state, self.reports, self.tokens, self.now, 1 << 20, lambda now: self.heard, hold_s=600.0
         )
         self.controller = self.replicas
 
@@ -48,6 +48,21 @@ class Scene(ControlDriver):
     def says(self, name: str, progress: session_pb2.ReplicaProgress.ValueType, lagging: str = "") -> list[str]:
         """A worker's report on shard 1; what is committed."""
         said = report(1, name, 1, self.machine.shard(1).epoch, progress, lagging=lagging)
+        return operations(self.settle(self.tell(said)))
+
+    def lose(self, *names: str) -> None:
+        """Workers are given up, by the leader's wishes as they are now."""
+        self.heard -= set(names)
+        for name in names:
+            command = command_pb2.Command(expire_node=command_pb2.ExpireNode(node_id=name, incarnation="1"))
+            wishes = LossWishes(self.reports, MoveSettings(), heirs_max=1)
+            wishes.fill(command, self.machine.state, (1,), name, self.heard, is_fault=False)
+            self.settle(self.run(expire_node=command.expire_node))
+
+    def is_back(self, name: str, last: int = 0, lagging: str = "") -> list[str]:
+        """A worker has found a store of shard 1, and heard no other replica yet; what is committed."""
+        epoch = self.machine.shard(1).epoch
+        said = report(1, name, 1, epoch, ACCEPTED, lagging=lagging, last_sequence=last, is_unconfirmed=True)
         return operations(self.settle(self.tell(said)))
 
 
@@ -180,6 +195,38 @@ def test_a_shard_that_was_released_while_nobody_served_gets_a_primary_later() ->
     scene.heard = frozenset({"w3"})
     assert operations(scene.settle(scene.advance(HEARD_PAUSE_S))) == ["drop_replica"]
     assert (scene.machine.shard(1).primary, scene.machine.shard(1).in_sync) == ("w3", ("w3",))
+
+
+def test_the_first_one_back_waits_once_for_a_second() -> None:
+    """Neither the others' expiry nor its own word leaves it alone before the hold is over; then each goes at once."""
+    scene = Scene(shards=1)
+    scene.is_back("w2")
+    scene.lose("w1", "w3")
+    assert scene.is_back("w2") == []
+    assert scene.advance(HOLD_S_MAX - 1.0) == []
+    assert scene.machine.shard(1).in_sync == ("w1", "w2", "w3")
+    assert scene.replicas.problems()[0].startswith("w2 is the first one back for 1 of its shards")
+    assert operations(scene.settle(scene.advance(1.1))) == ["drop_replica"]
+    assert scene.is_back("w2", lagging="w3") == ["drop_replica"]
+    assert (scene.machine.shard(1).in_sync, scene.replicas.problems()) == (("w2",), ())
+
+
+def test_of_two_that_are_back_the_longer_log_wins_at_once() -> None:
+    """Whichever came first."""
+    scene = Scene(shards=1)
+    scene.lose("w1")
+    assert scene.is_back("w2", last=3) == []
+    assert scene.is_back("w3", last=9) == ["drop_replica"]
+    assert scene.machine.shard(1).primary == "w3"
+
+
+def test_a_primary_that_is_back_first_has_nobody_taken_out_before_it_is_confirmed() -> None:
+    """But nobody waits for a replica that says itself that it has nothing."""
+    scene = Scene(shards=1)
+    assert scene.is_back("w1", lagging="w2 w3") == []
+    assert scene.says("w3", LOST) == ["drop_replica"]
+    assert scene.is_back("w1", lagging="w2") == []
+    assert scene.says("w1", ACCEPTED, lagging="w2") == ["drop_replica"]
 
 
 def test_a_drop_that_failed_is_proposed_again() -> None:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from copy import deepcopy
+from dataclasses import replace
 
 from coordinator.model.errors import OutcomeUnknown
 from tests.replica_driver import PROMISE_S, TIMES, Cluster
 from tests.sim.replica_store import SimStore
 from worker_agent.replica_core import TRY_S
-from worker_agent.shard_interface import ReadChunk
+from worker_agent.shard_interface import ReadChunk, ReplicaRole, ReportReplica
 from worker_agent.store_interface import StoreFull
 
 
@@ -145,6 +146,22 @@ def test_a_primary_whose_disk_is_older_than_it_was_gives_up() -> None:
     cluster.pass_time(2.0)
     assert primary.replica.state == "lost"
     assert "w2 has applied record 1" in primary.report.reason
+
+
+def test_stores_of_earlier_processes_are_unconfirmed_until_two_logs_have_met() -> None:
+    """Both roles say so; a new shard's stores never are."""
+    cluster = Cluster("w1", "w2")
+    primary, backup = cluster.form("w1", "w2"), cluster.nodes["w2"]
+    assert not any(each.is_unconfirmed for each in primary.actions if isinstance(each, ReportReplica))
+    cluster.cut("w1", "w2")
+    view = cluster.view(2, "w1", "w2")
+    primary.restart(view)
+    backup.restart(replace(view, role=ReplicaRole.IN_SYNC))
+    cluster.pass_time(5.0)
+    assert [node.report.is_unconfirmed for node in (primary, backup)] == [True, True]
+    cluster.mend("w1", "w2")
+    cluster.settle()
+    assert [node.report.is_unconfirmed for node in (primary, backup)] == [False, False]
 
 
 def test_what_was_told_of_one_move_counts_for_no_other() -> None:

@@ -677,6 +677,7 @@ class ReplicaReport(_message.Message):
     LAGGING_FIELD_NUMBER: _builtins.int
     LAST_SEQUENCE_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    IS_UNCONFIRMED_FIELD_NUMBER: _builtins.int
     shard_id: _builtins.int
     """The shard."""
     epoch: _builtins.int
@@ -687,6 +688,10 @@ class ReplicaReport(_message.Message):
     """Sequence number of the last record of its log."""
     reason: _builtins.str
     """Why, for people."""
+    is_unconfirmed: _builtins.bool
+    """Its store is one that an earlier process left, and its log has not been compared with another replica's since: it may be
+    an old one, as of a machine that was restored from an image.
+    """
     @_builtins.property
     def caught_up(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """From a primary: joining replicas that have everything. It needs their disks and their leases from before it says so. With
@@ -710,10 +715,11 @@ class ReplicaReport(_message.Message):
         lagging: _abc.Iterable[_builtins.str] | None = ...,
         last_sequence: _builtins.int = ...,
         reason: _builtins.str = ...,
+        is_unconfirmed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "epoch", b"epoch", "lagging", b"lagging", "last_sequence", b"last_sequence", "progress", b"progress", "reason", b"reason", "shard_id", b"shard_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "epoch", b"epoch", "is_unconfirmed", b"is_unconfirmed", "lagging", b"lagging", "last_sequence", b"last_sequence", "progress", b"progress", "reason", b"reason", "shard_id", b"shard_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

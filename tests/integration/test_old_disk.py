@@ -1,0 +1,56 @@
+"""A worker whose machine was restored from an image, on real processes: its stores are sound, and old."""
+
+from __future__ import annotations
+
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from coordinator.client import StateClient
+from coordinator.config import ClusterConfig
+from coordinator.model.errors import CoordinatorError
+from tools.lib.local_cluster import LocalCluster
+
+USERS = [f"user-{number}" for number in range(20)]
+
+
+def few_shards(config: ClusterConfig) -> ClusterConfig:
+    """Each worker is primary of two."""
+    return replace(config, placement=replace(config.placement, shards=4))
+
+
+@pytest.mark.timeout(120)
+def test_an_old_disk_that_is_back_first_does_not_win(tmp_path: Path) -> None:
+    """After a power cut it serves nothing alone, as primary or not; the other worker brings the latest writes."""
+    with LocalCluster(tmp_path, workers=2, change=few_shards) as cluster:
+        disk, image = cluster.directory / "data" / "w1", tmp_path / "image"
+        addresses = [master.grpc_address for master in cluster.config.masters]
+
+        def connect(timeout_s: float) -> StateClient:
+            return StateClient(addresses, credentials=cluster.credentials(), timeout_s=timeout_s)
+
+        cluster.start()
+        cluster.wait_ready()
+        with connect(30.0) as client:
+            for user in USERS:
+                client.put(user, "mood", b"old")
+            shutil.copytree(disk, image, ignore=shutil.ignore_patterns("*.new"))
+            for user in USERS:
+                client.put(user, "mood", b"new")
+        for daemon_id in (*cluster.master_ids, *cluster.worker_ids):
+            cluster.kill(daemon_id)
+        shutil.rmtree(disk)
+        image.rename(disk)
+
+        cluster.start([*cluster.master_ids, "w1"])
+        cluster.wait_leader()
+        with cluster.client() as masters, connect(0.5) as client:
+            while not any("for 4 of its shards" in problem for problem in masters.get_status().problems):
+                with pytest.raises(CoordinatorError):
+                    client.get(USERS[0], "mood")
+        cluster.start(["w2"])
+        with connect(30.0) as client:
+            entries = [client.get(user, "mood") for user in USERS]
+        assert [entry and entry.value for entry in entries] == [b"new"] * len(USERS)
