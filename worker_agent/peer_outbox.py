@@ -44,7 +44,7 @@ class PeerOutbox(Outbox[ShardMessage]):
                 self._rows.append(message)
                 self._behind[message.shard_id] += 1
                 self.bytes += _size(message)
-                self._filled.set()
+                self._changed.set()
         else:
             super().put(message)
 

@@ -7,14 +7,14 @@
 Order rules: messages of one shard keep their order; what was queued when a stream ended is gone, and `on_lost` says so
 before anything goes over the next one. Of two streams from one peer the newer counts, because its process has begun
 anew or has given the older one up; answers go down that one. What waits to be sent leaves in one frame: so the messages
-of many shards share the cost of a write.
+of many shards share the cost of a write, and the more the further the peer is behind (coordinator/client/outbox.py).
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -119,7 +119,7 @@ class _Outgoing:
         try:
             self._owner.on_connected(self._node_id)
             while isinstance(frame := await call.read(), Frame):
-                for message in frame.messages:
+                for message in _unpack(frame, queue):
                     self._owner.on_message(self._node_id, message, True)
         except aio.AioRpcError as error:
             _log.info("replication to worker %s ended: %s", self._node_id, error.details() or error.code().name)
@@ -143,11 +143,23 @@ def _put(queue: PeerOutbox, message: ShardMessage) -> bool:
     return False
 
 
+def _pack(messages: list[ShardMessage], queue: PeerOutbox) -> Frame:
+    """The frame for what was taken from the queue."""
+    return Frame(messages=messages, part=queue.number_part() if messages else 0, read_part=queue.give_receipt())
+
+
+def _unpack(frame: Frame, queue: PeerOutbox) -> Sequence[ShardMessage]:
+    """The messages of a frame that came; `queue` is that of the same stream's other direction."""
+    queue.note_read(frame.part)
+    queue.note_receipt(frame.read_part)
+    return frame.messages
+
+
 async def _write(call: aio.StreamStreamCall[Frame, Frame], queue: PeerOutbox) -> None:
     # An error of a write is the end of the call, which the reading side sees.
     with suppress(aio.AioRpcError, asyncio.InvalidStateError):
         while (messages := await queue.take()) is not None:
-            await call.write(Frame(messages=messages))
+            await call.write(_pack(messages, queue))
     call.cancel()
 
 
@@ -246,7 +258,7 @@ class Replication(replication_pb2_grpc.ReplicationServiceServicer):
         try:
             yield Frame(hello=self.hello())
             while (messages := await queue.take()) is not None:
-                yield Frame(messages=messages)
+                yield _pack(messages, queue)
         finally:
             reader.cancel()
             await asyncio.gather(reader, return_exceptions=True)
@@ -257,7 +269,7 @@ class Replication(replication_pb2_grpc.ReplicationServiceServicer):
     async def _read(self, node_id: str, requests: AsyncIterator[Frame], queue: PeerOutbox) -> None:
         try:
             async for frame in requests:
-                for message in frame.messages:
+                for message in _unpack(frame, queue):
                     # Behind the end of the queue a newer stream speaks for this peer.
                     if queue.is_over:
                         return

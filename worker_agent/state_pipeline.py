@@ -78,6 +78,7 @@ class Pipeline:
     async def _read(self, requests: AsyncIterator[state_pb2.PipelineRequest]) -> None:
         try:
             async for request in requests:
+                self._outbox.note_read(request.part)
                 came_s, turns = asyncio.get_running_loop().time(), Turns()
                 for numbered in request.operations:
                     while self._open >= OPEN_MAX or self._outbox.bytes >= ANSWER_BYTES_MAX:
@@ -91,7 +92,7 @@ class Pipeline:
 
     async def _write(self, write: Write) -> None:
         while (outcomes := await self._outbox.take()) is not None:
-            await write(state_pb2.PipelineResponse(outcomes=outcomes))
+            await write(state_pb2.PipelineResponse(outcomes=outcomes, read_part=self._outbox.give_receipt()))
             self._open -= len(outcomes)
             self._written.set()
             self._written = asyncio.Event()

@@ -1,11 +1,8 @@
 """Operations on users' state over one stream to each worker, which costs less than a call for each.
 
-What is asked while a message is being written goes with the next one, so the busier a client is, the less each of its
-operations costs it and the worker. Answers come in any order: none that was sent waits for another one.
-
-That alone does not help a worker that is busier than its client: gRPC takes every message at once, and hands the worker
-one for each turn of its event loop. Seconds of single operations would queue up there, unseen by the pace of moves. So
-only a few messages go ahead of the latest one that is known to be read, by an answer; what comes meanwhile gathers.
+What is asked while a message is being written, or while the worker has several yet to read (outbox.py), goes with the
+next one: the busier either is, the less each operation costs them. Answers come in any order: none that was sent waits
+for another one.
 
 What is known when a stream ends: an operation that was never written was definitely not begun; of one that was nobody
 knows, unless it was answered. A worker that stops in peace answers everything first. The next operation opens a new
@@ -17,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -50,10 +46,6 @@ CLOSE_TIMEOUT_S = 0.5
 """For a worker to end a stream whose client asks no more; then it is cut."""
 UNSENT_BYTES_MAX = 64 << 20
 """Of operations that a worker does not read; more are refused."""
-UNREAD_MAX = 8
-"""Messages that the worker may not have read yet, before operations gather."""
-GATHER_S = 0.05
-"""How long they gather at most: the messages before them may well be read, and only wait for their shards."""
 
 
 class Pipeline:
@@ -108,9 +100,6 @@ class _Stream:
         self._outbox: Outbox[state_pb2.NumberedOperation] = Outbox()
         self._is_taken = asyncio.Event()
         """Set once the worker takes operations. None is sent before, so that a refusal is a definite one."""
-        self._unread: deque[int] = deque(maxlen=UNREAD_MAX)
-        """The first numbers of the latest messages, as far as nothing in or behind them was answered."""
-        self._may_write = asyncio.Event()
         self.task = asyncio.create_task(self._run(), name=f"state pipeline to {address}")
 
     @property
@@ -162,6 +151,7 @@ class _Stream:
             # Not by `read`, which at the end of a call passes over what has come and was not read yet.
             async for response in self._call:
                 self._is_taken.set()
+                self._outbox.note_receipt(response.read_part)
                 for numbered in response.outcomes:
                     self._take(numbered)
         except aio.AioRpcError as failure:
@@ -200,25 +190,14 @@ class _Stream:
                         numbered.timeout_ms = max(1, round(min(end_s - now_s, TIMEOUT_S_MAX) * 1_000))
                         operations.append(numbered)
                 if operations:
-                    self._unread.append(operations[0].number)
-                    await self._call.write(state_pb2.PipelineRequest(operations=operations))
-                    await self._let_gather()
+                    request = state_pb2.PipelineRequest(operations=operations, part=self._outbox.number_part())
+                    await self._call.write(request)
             await self._call.done_writing()
-
-    async def _let_gather(self) -> None:
-        if len(self._unread) == UNREAD_MAX and not self.is_over:
-            self._may_write.clear()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(GATHER_S):
-                    await self._may_write.wait()
 
     def _take(self, numbered: state_pb2.NumberedOutcome) -> None:
         if not numbered.number:
             self._ask_no_more()
             return
-        while self._unread and self._unread[0] <= numbered.number:
-            self._unread.popleft()
-            self._may_write.set()
         future, _ = self._waiting.pop(numbered.number, (None, 0.0))
         if future is None or future.done():
             return
@@ -231,7 +210,6 @@ class _Stream:
     def _ask_no_more(self, refusal: CoordinatorError | None = None) -> None:
         """What was not written will not be."""
         self._outbox.end()
-        self._may_write.set()
         unsent = refusal or Unreachable(f"the connection to {self._address} ended before this was sent")
         for numbered in self._outbox.rest():
             self._fail(numbered.number, unsent)

@@ -13,8 +13,8 @@ import pytest
 from coordinator.api.v1 import state_pb2
 from coordinator.client import workers
 from coordinator.client.loop_thread import LoopThread
-from coordinator.client.outbox import PART_BYTES, Outbox
-from coordinator.client.pipeline import OPERATION_BYTES_MAX, UNREAD_MAX, Pipeline
+from coordinator.client.outbox import PART_BYTES, UNREAD_MAX, Outbox
+from coordinator.client.pipeline import OPERATION_BYTES_MAX, Pipeline
 from coordinator.client.retry import may_retry
 from coordinator.client.workers import WorkerLinks
 from coordinator.model.errors import (
@@ -72,47 +72,52 @@ async def test_no_operation_waits_for_another() -> None:
         assert await writing == state_pb2.WriteResponse(version=2)
 
 
-async def unanswered_messages(shard: PlayedShard, client: Pipeline) -> list[Awaitable[object]]:
-    """As many as may go ahead, each with one write that waits for its disks."""
-    shard.is_held = True
-    answers: list[Awaitable[object]] = []
-    for _ in range(UNREAD_MAX):
-        shard.has_submitted.clear()
-        answers.append(client.ask(write(), 60.0, 1, 1))
-        await shard.has_submitted.wait()
-    return answers
-
-
 async def test_operations_gather_while_their_worker_is_behind(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is asked one by one behind unanswered messages leaves as one, as soon as an answer comes."""
-    monkeypatch.setattr("coordinator.client.pipeline.GATHER_S", 600.0)
-    async with pipeline() as (shard, _worker, client):
-        writes = await unanswered_messages(shard, client)
+    """What is asked one by one of a worker that reads nothing leaves in a few messages, and is answered after all."""
+    monkeypatch.setattr("worker_agent.state_pipeline.OPEN_MAX", 1)
+    async with pipeline() as (shard, _worker, client), pipeline() as (_, _, other):
+        await client.ask(read("nobody"), 5.0, 1, 1)
+        shard.is_held = True
+        answers = [client.ask(write(), 60.0, 1, 1)]
+        await shard.has_submitted.wait()
+        for _ in range(50):
+            answers.append(client.ask(read("nobody"), 60.0, 1, 1))
+            await other.ask(read("nobody"), 5.0, 1, 1)  # Time enough for a message of its own.
+        shard.apply_next()
+        await asyncio.gather(*answers)
         assert client._stream is not None
-        send, sizes, reads = client._stream._call.write, list[int](), []
-
-        async def counted(request: state_pb2.PipelineRequest) -> None:
-            sizes.append(len(request.operations))
-            await send(request)
-
-        monkeypatch.setattr(client._stream._call, "write", counted)
-        for _ in range(100):
-            reads.append(client.ask(read("nobody"), 60.0, 1, 1))
-            await asyncio.sleep(0)
-        for _ in range(UNREAD_MAX):
-            shard.apply_next()
-        await asyncio.gather(*writes, *reads)
-        assert sizes == [100]
+        assert client._stream._outbox._sent_part <= 2 + UNREAD_MAX
 
 
-async def test_operations_gather_only_for_a_moment() -> None:
-    """Messages that were read and wait for their shard do not keep the next one from being answered."""
-    async with pipeline() as (shard, _worker, client):
-        writes = await unanswered_messages(shard, client)
-        assert await client.ask(read("nobody"), 5.0, 1, 1) == state_pb2.ReadResponse()
-        for _ in range(UNREAD_MAX):
+async def test_messages_that_were_read_hold_nothing_up() -> None:
+    """However many of them wait for their shard without an answer, the next one is sent."""
+    async with pipeline() as (shard, _worker, client), asyncio.timeout(10.0):
+        shard.is_held = True
+        writes = []
+        for _ in range(5 * UNREAD_MAX):
+            shard.has_submitted.clear()
+            writes.append(client.ask(write(), 60.0, 1, 1))
+            await shard.has_submitted.wait()
+        for _ in writes:
             shard.apply_next()
         await asyncio.gather(*writes)
+
+
+async def test_an_outbox_waits_for_receipts_but_not_to_give_one() -> None:
+    """A reader of an earlier version gives none and is not waited for; once one came, parts wait, and receipts go."""
+    outbox: Outbox[state_pb2.Item] = Outbox()
+    item = state_pb2.Item(key="a")
+    for _ in range(2 * UNREAD_MAX):
+        outbox.put(item)
+        assert await outbox.take() == [item]
+        outbox.number_part()
+    outbox.note_receipt(UNREAD_MAX)
+    outbox.put(item)
+    outbox.note_read(UNREAD_MAX)
+    assert (await outbox.take(), outbox.give_receipt()) == ([], UNREAD_MAX)
+    outbox.put(item)
+    outbox.note_receipt(UNREAD_MAX + 1)
+    assert await outbox.take() == [item, item]
 
 
 async def test_a_write_whose_shard_stops_goes_on_where_it_serves_next() -> None:

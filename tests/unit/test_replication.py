@@ -10,6 +10,7 @@ import pytest
 from grpc import aio
 
 from coordinator.api.v1 import replication_pb2, replication_pb2_grpc
+from coordinator.client.outbox import UNREAD_MAX
 from worker_agent import replication
 from worker_agent.replication import Replication, ShardMessage
 
@@ -108,6 +109,19 @@ async def test_a_stream_that_ended_with_a_bug_is_opened_again(caplog: pytest.Log
         assert "a message that nobody expected" in caplog.text
         listening.streams.send("w1", ShardMessage(shard_id=2), is_answer=True)
         await dialling.until_received(2)
+
+
+@pytest.mark.parametrize("is_answer", [False, True])
+async def test_a_peer_that_has_nothing_to_say_gives_receipts(is_answer: bool) -> None:
+    """Shows that frames go on coming in either direction, and that their writer hears how far they were read."""
+    async with a_pair() as (dialling, listening):
+        writer, reader = (listening, dialling) if is_answer else (dialling, listening)
+        for shard_id in range(1, 31):
+            writer.streams.send("w1" if is_answer else "w2", ShardMessage(shard_id=shard_id), is_answer=is_answer)
+            await reader.until_received(shard_id)
+        queue = writer.streams._incoming["w1"] if is_answer else writer.streams._outgoing["w2"]._queue
+        assert queue is not None
+        assert queue._receipted_part >= 30 - UNREAD_MAX
 
 
 async def test_a_stream_that_is_given_up_stays_closed() -> None:

@@ -26,6 +26,12 @@ class ReplicationFrame(_message.Message):
 
     HELLO_FIELD_NUMBER: _builtins.int
     MESSAGES_FIELD_NUMBER: _builtins.int
+    PART_FIELD_NUMBER: _builtins.int
+    READ_PART_FIELD_NUMBER: _builtins.int
+    part: _builtins.int
+    """Counts the frames with messages of this direction, from 1; 0 in the others."""
+    read_part: _builtins.int
+    """The latest `part` of the other direction that was read. Told at the latest when it has grown by 3, if need be alone."""
     @_builtins.property
     def hello(self) -> Global___ReplicationHello:
         """First frame of each direction only: who speaks."""
@@ -39,10 +45,12 @@ class ReplicationFrame(_message.Message):
         *,
         hello: Global___ReplicationHello | None = ...,
         messages: _abc.Iterable[Global___ShardMessage] | None = ...,
+        part: _builtins.int = ...,
+        read_part: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello", "messages", b"messages"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello", "messages", b"messages", "part", b"part", "read_part", b"read_part"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -550,6 +550,11 @@ class PipelineRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     OPERATIONS_FIELD_NUMBER: _builtins.int
+    PART_FIELD_NUMBER: _builtins.int
+    part: _builtins.int
+    """Counts the requests of the stream, from 1, where the caller wants to hear how far the worker has read; else 0. A busy
+    worker reads few messages per second, however large: keep 4 unread at most, and gather what comes meanwhile.
+    """
     @_builtins.property
     def operations(self) -> _containers.RepeatedCompositeFieldContainer[Global___NumberedOperation]:
         """No order among them."""
@@ -558,10 +563,11 @@ class PipelineRequest(_message.Message):
         self,
         *,
         operations: _abc.Iterable[Global___NumberedOperation] | None = ...,
+        part: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["operations", b"operations"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["operations", b"operations", "part", b"part"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -604,6 +610,9 @@ class PipelineResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     OUTCOMES_FIELD_NUMBER: _builtins.int
+    READ_PART_FIELD_NUMBER: _builtins.int
+    read_part: _builtins.int
+    """The latest `part` that was read. Told at the latest when it has grown by 3, if need be without outcomes."""
     @_builtins.property
     def outcomes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NumberedOutcome]:
         """In any order."""
@@ -612,10 +621,11 @@ class PipelineResponse(_message.Message):
         self,
         *,
         outcomes: _abc.Iterable[Global___NumberedOutcome] | None = ...,
+        read_part: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["outcomes", b"outcomes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["outcomes", b"outcomes", "read_part", b"read_part"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
