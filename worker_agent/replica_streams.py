@@ -180,7 +180,7 @@ class Streams:
         follower.is_complete = standing.is_complete
         follower.applied = standing.applied_sequence
         if standing.is_complete and not follower.is_joining:
-            self._core.is_unconfirmed = False  # Had it more, this one would have given up (`Follower.surpasses`).
+            self._core.is_unconfirmed = False  # Had it applied more, this one would have given up (`surpasses`).
         common, epoch = standing.last_sequence, disk.epoch_at(standing.last_sequence)
         if common > self._tail.last or epoch is None or epoch != standing.last_epoch:
             common, epoch = standing.applied_sequence, disk.epoch_at(standing.applied_sequence)

@@ -206,6 +206,8 @@ class MoveControl:
                 return None
             case MovePhase.REMOVING if self._reports.has_said(shard.primary, shard, LOST):
                 return None  # The source may have the last good copy; whoever can stand in takes the role first.
+            case MovePhase.REMOVING if self._reports.is_unconfirmed(shard.primary, shard.id):
+                return None  # Likewise, until a second log has shown that the primary's is no old one (replicas.py).
             case MovePhase.REMOVING:
                 is_served = self._reports.has_said(shard.primary, shard, SERVING)
                 if move.kind is MoveKind.SURPLUS or is_served or is_late:

@@ -12,9 +12,9 @@ replica that serves is never taken out: its shard waits, and is shown (`lost_cop
 A replica that was taken out keeps its place (`absent`); when its worker lives the planner's repair brings it back at
 once, and it catches up from where its log ends.
 
-After all replicas of a shard were away, the first one back is *unconfirmed*: its machine may have been restored from an
-image, and only a second log can show that. The others are not taken out for it until one of them is back, or their
-places have been kept for `hold_s`. (Kafka's unclean recovery, KIP-966, also asks the replicas before it chooses.)
+When the in-sync replicas of a shard stopped at once, the first one back is *unconfirmed*: its machine may have been
+restored from an image, and only a second log can show that. The others are not taken out for it until one of them is
+back, or this leader has kept their places for `hold_s`. DESIGN.md has no such wait: its disks never go back in time.
 """
 
 from __future__ import annotations
@@ -230,9 +230,13 @@ class ReplicaControl:
             if others - heard:
                 self._look_at = earliest(self._look_at, Monotonic(now + HEARD_PAUSE_S))
             others = able
+        is_sure = len(able) > 1 or any(not self._reports.is_unconfirmed(name, shard.id) for name in able)
+        if not is_sure and not self._reports.has_said(node_id, shard, LOST):
+            if self._hold(now, shard, others):
+                return
+            if node_id in heard and self._surpasses_primary(node_id, shard):
+                node_id, reason, able = shard.primary, f"the log of {node_id} reaches further", {node_id}
         if not others or (shard.quarantine and node_id == shard.primary):
-            return
-        if len(able) < 2 and not self._reports.has_said(node_id, shard, LOST) and self._hold(now, shard, others):
             return
         drop = command_pb2.DropReplica(
             shard_id=shard.id,
@@ -254,6 +258,13 @@ class ReplicaControl:
                     self._held[shard.id], self._look_at = name, earliest(self._look_at, end)
                     return True
         return False
+
+    def _surpasses_primary(self, node_id: str, shard: Shard) -> bool:
+        """True when it has more than a primary that is unconfirmed: the two may not reach each other to find out."""
+        own, primary = self._reports.of(node_id, shard), self._reports.of(shard.primary, shard)
+        if own is None or primary is None or not self._state.nodes[node_id].is_serving:
+            return False
+        return primary.is_unconfirmed and own.last_sequence > primary.last_sequence
 
     def _first_failing(self, shard: Shard) -> tuple[str, str] | None:
         """A replica to be taken out, and why: lost ones before a primary that does not serve, then those that lag."""

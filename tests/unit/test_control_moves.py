@@ -98,6 +98,16 @@ def test_a_secondary_moves_without_a_cutover() -> None:
     assert scene.said("w1", SERVING) == ["remove_replica"]
 
 
+def test_a_source_stays_while_the_primary_is_unconfirmed() -> None:
+    """Also beyond the deadline: it may be the one replica that can show the primary's disk to be an old one."""
+    scene = Scene()
+    scene.start(types_pb2.MOVE_KIND_BALANCE, "w2", "w3")
+    scene.caught_up("w3")
+    assert scene.tell(report(1, "w1", 1, scene.machine.shard(1).epoch, ACCEPTED, is_unconfirmed=True)) == []
+    assert scene.advance(2 * SETTINGS.cede_deadline_s) == []
+    assert scene.said("w1", ACCEPTED) == ["remove_replica"]
+
+
 def test_a_repair_ends_with_the_promotion() -> None:
     """Nothing is taken away where a copy was only added."""
     scene = Scene()

@@ -229,6 +229,23 @@ def test_a_primary_that_is_back_first_has_nobody_taken_out_before_it_is_confirme
     assert scene.says("w1", ACCEPTED, lagging="w2") == ["drop_replica"]
 
 
+def test_the_longer_log_wins_also_where_two_that_are_back_do_not_reach_each_other() -> None:
+    """When the hold is over it is the primary that goes, not the one that it names."""
+    scene = Scene(shards=1)
+    scene.says("w3", LOST)
+    assert scene.is_back("w1", last=3, lagging="w2") == scene.is_back("w2", last=900) == []
+    scene.settle(scene.advance(HOLD_S_MAX + 0.1))
+    assert scene.machine.shard(1).in_sync == ("w2",)
+
+
+def test_nothing_waits_beside_a_confirmed_copy() -> None:
+    """Though another one that stays is not confirmed, and silent."""
+    scene = Scene(shards=1)
+    scene.is_back("w3")
+    scene.heard -= {"w3"}
+    assert scene.says("w1", ACCEPTED, lagging="w2") == ["drop_replica"]
+
+
 def test_a_drop_that_failed_is_proposed_again() -> None:
     """After a pause, and once at a time."""
     scene = Scene()
