@@ -10,9 +10,9 @@ is appointed by one finds the successor like any primary that was replaced: ever
 that it acknowledged, and a lease that it was granted is waited out.
 
 The word names who is in sync, and says that each of them has the whole log on disk; nobody was primary since. So
-the successor has nothing to ask, not even its own assignment, which may be late, and serves at once. It is told none
-of that where the old primary stopped with writes on their way: then the masters' cutover decides, and the successor
-asks everybody where he stands.
+the successor has nothing to ask, not even its own assignment, which may be one epoch late, and serves at once. It is
+told none of that where the old primary stopped with writes on their way: then the masters' cutover decides, and the
+successor asks everybody where he stands.
 """
 
 from __future__ import annotations

@@ -329,7 +329,7 @@ class Backup:
         core, disk = self._core, self._disk
         if now >= core.blocked_until:
             core.persist_epoch()
-            if core.view is not None and core.seen <= core.view.epoch + 1:  # Else it may have been given up since.
+            if not core.may_be_given_up:
                 core.foresee(self._next_epoch)
             self._write()
         self._answer_ceded()

@@ -291,10 +291,21 @@ class Core:
         """The epoch of the worker that this primary is to hand over to; 0 while there is none."""
         return self.view.epoch + 1 if self.view is not None and self.view.cede_to else 0
 
+    @property
+    def may_be_given_up(self) -> bool:
+        """True while an epoch lies between its assignment and its primary's, in which it may have been no replica.
+
+        That assignment may still come, and close the store. Whoever opens it again takes every epoch in it for a used
+        one, and would never serve in it: so none is written ahead, or taken over, until the assignments have caught up.
+        """
+        return self.view is None or self.seen > self.view.epoch + 1
+
     def heir_view(self) -> ShardView | None:
         """This worker's view as primary once the old one has handed over to it; None where there is nothing to take."""
         cession, view, disk = self.cession, self.view, self.disk
         if cession is None or view is None or cession.successor != self.node_id or not cession.holders:
+            return None
+        if self.may_be_given_up:
             return None
         is_next = self.used_epoch <= cession.epoch == self.seen and view.epoch <= cession.epoch
         is_whole = disk.position.last == disk.last == disk.position.applied == cession.last

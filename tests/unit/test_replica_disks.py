@@ -164,6 +164,19 @@ def test_stores_of_earlier_processes_are_unconfirmed_until_two_logs_have_met() -
     assert [node.report.is_unconfirmed for node in (primary, backup)] == [False, False]
 
 
+def test_an_heir_whose_assignments_are_far_behind_takes_nothing_over() -> None:
+    """A full disk held back the one that takes the shard away; opened again behind that, it serves by the cutover."""
+    cluster = Cluster("w1", "w2")
+    cluster.form("w1", "w2")
+    heir = cluster.nodes["w2"]
+    cluster.assign(cluster.view(4, "w1", "w2", cede_to="w2"), "w1")
+    cluster.pass_time(3 * TIMES.cede_wait_s)
+    heir.restart(cluster.view(5, "w2", "w1"))
+    cluster.assign(cluster.view(5, "w2", "w1"), "w1")
+    cluster.pass_time(PROMISE_S + 0.1)
+    assert heir.replica.state == "serving"
+
+
 def test_what_was_told_of_one_move_counts_for_no_other() -> None:
     """The target came back with an empty disk, and the primary hears of the second move only."""
     cluster = Cluster("w1", "w2", "w3")
