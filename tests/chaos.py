@@ -261,5 +261,3 @@ async def shown_by(address: str, credentials: Credentials | None) -> bytes:
         parts += [message.SerializeToString(deterministic=True) for message in (shards, moves, launches)]
         parts += [event.SerializeToString() async for event in client.stream_events(from_sequence=1)]
     return b"\n".join(parts)
-
-

@@ -137,6 +137,4 @@ def grants(actions: list[interface.Action]) -> list[tuple[int, int]]:
 
 def welcomes(actions: list[interface.Action]) -> list[int]:
     """Sessions that are welcomed."""
-    return [
-        action.session for action in only(actions, interface.SendToNode) if action.message.HasField("welcome")
-    ]
+    return [action.session for action in only(actions, interface.SendToNode) if action.message.HasField("welcome")]

@@ -64,9 +64,7 @@ class MachineDriver:
     def bootstrap(self, shards: int = 4, replicas: int = 2) -> None:
         """Makes the cluster."""
         settings = types_pb2.Settings(replicas=replicas)
-        self.accept(
-            bootstrap_cluster=command_pb2.BootstrapCluster(cluster_id="c1", shards=shards, settings=settings)
-        )
+        self.accept(bootstrap_cluster=command_pb2.BootstrapCluster(cluster_id="c1", shards=shards, settings=settings))
 
     def add_worker(self, name: str, incarnation: str = "1", zone: str = "", weight: float = 1.0) -> None:
         """Registers a worker and admits it."""

@@ -65,9 +65,11 @@ class Cluster:
     async def leader(self) -> RaftNode:
         """The leader, once all that run agree on it and are ready."""
         await until(
-            lambda: any(node.is_leader for node in self.nodes.values())
-            and len({node.leader_id for node in self.nodes.values()}) == 1
-            and all(node.is_ready for node in self.nodes.values())
+            lambda: (
+                any(node.is_leader for node in self.nodes.values())
+                and len({node.leader_id for node in self.nodes.values()}) == 1
+                and all(node.is_ready for node in self.nodes.values())
+            )
         )
         return next(node for node in self.nodes.values() if node.is_leader)
 

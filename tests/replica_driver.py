@@ -213,8 +213,19 @@ class Cluster:
             role = ReplicaRole.JOINING if name in view.joining else ReplicaRole.IN_SYNC
             role = ReplicaRole.PRIMARY if name == view.primary else role
             own = ShardView(
-                view.shard_id, view.lo, view.hi, view.epoch, role, view.primary, view.in_sync, view.joining,
-                view.is_formed, view.cede_to, view.is_sealed, view.parents, view.move_id,
+                view.shard_id,
+                view.lo,
+                view.hi,
+                view.epoch,
+                role,
+                view.primary,
+                view.in_sync,
+                view.joining,
+                view.is_formed,
+                view.cede_to,
+                view.is_sealed,
+                view.parents,
+                view.move_id,
             )
             self.nodes[name].assign(own)
 

@@ -85,9 +85,7 @@ class _Line:
 class Handlers:
     """Calls the handlers of one application. Belongs to the worker's event loop."""
 
-    def __init__(
-        self, application: Application, *, release_s_max: float, acquire_s_max: float = ACQUIRE_S_MAX
-    ) -> None:
+    def __init__(self, application: Application, *, release_s_max: float, acquire_s_max: float = ACQUIRE_S_MAX) -> None:
         self._application = application
         self._acquire_s_max = acquire_s_max
         self._release_s_max = release_s_max

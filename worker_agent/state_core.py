@@ -94,9 +94,7 @@ class StateCore:
 
         return await self._router.answer(key_hash(request.user), scope, here, request)
 
-    async def describe(
-        self, request: state_pb2.DescribeUserRequest, scope: Scope
-    ) -> state_pb2.DescribeUserResponse:
+    async def describe(self, request: state_pb2.DescribeUserRequest, scope: Scope) -> state_pb2.DescribeUserResponse:
         """How much the user keeps."""
         user_state.check_user(request.user)
 

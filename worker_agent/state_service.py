@@ -48,9 +48,7 @@ Context = aio.ServicerContext[Any, Any]
 class StateService(state_pb2_grpc.StateServiceServicer):
     """Serves users' state. `core` is for applications on the same worker."""
 
-    def __init__(
-        self, host: ShardHost, settings: StateSettings, node_id: str, credentials: Credentials | None
-    ) -> None:
+    def __init__(self, host: ShardHost, settings: StateSettings, node_id: str, credentials: Credentials | None) -> None:
         self._links = WorkerLinks(credentials)
         self.router = Router(host, self._links, node_id)
         self.core = StateCore(host, self.router, settings)
@@ -73,9 +71,7 @@ class StateService(state_pb2_grpc.StateServiceServicer):
         await asyncio.gather(*(pipeline.finish(FINISH_S) for pipeline in self._pipelines))
         await self._links.close()
 
-    async def Write(
-        self, request: state_pb2.WriteRequest, context: Context
-    ) -> state_pb2.WriteResponse:
+    async def Write(self, request: state_pb2.WriteRequest, context: Context) -> state_pb2.WriteResponse:
         """Applies mutations of one user."""
         return await self.core.write(request, _call_scope(request, context))
 
@@ -93,9 +89,7 @@ class StateService(state_pb2_grpc.StateServiceServicer):
         """How much one user keeps."""
         return await self.core.describe(request, _call_scope(request, context))
 
-    async def Execute(
-        self, request: state_pb2.ExecuteRequest, context: Context
-    ) -> state_pb2.ExecuteResponse:
+    async def Execute(self, request: state_pb2.ExecuteRequest, context: Context) -> state_pb2.ExecuteResponse:
         """Many operations, each with an outcome of its own."""
         count = len(request.operations)
         if count > OPERATIONS_MAX:

@@ -74,9 +74,7 @@ REQUESTS_FORGOTTEN_MAX = 1_000
 """In one call, besides as many as it added."""
 
 
-def create_store(
-    path: Path, shard_id: int, lo: int, hi: int, settings: StoreSettings = DEFAULT_SETTINGS
-) -> ShardStore:
+def create_store(path: Path, shard_id: int, lo: int, hi: int, settings: StoreSettings = DEFAULT_SETTINGS) -> ShardStore:
     """Makes an empty store, complete as of sequence 0, and opens it. Raises FileExistsError, StoreFull, OSError."""
     if path.exists():
         raise FileExistsError(f"{path} is there already; open it, or delete it first")

@@ -123,9 +123,7 @@ def _build(child: Child, parents: Sequence[ShardStore]) -> Digest:
             requests = connection.execute("SELECT count(*) FROM requests").fetchone()[0]
             if connection.execute("SELECT count(*) FROM entries").fetchone()[0] != rows:
                 raise damaged(parents[0].path, "its users have other numbers of rows than it counted")
-            meta = replace(
-                meta, users=users, rows=rows, bytes=size_bytes, digest=to_stored(digest), requests=requests
-            )
+            meta = replace(meta, users=users, rows=rows, bytes=size_bytes, digest=to_stored(digest), requests=requests)
             write_meta(connection, meta)
             close_made(connection)
         except BaseException:

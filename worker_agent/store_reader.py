@@ -23,9 +23,7 @@ _SCAN = (
     " WHERE hash = ? AND user = ? AND key >= ? AND key < ? AND value IS NOT NULL ORDER BY key LIMIT ?"
 )
 _SIZE = "SELECT keys, bytes, digest, proof FROM users WHERE hash = ? AND user = ?"
-_USERS = (
-    "SELECT user, keys, bytes, digest, proof FROM users WHERE (hash, user) > (?, ?) ORDER BY hash, user LIMIT ?"
-)
+_USERS = "SELECT user, keys, bytes, digest, proof FROM users WHERE (hash, user) > (?, ?) ORDER BY hash, user LIMIT ?"
 _REQUEST = "SELECT version, time_ms, digest FROM requests WHERE hash = ? AND user = ? AND request_id = ?"
 
 

@@ -92,8 +92,7 @@ _MERGE_ENTRIES = (
     " digest = excluded.digest WHERE excluded.version > version"
 )
 _ADD_REQUESTS = (
-    f"INSERT INTO main.requests SELECT * FROM {CHUNK_REQUESTS} WHERE true"
-    " ON CONFLICT(hash, user, request_id) DO "
+    f"INSERT INTO main.requests SELECT * FROM {CHUNK_REQUESTS} WHERE true ON CONFLICT(hash, user, request_id) DO "
 )
 _OR_RAISE = (
     "UPDATE SET version = excluded.version, time_ms = excluded.time_ms, digest = excluded.digest"
@@ -117,8 +116,7 @@ _RAISE_REQUEST = (
     " WHERE hash = ?1 AND user = ?2 AND request_id = ?3 AND version < ?4"
 )
 _OLDEST_REQUESTS = (
-    "SELECT hash, user, request_id, time_ms FROM requests"
-    " ORDER BY time_ms, version, hash, user, request_id LIMIT ?"
+    "SELECT hash, user, request_id, time_ms FROM requests ORDER BY time_ms, version, hash, user, request_id LIMIT ?"
 )
 _REMOVE_REQUEST = "DELETE FROM requests WHERE hash = ? AND user = ? AND request_id = ?"
 _TOMBSTONES = "SELECT hash, user, key FROM entries WHERE value IS NULL ORDER BY hash, user, key LIMIT ?"
@@ -209,8 +207,7 @@ class Tables:
         # Most users were not here before, and SQLite adds up what they have. The others were written while the copy is
         # made, or began in the chunk before: what they have within the chunk is taken off first, and added after.
         sizes = {
-            (stored, user): self._size(user, *size)
-            for stored, user, *size in connection.execute(_SIZES_BETWEEN, users)
+            (stored, user): self._size(user, *size) for stored, user, *size in connection.execute(_SIZES_BETWEEN, users)
         }
         tombstones = -self._count_tombstones(between)
         for place, size in sizes.items():

@@ -42,8 +42,7 @@ _REQUESTS = (
     " ORDER BY hash, user, request_id"
 )
 _ENTRIES_OF_USERS = (
-    "SELECT hash, user, key, version, value, digest FROM entries WHERE (hash, user) > (?, ?)"
-    " ORDER BY hash, user, key"
+    "SELECT hash, user, key, version, value, digest FROM entries WHERE (hash, user) > (?, ?) ORDER BY hash, user, key"
 )
 _USERS = "SELECT hash, user, keys, bytes, digest, proof FROM users WHERE (hash, user) > (?, ?) ORDER BY hash, user"
 
@@ -80,9 +79,7 @@ def _scrub_totals(connection: sqlite3.Connection, path: Path) -> None:
         raise damaged(path, "the sums over all users do not match those that were kept")
 
 
-def _scrub_users(
-    connection: sqlite3.Connection, path: Path, after_hash: int, after_user: bytes
-) -> tuple[bytes, int]:
+def _scrub_users(connection: sqlite3.Connection, path: Path, after_hash: int, after_user: bytes) -> tuple[bytes, int]:
     checked = 0
     found: dict[tuple[int, bytes], Size] = {}
     place, rows, is_end = (after_hash, after_user, b""), 0, True
@@ -115,9 +112,7 @@ def _scrub_users(
     return make_cursor(TABLE_ENTRIES, place[0], place[1], b""), checked
 
 
-def _scrub_requests(
-    connection: sqlite3.Connection, path: Path, place: tuple[int, bytes, bytes]
-) -> tuple[bytes, int]:
+def _scrub_requests(connection: sqlite3.Connection, path: Path, place: tuple[int, bytes, bytes]) -> tuple[bytes, int]:
     rows = checked = 0
     for stored, user, request_id, version, time_ms, digest in connection.execute(_REQUESTS, place):
         if rows >= SCRUB_ROWS:

@@ -278,9 +278,7 @@ def _check_name(what: str, name: str) -> None:
             check_key(name)
         except InvalidRequest:
             size = len(name.encode("utf-8", "surrogatepass"))
-            raise InvalidRequest(
-                f"a {what} has 1 to {KEY_BYTES_MAX} bytes of UTF-8, this one has {size}"
-            ) from None
+            raise InvalidRequest(f"a {what} has 1 to {KEY_BYTES_MAX} bytes of UTF-8, this one has {size}") from None
 
 
 # Reading
@@ -345,5 +343,3 @@ def describe(request: state_pb2.DescribeUserRequest, reader: Reader) -> state_pb
 
 def _item(item: StateItem) -> state_pb2.Item:
     return state_pb2.Item(key=item.key, value=item.value, version=item.version)
-
-

@@ -39,9 +39,7 @@ def event_text(event: types_pb2.Event) -> str:
     "--from", "from_sequence", type=click.IntRange(min=1), help="Begin with this sequence; with -n, only so many."
 )
 @pass_session
-def events(
-    session: Session, follow: bool, kind: str | None, latest: int | None, from_sequence: int | None
-) -> None:
+def events(session: Session, follow: bool, kind: str | None, latest: int | None, from_sequence: int | None) -> None:
     """Show the latest events: what the cluster did, and to whom.
 
     With -o json each event is one line, so that a script can read them as they come.

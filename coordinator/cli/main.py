@@ -1,10 +1,10 @@
 """clusterctl: the cluster at the command line. Here are the options, the command tree, and the exit statuses.
 
-    0  done
-    1  refused, or failed
-    2  wrong usage
-    3  the cluster cannot be reached
-    4  not known: the cluster may have done it
+0  done
+1  refused, or failed
+2  wrong usage
+3  the cluster cannot be reached
+4  not known: the cluster may have done it
 """
 
 from __future__ import annotations

@@ -92,7 +92,10 @@ def left_to_move(client: ClusterClient) -> str | None:
 @click.option("--pause", "paused", flag_value="yes", help="Let the planner only repair, until --resume.")
 @click.option("--resume", "paused", flag_value="no", help="Let the planner balance again.")
 @click.option(
-    "--copy-rate", type=click.IntRange(min=0), default=None, metavar="BYTES",
+    "--copy-rate",
+    type=click.IntRange(min=0),
+    default=None,
+    metavar="BYTES",
     help="How fast each worker may send copies, in bytes per second; 0 for as fast as it can.",
 )
 @click.option(

@@ -52,9 +52,7 @@ class HashValue(IntegerType):
         return number
 
 
-def shards_table(
-    shards: Iterable[types_pb2.Shard], figures: Iterable[session_pb2.ShardFigure] = ()
-) -> str:
+def shards_table(shards: Iterable[types_pb2.Shard], figures: Iterable[session_pb2.ShardFigure] = ()) -> str:
     """Shards for people."""
     of_shard = {figure.shard_id: figure for figure in figures}
     rows = [

@@ -181,9 +181,7 @@ def delete_key(session: Session, user: str, key: str, expected_version: int | No
 @click.option("--limit", type=click.IntRange(min=1), help="At most so many keys; all of them when it is left out.")
 @stale
 @pass_session
-def scan_keys(
-    session: Session, user: str, prefix: str, from_key: str, limit: int | None, stale: bool
-) -> None:
+def scan_keys(session: Session, user: str, prefix: str, from_key: str, limit: int | None, stale: bool) -> None:
     """List the keys of USER, in the order of their bytes. Each page of up to 1,000 keys is as of one moment.
 
     \b
@@ -243,5 +241,3 @@ def _content(value: str | None, path: Path | None) -> bytes:
         return sys.stdin.buffer.read()
     # What the shell passed that is no UTF-8 arrives as it was.
     return (value or "").encode("utf-8", "surrogateescape")
-
-

@@ -64,9 +64,7 @@ def paragraph(text: str, first: str = "", width: int = WIDTH) -> str:
 
 
 def _widths(columns: Sequence[Column], rows: Sequence[Sequence[str]], width: int) -> list[int] | None:
-    natural = [
-        max([len(column.title), *(len(row[index]) for row in rows)]) for index, column in enumerate(columns)
-    ]
+    natural = [max([len(column.title), *(len(row[index]) for row in rows)]) for index, column in enumerate(columns)]
     longest_word = [
         max((len(word) for row in rows for word in row[index].split()), default=0) for index in range(len(columns))
     ]

@@ -309,9 +309,7 @@ class AsyncClusterClient:
 
         With `prune` it forgets all other jobs that came through the API. Those of the configuration stay.
         """
-        request = cron_pb2.ApplyJobsRequest(
-            jobs=jobs, dry_run=dry_run, prune=prune, request_id=request_id or _new_id()
-        )
+        request = cron_pb2.ApplyJobsRequest(jobs=jobs, dry_run=dry_run, prune=prune, request_id=request_id or _new_id())
         return await self._masters.call(lambda link: link.cron.ApplyJobs, request)
 
     async def delete_job(self, job_id: str, *, request_id: str = "") -> cron_pb2.DeleteJobResponse:

@@ -90,9 +90,7 @@ class AsyncStateClient:
 
     # Reading
 
-    async def get(
-        self, user: str, key: str, *, stale: bool = False, timeout_s: float | None = None
-    ) -> Entry | None:
+    async def get(self, user: str, key: str, *, stale: bool = False, timeout_s: float | None = None) -> Entry | None:
         """One key of a user; None when it does not exist.
 
         >>> entry = await state.get("ann", "name")

@@ -1,8 +1,8 @@
 """The state client for programs without an event loop: the methods of AsyncStateClient, each waiting for its answer.
 
-    with StateClient(["127.0.0.1:7101"], credentials=who) as state:
-        state.put("ann", "name", b"Ann")
-        entry = state.get("ann", "name")
+with StateClient(["127.0.0.1:7101"], credentials=who) as state:
+    state.put("ann", "name", b"Ann")
+    entry = state.get("ann", "name")
 """
 
 from __future__ import annotations
@@ -68,9 +68,7 @@ class StateClient:
         """Some keys of a user, as of one moment; those that do not exist are left out."""
         return self._calls.run(self._client.get_many(user, keys, stale=stale, timeout_s=timeout_s))
 
-    def read(
-        self, user: str, keys: Sequence[str], *, stale: bool = False, timeout_s: float | None = None
-    ) -> Entries:
+    def read(self, user: str, keys: Sequence[str], *, stale: bool = False, timeout_s: float | None = None) -> Entries:
         """Some keys of a user, 1,000 at most, as of one moment; `stale` lets any replica answer, with the age."""
         return self._calls.run(self._client.read(user, keys, stale=stale, timeout_s=timeout_s))
 

@@ -88,9 +88,7 @@ def _fields(settings: object) -> list[tuple[str, object]]:
     ]
 
 
-def _options(
-    settings: object, like: object | None, names: Collection[str] | None = None
-) -> list[tuple[str, object]]:
+def _options(settings: object, like: object | None, names: Collection[str] | None = None) -> list[tuple[str, object]]:
     """Keys and values, without those that `like` has too; of the fields with these names, when they are given."""
     options: list[tuple[str, object]] = []
     fields = _fields(settings) if names is None else [(name, getattr(settings, name)) for name in names]

@@ -182,9 +182,7 @@ def build_assignment(state: State, node_id: str, index: AssignmentIndex | None =
     others = {name for shard in shards for name in shard.replicas} - {node_id}
     assignment = session_pb2.Assignment(
         generation=state.index,
-        peers=[
-            session_pb2.Peer(node_id=name, grpc_address=state.nodes[name].grpc_address) for name in sorted(others)
-        ],
+        peers=[session_pb2.Peer(node_id=name, grpc_address=state.nodes[name].grpc_address) for name in sorted(others)],
         copy_bytes_per_s=state.settings.copy_bytes_per_s,
         jobs=[
             session_pb2.JobAssignment(job_id=job_id, rank=_rank(state.jobs[job_id], node_id))

@@ -86,9 +86,7 @@ class Figures:
             if before.bytes_per_s:
                 rows_per_s = SMOOTHING * rows_per_s + (1 - SMOOTHING) * before.rows_per_s
                 bytes_per_s = SMOOTHING * bytes_per_s + (1 - SMOOTHING) * before.bytes_per_s
-            self._copies[figure.shard_id] = _Copy(
-                now, figure.copied_rows, figure.copied_bytes, rows_per_s, bytes_per_s
-            )
+            self._copies[figure.shard_id] = _Copy(now, figure.copied_rows, figure.copied_bytes, rows_per_s, bytes_per_s)
 
     def of(self, shard: Shard) -> session_pb2.ShardFigure | None:
         """What the shard's primary said last; None when it has said nothing under this leader."""

@@ -243,9 +243,7 @@ class MoveControl:
             return f"the last copy, on {shard.primary}, is lost"
         return (said.reason or "its target gets no further") if move.target in said.lagging else ""
 
-    def _abort_copy(
-        self, now: Monotonic, move: Move, shard: Shard, is_late: bool
-    ) -> command_pb2.Command | None:
+    def _abort_copy(self, now: Monotonic, move: Move, shard: Shard, is_late: bool) -> command_pb2.Command | None:
         """Rolls a copy back that takes too long, or whose reason has gone."""
         if is_late:
             return _abort(move, f"copying took longer than {self._settings.copy_deadline_s:g} s")

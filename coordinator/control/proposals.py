@@ -75,9 +75,7 @@ class Proposals:
         rest = self._rests.get(subject)
         return rest is None or now >= rest.until or 0 < rest.index <= index
 
-    def propose(
-        self, now: Monotonic, index: int, subject: str, command: command_pb2.Command
-    ) -> tuple[Propose, ...]:
+    def propose(self, now: Monotonic, index: int, subject: str, command: command_pb2.Command) -> tuple[Propose, ...]:
         """The action that proposes the command, with its cause filled in; none while the subject is not free."""
         if not self.is_free(now, index, subject):
             return ()
@@ -121,9 +119,7 @@ class Proposals:
         self._rests.pop(subject, None)
 
 
-def _read(
-    subject: str, result: command_pb2.CommandResult | None, error: CoordinatorError | None
-) -> Ended:
+def _read(subject: str, result: command_pb2.CommandResult | None, error: CoordinatorError | None) -> Ended:
     if error is not None or result is None:
         definite = error is not None and error.DEFINITE
         return Ended(subject, Outcome.NOT_APPLIED if definite else Outcome.UNKNOWN, str(error or "no result"))

@@ -58,8 +58,7 @@ class ReshapeControl:
         large = sorted(
             (-users, shard.id, self._bytes(shard) >> 20)
             for shard in self._state.shards.values()
-            if self._bytes(shard) > RESHAPE_BYTES_MAX
-            and (users := self._users(shard) or 0) > self._settings.users_max
+            if self._bytes(shard) > RESHAPE_BYTES_MAX and (users := self._users(shard) or 0) > self._settings.users_max
         )
         if not large:
             return ()

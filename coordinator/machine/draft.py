@@ -105,9 +105,7 @@ class Draft:
 
     def record(self, kind: str, subject: str | int, message: str) -> None:
         """Adds a line to the story."""
-        line = LogRecord(
-            self.next_event_sequence, self.index, self.time_ms, kind, str(subject), message, self.cause
-        )
+        line = LogRecord(self.next_event_sequence, self.index, self.time_ms, kind, str(subject), message, self.cause)
         self.records.append(line)
         self.events = self.events.set(line.sequence, line)
         self.next_event_sequence += 1

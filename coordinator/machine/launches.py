@@ -201,9 +201,7 @@ def record_no_launch(draft: Draft, command: command_pb2.RecordNoLaunch) -> None:
 def _require_attempt(draft: Draft, job_id: str, scheduled_at_ms: int, attempt: int) -> Launch:
     launch = draft.launches.get((job_id, WallMs(scheduled_at_ms)))
     if launch is None:
-        raise Refused(
-            RefusalReason.NOT_FOUND, f"there is no launch of job {job_id!r} at {_show_time(scheduled_at_ms)}"
-        )
+        raise Refused(RefusalReason.NOT_FOUND, f"there is no launch of job {job_id!r} at {_show_time(scheduled_at_ms)}")
     if launch.state.has_ended:
         raise Refused(
             RefusalReason.STALE,
@@ -306,9 +304,7 @@ def decline_launch(draft: Draft, command: command_pb2.DeclineLaunch) -> None:
         _cancel_waiting(draft, declined, reason)
     elif command.next_worker:
         draft.node(command.next_worker)
-        draft.put_launch(
-            replace(launch, attempt=launch.attempt + 1, worker=command.next_worker, reason=command.reason)
-        )
+        draft.put_launch(replace(launch, attempt=launch.attempt + 1, worker=command.next_worker, reason=command.reason))
     else:
         draft.put_launch(declined)
 

@@ -18,9 +18,7 @@ KEPT_S_MAX = 3660 * 86_400
 
 def _check_settings(settings: ClusterSettings) -> None:
     if not 1 <= settings.replicas <= REPLICAS_MAX:
-        raise Refused(
-            RefusalReason.INVALID, f"replicas = {settings.replicas} is out of range; use 1 to {REPLICAS_MAX}"
-        )
+        raise Refused(RefusalReason.INVALID, f"replicas = {settings.replicas} is out of range; use 1 to {REPLICAS_MAX}")
     if not 1 <= settings.launches_kept <= 100_000:
         raise Refused(
             RefusalReason.INVALID, f"launches_kept = {settings.launches_kept} is out of range; use 1 to 100000"

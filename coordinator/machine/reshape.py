@@ -62,9 +62,7 @@ def merge_shards(draft: Draft, command: command_pb2.MergeShards) -> None:
         unformed = upper if lower.is_formed else lower
         raise precondition(f"shard {unformed.id} is still being made; wait for that")
     if lower.is_formed:
-        move = Move(
-            draft.next_move_id, lower.id, "", "", MoveKind.MERGE, MovePhase.CEDING, other_shard_id=upper.id
-        )
+        move = Move(draft.next_move_id, lower.id, "", "", MoveKind.MERGE, MovePhase.CEDING, other_shard_id=upper.id)
         _start(draft, move, command.reason)
     else:
         _join(draft, lower, upper, ())

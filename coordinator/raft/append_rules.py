@@ -14,9 +14,7 @@ from coordinator.raft.frames import Message, ProtocolViolation
 from coordinator.raft.journal import Journal
 
 
-def adjust_append(
-    message: Message, journal: Journal, commit_index: int, leader_id: str
-) -> None:
+def adjust_append(message: Message, journal: Journal, commit_index: int, leader_id: str) -> None:
     """Changes a leader's append to what this follower may take in.
 
     Raises ProtocolViolation for one that no sound leader sends, Damaged when the leader lacks what was committed.

@@ -103,9 +103,7 @@ class ClockDuty:
         connected = {str(node.id): node for node in self._others if self._engine.isNodeConnected(node)}
         verdicts = self.clocks.verdicts(at_s)
         good = [
-            id
-            for id, verdict in verdicts.items()
-            if id in connected and not verdict.refuses and self._may_speak(id)
+            id for id, verdict in verdicts.items() if id in connected and not verdict.refuses and self._may_speak(id)
         ]
         return sorted(good, key=lambda id: -self._engine.match_index(connected[id]))
 

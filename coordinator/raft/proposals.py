@@ -193,7 +193,6 @@ class Proposals:
         finally:
             self._barrier_runner = None
 
-
     async def _commit_barrier(self) -> None:
         """Commits one. Where nobody knows what became of it another one does as well: it changes nothing."""
         barrier = command_pb2.Command(cause="barrier", barrier=command_pb2.Barrier())

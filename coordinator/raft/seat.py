@@ -29,9 +29,7 @@ log = logging.getLogger(__name__)
 class Seat:
     """One master's seat, from the start of its process to the end."""
 
-    def __init__(
-        self, transport: PeerTransport, identity: Identity, machine: Machine, settings: RaftSettings
-    ) -> None:
+    def __init__(self, transport: PeerTransport, identity: Identity, machine: Machine, settings: RaftSettings) -> None:
         self.identity = identity
         self._settings = settings
         self._transport = transport

@@ -75,9 +75,7 @@ class _Admission:
 class Voters:
     """What one master knows of whose word counts. `disk_of(id)` names the disk that a connected peer said it has."""
 
-    def __init__(
-        self, self_id: str, membership: Membership, journal: Journal, disk_of: Callable[[str], str]
-    ) -> None:
+    def __init__(self, self_id: str, membership: Membership, journal: Journal, disk_of: Callable[[str], str]) -> None:
         self.is_voter = membership.is_voter
         """True when this master's own disk was founded or admitted."""
         self._self_id = self_id

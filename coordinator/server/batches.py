@@ -17,9 +17,7 @@ FRAMING_BYTES = 16
 """What a command costs in a batch beside its own bytes, at most: a tag and two lengths."""
 
 
-def batches(
-    commands: Sequence[command_pb2.Command], bytes_max: int
-) -> Iterator[tuple[command_pb2.Command, int]]:
+def batches(commands: Sequence[command_pb2.Command], bytes_max: int) -> Iterator[tuple[command_pb2.Command, int]]:
     """The commands as few log entries of at most `bytes_max` bytes, each with the number of commands in it.
 
     A command that is alone stays as it is, also when it is too large: whoever proposes it says so.

@@ -192,6 +192,4 @@ class ClusterMasters:
             software_version=__version__,
         )
         data = await asyncio.to_thread(encode_backup, header, state, encode_gently)
-        return data, cluster_pb2.BackupResponse(
-            file_bytes=len(data), index=state.index, cluster_id=state.cluster_id
-        )
+        return data, cluster_pb2.BackupResponse(file_bytes=len(data), index=state.index, cluster_id=state.cluster_id)

@@ -124,9 +124,7 @@ class MasterContext:
                 raise Refused(RefusalReason(result.refusal.code), result.refusal.message)
         return [result.applied for result in results]
 
-    async def _propose(
-        self, entry: command_pb2.Command, count: int, call: Call
-    ) -> list[command_pb2.CommandResult]:
+    async def _propose(self, entry: command_pb2.Command, count: int, call: Call) -> list[command_pb2.CommandResult]:
         failure: CoordinatorError | None = None
         results: list[command_pb2.CommandResult | None] = [None] * count
         try:

@@ -139,9 +139,7 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
         await self._master.submit(command, request.request_id, context)
         return cron_pb2.DeleteJobResponse()
 
-    async def SetJobPaused(
-        self, request: cron_pb2.SetJobPausedRequest, context: Call
-    ) -> cron_pb2.SetJobPausedResponse:
+    async def SetJobPaused(self, request: cron_pb2.SetJobPausedRequest, context: Call) -> cron_pb2.SetJobPausedResponse:
         """Pauses or resumes a job; what was due during the pause is not launched, but recorded after it."""
         paused = command_pb2.SetJobPaused(job_id=_required(request.job_id), paused=request.paused)
         await self._master.submit(command_pb2.Command(set_job_paused=paused), request.request_id, context)
@@ -156,9 +154,7 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
             raise Refused(
                 RefusalReason.PRECONDITION, f"no worker can run job {job.id!r} now: {why_none_serves(state, job)}"
             )
-        commit = command_pb2.CommitLaunch(
-            job_id=job.id, worker=workers[0], trigger=types_pb2.LAUNCH_TRIGGER_MANUAL
-        )
+        commit = command_pb2.CommitLaunch(job_id=job.id, worker=workers[0], trigger=types_pb2.LAUNCH_TRIGGER_MANUAL)
         applied = await self._master.submit(command_pb2.Command(commit_launch=commit), request.request_id, context)
         return cron_pb2.TriggerJobResponse(scheduled_at_unix_ms=applied.scheduled_at_unix_ms)
 
@@ -200,9 +196,7 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
         told = [state.launches.get((job.id, scheduled_at_ms)) for scheduled_at_ms in times]
         return cron_pb2.CancelLaunchesResponse(launches=[launch_to_proto(item) for item in told if item])
 
-    async def ListLaunches(
-        self, request: cron_pb2.ListLaunchesRequest, context: Call
-    ) -> cron_pb2.ListLaunchesResponse:
+    async def ListLaunches(self, request: cron_pb2.ListLaunchesRequest, context: Call) -> cron_pb2.ListLaunchesResponse:
         """The launches that are kept, the latest scheduled time first."""
         if request.latest > LATEST_MAX:
             raise InvalidRequest(f"latest = {request.latest}; at most {LATEST_MAX} launches are told at once")
@@ -275,9 +269,7 @@ def _checked_specs(request: cron_pb2.ApplyJobsRequest) -> list[CronJobSpec]:
 def _changes(before: CronJobSpec | None, after: CronJobSpec) -> Iterator[cron_pb2.JobFieldChange]:
     """What differs, field by field; of a new job what it says beyond the defaults."""
     for field, old, new in changed_options(before or CronJobSpec(id=after.id, schedule=""), after):
-        yield cron_pb2.JobFieldChange(
-            job_id=after.id, field=field, before=old if before is not None else "", after=new
-        )
+        yield cron_pb2.JobFieldChange(job_id=after.id, field=field, before=old if before is not None else "", after=new)
 
 
 async def _next_times(state: State, job: CronJob, wall_ms: WallMs, count: int) -> list[WallMs]:
@@ -296,9 +288,7 @@ async def _next_times(state: State, job: CronJob, wall_ms: WallMs, count: int) -
     return found
 
 
-def _view(
-    state: State, job: CronJob, wall_ms: WallMs, next_ms: Sequence[WallMs], count: int
-) -> cron_pb2.CronJobView:
+def _view(state: State, job: CronJob, wall_ms: WallMs, next_ms: Sequence[WallMs], count: int) -> cron_pb2.CronJobView:
     view = cron_pb2.CronJobView(job=job_to_proto(job), next_unix_ms=next_ms)
     starved_ms = _starved_since(state, job, wall_ms)
     if starved_ms is not None:

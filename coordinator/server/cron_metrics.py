@@ -42,9 +42,7 @@ RETRIED = (LaunchState.LOST, LaunchState.FAILED, LaunchState.TIMED_OUT)
 class CronMetrics(Collector):
     """The figures of cron at one master."""
 
-    def __init__(
-        self, registry: CollectorRegistry, state: Callable[[], State], is_leading: Callable[[], bool]
-    ) -> None:
+    def __init__(self, registry: CollectorRegistry, state: Callable[[], State], is_leading: Callable[[], bool]) -> None:
         """`is_leading` is true from when this master's controllers run until its leadership ends."""
         self._state = state
         self._is_leading = is_leading

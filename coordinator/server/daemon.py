@@ -105,9 +105,7 @@ class Master:
         self._driver = LeaderDriver(
             master=self._master, hub=self._hub, discovery=self._discovery, on_fatal=self._on_fatal
         )
-        cron_metrics = CronMetrics(
-            self._metrics.registry, lambda: self._raft.state, lambda: self._driver.is_running
-        )
+        cron_metrics = CronMetrics(self._metrics.registry, lambda: self._raft.state, lambda: self._driver.is_running)
         self._raft.on_transition(cron_metrics.on_transition)
         self._http = HttpServer(self._settings.http_address, self._health_document, self._metrics.registry)
         self._health = health.aio.HealthServicer()
@@ -246,9 +244,7 @@ class Master:
             discovery=self._config.discovery.backend,
         )
         machine = health_view.read_machine(Path(self._config.data_directory))
-        return health_view.health_document(
-            view, self._raft.status(), self._raft.state, machine, self._clock.wall_ms()
-        )
+        return health_view.health_document(view, self._raft.status(), self._raft.state, machine, self._clock.wall_ms())
 
     async def _watch(self) -> None:
         """Keeps the health service and discovery in step with where this master stands."""

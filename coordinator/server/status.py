@@ -187,9 +187,7 @@ def _shard_problems(state: State) -> list[str]:
     never_assigned = [shard for shard in shards if not shard.in_sync]
     quarantined = [shard for shard in shards if shard.quarantine]
     unformed = [shard for shard in shards if shard.in_sync and not shard.is_formed and not is_unavailable(shard, state)]
-    unavailable = [
-        shard for shard in shards if shard.in_sync and not shard.quarantine and is_unavailable(shard, state)
-    ]
+    unavailable = [shard for shard in shards if shard.in_sync and not shard.quarantine and is_unavailable(shard, state)]
     short = [shard for shard in shards if shard.in_sync and is_short(shard, state)]
     found = []
     if never_assigned:

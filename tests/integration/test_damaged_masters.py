@@ -61,9 +61,12 @@ def may_start(cluster: LocalCluster, what: str, made: list[str]) -> bool:
     if what != "the snapshot":
         return False
     process = cluster.process("m3")
-    return wait_until(
-        lambda: "ended" if process.process_id is None else "whole" if holds(cluster, "m3", made) else "", 20.0, what
-    ) == "whole"
+    return (
+        wait_until(
+            lambda: "ended" if process.process_id is None else "whole" if holds(cluster, "m3", made) else "", 20.0, what
+        )
+        == "whole"
+    )
 
 
 def test_a_damaged_master_is_refused_and_the_others_go_on(tmp_path: Path) -> None:

@@ -371,5 +371,3 @@ async def test_a_message_above_the_limit_is_refused(cluster: LocalCluster) -> No
         assert await ask(channel, method, huge) is grpc.StatusCode.RESOURCE_EXHAUSTED
         small = cluster_pb2.LocateKeysRequest(keys=["x"]).SerializeToString()
         assert await ask(channel, method, small) is grpc.StatusCode.OK
-
-

@@ -232,6 +232,7 @@ def test_health_is_told_over_http_and_grpc(cluster: LocalCluster) -> None:
 
     serving, not_serving = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
     wait_until(lambda: grpc_health() == serving, 10.0, "m3 is serving")
+
     def figures_of(master: MasterSettings) -> str:
         with urllib.request.urlopen(f"http://{master.http_address}/metrics", timeout=5) as response:
             text: str = response.read().decode()

@@ -86,8 +86,7 @@ def test_a_lost_disk_is_replaced(tmp_path: Path, capsys: pytest.CaptureFixture[s
         cluster.start([lost])
         logs = [cluster.process(one).log for one in cluster.master_ids if one != lost]
         wait_until(
-            lambda: any("was replaced by" in log.read_text() for log in logs)
-            or cluster.process(lost).exit_status == 1,
+            lambda: any("was replaced by" in log.read_text() for log in logs) or cluster.process(lost).exit_status == 1,
             20.0,
             "the replaced disk is refused",
         )
@@ -100,9 +99,7 @@ def test_a_master_moves_to_another_address(tmp_path: Path, capsys: pytest.Captur
         lost = follower_of(cluster)
         lose_disk(cluster, lost)
         moved = f"127.0.0.1:{free_ports(1)[0]}"
-        masters = tuple(
-            replace(one, peer_address=moved) if one.id == lost else one for one in cluster.config.masters
-        )
+        masters = tuple(replace(one, peer_address=moved) if one.id == lost else one for one in cluster.config.masters)
         elsewhere = tmp_path / "elsewhere.toml"
         elsewhere.write_text(render(replace(cluster.config, masters=masters)))
         cluster.process(lost).config = elsewhere

@@ -43,9 +43,7 @@ def entry(
     shard = types_pb2.Shard(id=shard_id, lo=0, hi=0, epoch=epoch, primary="w2", in_sync=["w2"], joining=["w1"])
     if role == PRIMARY:
         shard = types_pb2.Shard(id=shard_id, lo=0, hi=0, epoch=epoch, primary="w1", in_sync=["w1"])
-    return session_pb2.ShardAssignment(
-        shard=shard, role=role, cede_to=cede_to, formed=bool(cede_to)
-    )
+    return session_pb2.ShardAssignment(shard=shard, role=role, cede_to=cede_to, formed=bool(cede_to))
 
 
 def make_config(directory: Path, *masters: PlayedMaster) -> ClusterConfig:

@@ -92,9 +92,7 @@ def test_somebody_may_lead(
 
 
 @settings(max_examples=300, deadline=None)
-@given(
-    st.lists(st.floats(-MAX_S / 2 + 0.1, MAX_S / 2 - 0.1), min_size=1, max_size=5), st.lists(messages, max_size=60)
-)
+@given(st.lists(st.floats(-MAX_S / 2 + 0.1, MAX_S / 2 - 0.1), min_size=1, max_size=5), st.lists(messages, max_size=60))
 def test_a_slow_network_makes_nobody_refuse(fleet: list[float], story: list[tuple[int, int, float, bool]]) -> None:
     """Shows that masters whose clocks are close never refuse, whatever the delays, and whoever has heard whom."""
     played = Fleet(fleet)

@@ -51,9 +51,7 @@ commands = st.one_of(
     st.builds(
         lambda name, address: (
             "register_node",
-            command_pb2.RegisterNode(
-                node=types_pb2.Node(id=name, incarnation="1", weight=1.0, grpc_address=address)
-            ),
+            command_pb2.RegisterNode(node=types_pb2.Node(id=name, incarnation="1", weight=1.0, grpc_address=address)),
         ),
         names,
         st.sampled_from(["x:1", "y:1"]),

@@ -102,9 +102,7 @@ def make_directory(directory: Path, *, is_clean: bool) -> Path:
     return directory
 
 
-WHOLE = Found(
-    apply_all(State(), [entry(index) for index in range(1, ENTRIES + 1)]), entry(ENTRIES), 5, "m3"
-)
+WHOLE = Found(apply_all(State(), [entry(index) for index in range(1, ENTRIES + 1)]), entry(ENTRIES), 5, "m3")
 """What an undamaged directory holds."""
 
 

@@ -97,7 +97,7 @@ MESSAGES: dict[str, SearchStrategy[Any]] = {
 }  # fmt: skip
 
 
-signed = st.one_of(st.integers(-2**63, 2**63 - 1), st.sampled_from((0, 2**63 - 1, -(2**63))))
+signed = st.one_of(st.integers(-(2**63), 2**63 - 1), st.sampled_from((0, 2**63 - 1, -(2**63))))
 # Virtual time begins at 1,000 s, so some of these are echoes that may be believed.
 echoes = st.one_of(numbers, st.integers(1_000_000_000, 1_002_000_000))
 readings = st.builds(

@@ -122,9 +122,7 @@ class World(raft_world.World):
             users_max=plan.users_max,
             merge_below_users=plan.merge_below_users,
         )
-        self.config = ClusterConfig(
-            name="sim", raft=self.settings, session=SESSION, placement=placement, moves=MOVES
-        )
+        self.config = ClusterConfig(name="sim", raft=self.settings, session=SESSION, placement=placement, moves=MOVES)
         self.workers = WorkerSide(self, plan, protections)
         self.net = self.workers.net
         self.acknowledged: dict[str, int] = {}

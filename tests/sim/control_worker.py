@@ -213,19 +213,13 @@ class FakeWorker:
         if is_primary and (entry.cede_to or entry.seal) and self.cedes:
             progress = session_pb2.REPLICA_PROGRESS_CEDED
         caught_up = [name for name in shard.joining if (shard.id, shard.epoch, name) in self.caught_up]
-        return session_pb2.ReplicaReport(
-            shard_id=shard.id, epoch=shard.epoch, progress=progress, caught_up=caught_up
-        )
+        return session_pb2.ReplicaReport(shard_id=shard.id, epoch=shard.epoch, progress=progress, caught_up=caught_up)
 
     def _report_all(self) -> None:
         self._report(list(self.held.values()))
 
     def _report(self, entries: list[session_pb2.ShardAssignment]) -> None:
-        reports = tuple(
-            self._said(entry)
-            for entry in entries
-            if self.held.get(entry.shard.id) == entry
-        )
+        reports = tuple(self._said(entry) for entry in entries if self.held.get(entry.shard.id) == entry)
         if reports and self.is_welcome and not self.is_silent:
             self.world.report(self, interface.ReplicasReported(self.session, self.id, reports))
 

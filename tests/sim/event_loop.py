@@ -224,4 +224,3 @@ class SimLoop:
             endpoint.close()
             raise
         return endpoint, protocol
-

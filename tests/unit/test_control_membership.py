@@ -367,7 +367,5 @@ def test_nothing_happens_before_the_cluster_exists() -> None:
         needs_discovery=False,
     )
     assert driver.tell(SessionOpened(1, hello("w1"))) == []
-    bootstrap = command_pb2.BootstrapCluster(
-        cluster_id="c1", shards=1, settings=types_pb2.Settings(replicas=1)
-    )
+    bootstrap = command_pb2.BootstrapCluster(cluster_id="c1", shards=1, settings=types_pb2.Settings(replicas=1))
     assert operations(driver.run(bootstrap_cluster=bootstrap)) == ["register_node"]

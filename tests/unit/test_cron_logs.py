@@ -113,9 +113,7 @@ class _Attempts(RunOutputReader):
     ) -> AsyncGenerator[launch_pb2.ReadOutputResponse, None]:
         if (worker_id, request.attempt) not in self._printed:
             raise Refused(RefusalReason.NOT_FOUND, f"{worker_id} does not know it")
-        yield launch_pb2.ReadOutputResponse(
-            attempt=request.attempt, data=self._printed[(worker_id, request.attempt)]
-        )
+        yield launch_pb2.ReadOutputResponse(attempt=request.attempt, data=self._printed[(worker_id, request.attempt)])
 
 
 async def test_a_quiet_run_is_followed_across_connections_that_break_hours_apart(

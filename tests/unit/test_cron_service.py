@@ -150,9 +150,7 @@ async def test_apply_tells_each_field_that_changes(service: CronService) -> None
     assert await told(second) == []
 
 
-async def test_prune_forgets_what_was_applied_before_and_nothing_else(
-    service: CronService, master: OneMaster
-) -> None:
+async def test_prune_forgets_what_was_applied_before_and_nothing_else(service: CronService, master: OneMaster) -> None:
     """With prune the API's jobs that are not named are told and deleted; those of the configuration stay."""
     in_file = CronJobSpec(id="edited", schedule="0 * * * *", command=("true",))
     master.config = ClusterConfig(cron=CronSettings(jobs=(in_file,)))
@@ -226,9 +224,7 @@ async def test_what_was_declined_and_never_started_did_not_run(service: CronServ
             job_id="tick", scheduled_at_unix_ms=at, worker="w1", trigger=types_pb2.LAUNCH_TRIGGER_SCHEDULE
         )
         await master.run(commit_launch=commit)
-    fields: list[dict[str, Any]] = [
-        {"job_id": "tick", "scheduled_at_unix_ms": at, "reason": "why"} for at in times
-    ]
+    fields: list[dict[str, Any]] = [{"job_id": "tick", "scheduled_at_unix_ms": at, "reason": "why"} for at in times]
     await master.run(cancel_launch=command_pb2.CancelLaunch(**fields[2]))  # It is told to stop before it declines.
     for of_launch in fields[:3]:
         await master.run(decline_launch=command_pb2.DeclineLaunch(**of_launch, attempt=1))
@@ -316,9 +312,7 @@ async def test_what_is_not_due_yet_is_cancelled_only_by_its_name(service: CronSe
     with pytest.raises(Refused, match="no launch that runs or waits"):
         await service.CancelLaunches(cron_pb2.CancelLaunchesRequest(job_id="tick"), CALL)
     await master.run(
-        commit_launch=command_pb2.CommitLaunch(
-            job_id="tick", worker="w1", trigger=types_pb2.LAUNCH_TRIGGER_MANUAL
-        )
+        commit_launch=command_pb2.CommitLaunch(job_id="tick", worker="w1", trigger=types_pb2.LAUNCH_TRIGGER_MANUAL)
     )
     master.clock.step_wall(-0.02)
     [by_hand] = (await service.CancelLaunches(cron_pb2.CancelLaunchesRequest(job_id="tick"), CALL)).launches
@@ -370,10 +364,10 @@ async def test_one_bad_job_stops_all_and_every_fault_is_named(service: CronServi
         )
     text = str(refused.value)
     for words in (
-        'job \'bad\': time_zone = "Mars/Olympus" is not an IANA time zone',
+        "job 'bad': time_zone = \"Mars/Olympus\" is not an IANA time zone",
         "job 'bad': timeout_s = -1",
-        'job \'worse\': the job "worse" has both command and python',
-        'job \'bad\': schedule = "* * * *" is not a cron expression',
+        "job 'worse': the job \"worse\" has both command and python",
+        "job 'bad': schedule = \"* * * *\" is not a cron expression",
         "job 'good': it is defined twice",
     ):
         assert words in text
@@ -388,9 +382,7 @@ async def test_lists_jobs_with_their_next_times_and_latest_launch(service: CronS
     await service.SetJobPaused(cron_pb2.SetJobPausedRequest(job_id="b", paused=True), CALL)
     triggered = await service.TriggerJob(cron_pb2.TriggerJobRequest(job_id="b"), CALL)
     master.reads.clear()
-    response = await service.ListJobs(
-        cron_pb2.ListJobsRequest(next=2, consistency=cluster_pb2.CONSISTENCY_STALE), CALL
-    )
+    response = await service.ListJobs(cron_pb2.ListJobsRequest(next=2, consistency=cluster_pb2.CONSISTENCY_STALE), CALL)
     assert master.reads == [cluster_pb2.CONSISTENCY_STALE]
     first, second = response.jobs
     assert [first.job.spec.id, second.job.spec.id] == ["a", "b"]

@@ -218,9 +218,7 @@ async def test_all_together_are_bounded_and_the_oldest_go_first(tmp_path: Path) 
     await desk.launcher.stop()
     names = {LaunchKey("tick", at, 1).file_name for at in (1, 5, 6)}
     assert {path.name for path in (tmp_path / "data" / "runs").iterdir()} == names
-    outputs = LaunchOutputs(
-        tmp_path / "data", run_bytes_max=1_000, all_bytes_max=2 * BLOCK_BYTES, tail_bytes_max=10
-    )
+    outputs = LaunchOutputs(tmp_path / "data", run_bytes_max=1_000, all_bytes_max=2 * BLOCK_BYTES, tail_bytes_max=10)
     await outputs.start()
     assert outputs.bytes_kept == 2 * BLOCK_BYTES
     await outputs.close()

@@ -304,9 +304,7 @@ def test_a_surplus_copy_is_removed_and_never_the_primary() -> None:
     """Shows that only a copy that is not primary and not the last can be given up."""
     driver = cluster()
     promote(driver, driver.start_move(1, "", "c", REPAIR))
-    primary = command_pb2.StartMove(
-        shard_id=1, source="a", kind=SURPLUS, expected_epoch=driver.shard(1).epoch
-    )
+    primary = command_pb2.StartMove(shard_id=1, source="a", kind=SURPLUS, expected_epoch=driver.shard(1).epoch)
     assert "transfer" in driver.refuse(start_move=primary).message
     remove(driver, driver.start_move(1, "b", "", SURPLUS))
     assert driver.shard(1).in_sync == ("a", "c")

@@ -192,9 +192,7 @@ def test_a_manual_launch_is_due_when_it_is_committed() -> None:
     at = driver.accept(commit_launch=manual).result.applied.scheduled_at_unix_ms
     launch = launch_at(driver, at)
     assert launch.due_ms == launch.committed_ms == driver.time_ms
-    start = command_pb2.StartLaunch(
-        job_id="j", scheduled_at_unix_ms=at, attempt=1, started_unix_ms=driver.time_ms + 30
-    )
+    start = command_pb2.StartLaunch(job_id="j", scheduled_at_unix_ms=at, attempt=1, started_unix_ms=driver.time_ms + 30)
     assert launch.lateness_ms is None
     driver.accept(start_launch=start)
     assert launch_at(driver, at).lateness_ms == 30
@@ -210,9 +208,7 @@ def test_lateness_is_that_of_the_first_start() -> None:
     assert launch_at(driver, at).lateness_ms == 250
     driver.accept(assign_launch=assign(at, 1, "b"))
     driver.accept(
-        start_launch=command_pb2.StartLaunch(
-            job_id="j", scheduled_at_unix_ms=at, attempt=2, started_unix_ms=at + 6_000
-        )
+        start_launch=command_pb2.StartLaunch(job_id="j", scheduled_at_unix_ms=at, attempt=2, started_unix_ms=at + 6_000)
     )
     assert launch_at(driver, at).lateness_ms == 250
 

@@ -82,9 +82,7 @@ def test_a_daemon_is_known_by_its_file_however_that_was_named(tmp_path: Path) ->
     for config in configs:
         config.parent.mkdir()
     command = [sys.executable, str(script), "--config", "cluster.toml", "--id", "w1"]
-    with subprocess.Popen(
-        command, cwd=configs[0].parent, stdin=subprocess.PIPE, stdout=subprocess.PIPE
-    ) as process:
+    with subprocess.Popen(command, cwd=configs[0].parent, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         process.stdout.readline()
         assert [list(running_with(config)) for config in configs] == [[(process.pid, "w1")], []]

@@ -71,9 +71,7 @@ def worker() -> Worker:
 
 def test_everything_that_an_assignment_says_is_handed_on(worker: Worker) -> None:
     """A line becomes a view with all its fields; peers and the copy rate stand beside."""
-    shard = types_pb2.Shard(
-        id=7, lo=5, hi=9, epoch=3, primary="w1", in_sync=["w1", "w2"], joining=["w3"]
-    )
+    shard = types_pb2.Shard(id=7, lo=5, hi=9, epoch=3, primary="w1", in_sync=["w1", "w2"], joining=["w3"])
     line = session_pb2.ShardAssignment(
         shard=shard, role=PRIMARY, cede_to="w2", move_id=4, seal=True, parents=[1, 2], formed=True
     )

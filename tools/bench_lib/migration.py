@@ -150,9 +150,7 @@ def _run_ours(
             system.close()
 
 
-async def _measure_ours(
-    emit: Emit, system: OurSystem, size: Size, writes_per_s: float, params: Params
-) -> None:
+async def _measure_ours(emit: Emit, system: OurSystem, size: Size, writes_per_s: float, params: Params) -> None:
     store, watching, ledger = system.store(), system.store(), Ledger()
     addresses = [master.grpc_address for master in system.cluster.config.masters]
     try:
@@ -233,9 +231,7 @@ async def _users_by_shard(client: AsyncClusterClient, first: int, count: int) ->
     return {place.shard_id: place.key for place in (await client.locate_keys(users)).locations}
 
 
-async def _measure_redis(
-    emit: Emit, system: RedisSystem, size: Size, writes_per_s: float, params: Params
-) -> None:
+async def _measure_redis(emit: Emit, system: RedisSystem, size: Size, writes_per_s: float, params: Params) -> None:
     store, ledger = system.store(), Ledger()
     try:
         await fill(store, ledger, size.numbers)

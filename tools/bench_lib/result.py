@@ -51,9 +51,7 @@ class Emit(Protocol):
     ) -> None: ...
 
 
-def emit_quantiles(
-    emit: Emit, system: str, metric: str, unit: str, params: Params, samples: Sequence[float]
-) -> None:
+def emit_quantiles(emit: Emit, system: str, metric: str, unit: str, params: Params, samples: Sequence[float]) -> None:
     """The median and the 99th percentile of the samples."""
     ordered = sorted(samples)
     last = ordered[min(len(ordered) - 1, int(len(ordered) * 0.99))]

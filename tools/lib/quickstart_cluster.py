@@ -173,9 +173,7 @@ class QuickstartCluster:
         active, replicas = self.active(), self.config.placement.replicas
         shards = self.shards()
         return bool(shards) and all(
-            shard.formed
-            and shard.primary in active
-            and len(set(shard.in_sync) & active) >= min(replicas, len(active))
+            shard.formed and shard.primary in active and len(set(shard.in_sync) & active) >= min(replicas, len(active))
             for shard in shards
         )
 

@@ -50,7 +50,7 @@ CHECKS = (
     Step("ruff", (sys.executable, "-m", "ruff", "check", ".")),
     Step("mypy --strict", (sys.executable, "-m", "mypy")),
     Step("generated code", (sys.executable, "-m", "tools.lib.generate", "--check")),
-    Step("sizes", (sys.executable, "-m", "tools.lib.tidy")),
+    Step("ruff format", (sys.executable, "-m", "ruff", "format", "--check", ".")),
 )
 
 
@@ -80,7 +80,7 @@ def main(arguments: list[str]) -> int:
         prog="tools/test", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     which = parser.add_mutually_exclusive_group()
-    which.add_argument("--checks", action="store_true", help="only the checks: ruff, mypy, generated code, sizes")
+    which.add_argument("--checks", action="store_true", help="only the checks: ruff, mypy, generated code")
     which.add_argument("--tests", action="store_true", help="only the tests")
     options, rest = parser.parse_known_args(arguments)
     # The environment's own programs first: the tests start `coordinator`, `worker-agent` and `clusterctl` by name.
