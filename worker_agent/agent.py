@@ -29,34 +29,34 @@ from typing import Any
 
 from coordinator import __version__
 from coordinator.api.v1 import session_pb2, types_pb2
-from coordinator.config import ClusterConfig, WorkerSettings
+from coordinator.config.settings import ClusterConfig, WorkerSettings
 from coordinator.discovery import make_discovery
 from coordinator.discovery.interface import Discovery, Registration
 from coordinator.model import NEVER_MS, Clock, SystemClock
+from coordinator.runtime.files import read_if_there
+from coordinator.runtime.http import HttpServer, join_address, split_address
+from coordinator.runtime.lock import DirectoryLock
+from coordinator.runtime.threads import in_thread
 from coordinator.security import certificates
 from coordinator.security.credentials import Credentials, of_daemon
-from coordinator.server.http import HttpServer, join_address, split_address
-from coordinator.server.lock import DirectoryLock
-from worker_agent.application import Handlers, OwnedShard, load_application
-from worker_agent.driver import SessionDriver
-from worker_agent.files import read_if_there
-from worker_agent.hosting import Hosting, Stored, decode
-from worker_agent.launch_service import LaunchService
-from worker_agent.launch_tally import LaunchTally
-from worker_agent.launcher import Launcher
-from worker_agent.local_state import LocalState
-from worker_agent.metrics import figures, read_counters
-from worker_agent.observe import View, health_document, make_registry
-from worker_agent.replication import Replication
+from worker_agent.cron.launcher import Launcher
+from worker_agent.cron.service import LaunchService
+from worker_agent.cron.tally import LaunchTally
+from worker_agent.replication.interface import ReplicaRole
+from worker_agent.replication.transport import Replication
 from worker_agent.server import WorkerServer
-from worker_agent.session import WorkerSession
-from worker_agent.session_interface import End, SessionTimes
-from worker_agent.shard import Shard
-from worker_agent.shard_context import replica_times
-from worker_agent.shard_interface import ReplicaRole
-from worker_agent.shards import Shards
-from worker_agent.state_service import StateService
-from worker_agent.threads import in_thread
+from worker_agent.session.assignments import Hosting, Stored, decode
+from worker_agent.session.driver import SessionDriver
+from worker_agent.session.interface import End, SessionTimes
+from worker_agent.session.machine import WorkerSession
+from worker_agent.shards.context import replica_times
+from worker_agent.shards.host import Shards
+from worker_agent.shards.shard import Shard
+from worker_agent.state.application import Handlers, OwnedShard, load_application
+from worker_agent.state.local import LocalState
+from worker_agent.state.service import StateService
+from worker_agent.telemetry.health import View, health_document, make_registry
+from worker_agent.telemetry.system import figures, read_counters
 
 ASSIGNMENT_FILE = "assignment.bin"
 ANYWHERE = frozenset({"0.0.0.0", "::"})

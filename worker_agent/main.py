@@ -19,12 +19,12 @@ from pathlib import Path
 import click
 
 from coordinator import __version__
-from coordinator.config import ClusterConfig, WorkerSettings
-from coordinator.config_file import load, worker_settings
+from coordinator.config.loader import load, worker_settings
+from coordinator.config.settings import ClusterConfig, WorkerSettings
 from coordinator.model.errors import CoordinatorError
-from coordinator.server import logs
-from coordinator.server.open_files import allow_open_files
-from worker_agent.session_interface import End
+from coordinator.runtime import logs
+from coordinator.runtime.open_files import allow_open_files
+from worker_agent.session.interface import End
 
 LEAVE_S = 3.0
 """For what is left to end by itself, once the agent has."""

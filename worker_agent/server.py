@@ -25,11 +25,11 @@ from coordinator.api.v1 import (
 )
 from coordinator.client.channels import server_options
 from coordinator.model.errors import CoordinatorError
+from coordinator.runtime.grpc_errors import ErrorInterceptor
+from coordinator.runtime.grpc_handlers import Continuation, around, registering_once
+from coordinator.runtime.http import join_address, split_address
 from coordinator.security.credentials import Credentials, add_port
-from coordinator.server.authorize import AuthorizationInterceptor
-from coordinator.server.errors import ErrorInterceptor
-from coordinator.server.handlers import Continuation, around, registering_once
-from coordinator.server.http import join_address, split_address
+from coordinator.security.interceptor import AuthorizationInterceptor
 
 STOP_S = 1.0
 """How long calls in flight may take when the worker stops."""

@@ -22,12 +22,12 @@ import click
 
 from coordinator import __version__
 from coordinator.api.v1 import snapshot_pb2
+from coordinator.cli.formatting import local_time, size
 from coordinator.cli.session import Command, Session, pass_session
 from coordinator.cli.structure import Plain, to_plain
 from coordinator.cli.table import facts, paragraph
-from coordinator.cli.words import local_time, size
 from coordinator.client import ClusterClient
-from coordinator.config_file import load, master_settings
+from coordinator.config.loader import load, master_settings
 from coordinator.machine.backup import (
     NONCE_DIGITS,
     Backup,
@@ -93,10 +93,10 @@ def take_backup(client: ClusterClient, path: Path) -> Backup:
 
 def make_backup(directory: Path, path: Path) -> Backup:
     """Makes a backup of what a stopped master has on disk, which stays as it is. Raises as `take_backup`."""
-    from coordinator.raft.files import ADVICE
-    from coordinator.raft.survivor import read_survivor
-    from coordinator.raft.vote import VOTE_NAME
-    from coordinator.server.lock import DirectoryLocked
+    from coordinator.raft.storage.files import ADVICE
+    from coordinator.raft.storage.recovery import read_survivor
+    from coordinator.raft.storage.vote import VOTE_NAME
+    from coordinator.runtime.lock import DirectoryLocked
 
     directory = directory.absolute()
     if not (directory / VOTE_NAME).exists():
@@ -130,7 +130,7 @@ def make_backup(directory: Path, path: Path) -> Backup:
 
 def _copy_stopped(directory: Path, copy: Path) -> None:
     """Copies what a master has on disk: files only. Raises DirectoryLocked while it runs."""
-    from coordinator.server.lock import DirectoryLock
+    from coordinator.runtime.lock import DirectoryLock
 
     with ExitStack() as held:
         try:
@@ -143,7 +143,7 @@ def _copy_stopped(directory: Path, copy: Path) -> None:
 
 
 def _write_backup(parts: Iterable[bytes], check: Callable[[Backup], None], path: Path) -> Backup:
-    from coordinator.raft.files import sync_directory
+    from coordinator.raft.storage.files import sync_directory
 
     temporary = path.with_name(f".{path.name}.{os.getpid()}.tmp")
     try:
@@ -246,7 +246,7 @@ def restore(
       clusterctl restore state.backup --config cluster.toml --id m1
       clusterctl restore state.backup --config cluster.toml --id m2 --cluster-id ID
     """
-    from coordinator.raft.restore import require_empty, write_master
+    from coordinator.raft.storage.restore import require_empty, write_master
 
     path = config_path or session.found_config()
     if path is None:

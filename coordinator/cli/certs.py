@@ -8,11 +8,11 @@ from pathlib import Path
 
 import click
 
+from coordinator.cli.formatting import NOTHING
 from coordinator.cli.session import Group, Session, pass_session
 from coordinator.cli.structure import Plain
 from coordinator.cli.table import Column, paragraph, table
-from coordinator.cli.words import NOTHING
-from coordinator.config_file import load
+from coordinator.config.loader import load
 from coordinator.model.errors import ConfigError
 from coordinator.security.certificates import (
     AUTHORITY_NAME,

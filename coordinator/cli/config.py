@@ -8,8 +8,8 @@ import click
 
 from coordinator.cli.session import Group, Session, pass_session
 from coordinator.cli.table import paragraph
-from coordinator.config import ClusterConfig
-from coordinator.config_file import load
+from coordinator.config.loader import load
+from coordinator.config.settings import ClusterConfig
 from coordinator.model.errors import ConfigError
 
 

@@ -8,10 +8,10 @@ from itertools import islice
 import click
 
 from coordinator.api.v1 import types_pb2
+from coordinator.cli.formatting import local_time
 from coordinator.cli.session import Command, Session, pass_session
 from coordinator.cli.structure import to_plain
 from coordinator.cli.table import WIDTH, paragraph
-from coordinator.cli.words import local_time
 
 INDENT = "    "
 HEAD_MAX = 60

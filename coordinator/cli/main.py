@@ -22,7 +22,6 @@ from coordinator.cli import (
     certs,
     completion,
     config,
-    cron,
     events,
     masters,
     moves,
@@ -34,6 +33,7 @@ from coordinator.cli import (
 )
 from coordinator.cli.session import Group, Session, output_option
 from coordinator.client.errors import refusal_of
+from coordinator.cron.cli import commands
 from coordinator.model.errors import (
     ConfigError,
     CoordinatorError,
@@ -111,7 +111,7 @@ for command in (
     rebalance.rebalance,
     moves.moves,
     state.state,
-    cron.cron,
+    commands.cron,
     events.events,
     masters.masters,
     backup.backup,

@@ -7,9 +7,9 @@ from collections.abc import Iterable
 import click
 
 from coordinator.api.v1 import cluster_pb2
+from coordinator.cli.formatting import NOTHING, age, size
 from coordinator.cli.session import Group, Session, now_unix_ms, pass_session
 from coordinator.cli.table import Column, paragraph, table
-from coordinator.cli.words import NOTHING, age, size
 from coordinator.model.clock import offset_words
 
 COLUMNS = (

@@ -9,12 +9,12 @@ import click
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.cli.completion import NODE
-from coordinator.cli.emptying import Emptying, ask_node, runs_of
+from coordinator.cli.drain import Emptying, ask_node, runs_of
+from coordinator.cli.formatting import NOTHING, age, duration, local_time, percent, size, word
 from coordinator.cli.moves import planned_moves_table
 from coordinator.cli.progress import Progress, wait_until
 from coordinator.cli.session import Group, Session, now_unix_ms, pass_session
 from coordinator.cli.table import Column, facts, paragraph, table
-from coordinator.cli.words import NOTHING, age, duration, local_time, percent, size, word
 
 COLUMNS = (
     Column("NODE"),

@@ -22,7 +22,7 @@ from google.protobuf.message import Message
 
 from coordinator.cli.structure import Plain, to_plain
 from coordinator.client import ClusterClient, StateClient
-from coordinator.config_file import load
+from coordinator.config.loader import load
 from coordinator.model.errors import ConfigError
 from coordinator.security.credentials import Credentials, of_client, of_person
 

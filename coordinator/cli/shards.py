@@ -8,11 +8,11 @@ import click
 
 from coordinator.api.v1 import cluster_pb2, session_pb2, types_pb2
 from coordinator.cli.completion import NODE, IntegerType
-from coordinator.cli.emptying import ask_node
+from coordinator.cli.drain import ask_node
+from coordinator.cli.formatting import NOTHING, age, hash_text, local_time, names, percent, range_text, share, size
 from coordinator.cli.session import Group, Session, now_unix_ms, pass_session
 from coordinator.cli.structure import to_plain
 from coordinator.cli.table import Column, facts, table
-from coordinator.cli.words import NOTHING, age, hash_text, local_time, names, percent, range_text, share, size
 from coordinator.model.errors import RefusalReason, Refused
 
 COLUMNS = (

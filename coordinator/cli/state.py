@@ -8,10 +8,10 @@ from pathlib import Path
 
 import click
 
+from coordinator.cli.formatting import hash_text, size
 from coordinator.cli.session import Group, Session, pass_session
 from coordinator.cli.structure import Plain, hex_texts
 from coordinator.cli.table import GAP, WIDTH, Column, facts, table
-from coordinator.cli.words import hash_text, size
 from coordinator.client.state_types import Entry, Scan, UserDescription
 from coordinator.model.errors import RefusalReason, Refused
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import click
 
 from coordinator.api.v1 import cluster_pb2
+from coordinator.cli.formatting import local_time
 from coordinator.cli.masters import masters_table
 from coordinator.cli.session import Command, Session, pass_session
 from coordinator.cli.table import facts, paragraph
-from coordinator.cli.words import local_time
 from coordinator.model.errors import IndefiniteError, NoLeader, NotLeader
 
 STALE = cluster_pb2.CONSISTENCY_STALE

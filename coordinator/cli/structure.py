@@ -16,7 +16,7 @@ from typing import cast
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-from coordinator.cli.words import enum_name
+from coordinator.cli.formatting import enum_name
 
 Plain = None | bool | int | float | str | list["Plain"] | dict[str, "Plain"]
 

@@ -128,7 +128,8 @@ def is_awaited(changes: Iterable[Change]) -> bool:
     """True when somebody may wait until the workers hear of these changes.
 
     Nobody does while a shard goes from worker to worker: the old primary serves until the next one does, who learns
-    from it that it is primary (worker_agent/cession.py). All else counts, such as a worker that is lost, or a role that
+    from it that it is primary (worker_agent/replication/handoff.py). All else counts, such as a worker that is lost, or
+    a role that
     went over without that word.
     """
     moves: dict[int, Move] = {}

@@ -17,13 +17,9 @@ from __future__ import annotations
 import random
 
 from coordinator.api.v1 import session_pb2
-from coordinator.config import ClusterConfig
+from coordinator.config.settings import ClusterConfig
 from coordinator.control.assignment import AssignmentIndex, build_assignment, is_awaited
-from coordinator.control.balance import BalanceControl
-from coordinator.control.contacts import NodeLive
-from coordinator.control.cron import CronControl
-from coordinator.control.figures import CopyProgress, DamagedCopy, Figures
-from coordinator.control.founding import Founding
+from coordinator.control.bootstrap import Founding
 from coordinator.control.interface import (
     Action,
     Applied,
@@ -42,15 +38,19 @@ from coordinator.control.interface import (
     StopLaunch,
     Tokens,
 )
+from coordinator.control.liveness import NodeLive
 from coordinator.control.membership import Membership
-from coordinator.control.moves import MoveControl
-from coordinator.control.pace import Pace
-from coordinator.control.relief import ReliefControl
-from coordinator.control.replicas import LostCopy, ReplicaControl
-from coordinator.control.reports import LossWishes, Reports
-from coordinator.control.reshape import ReshapeControl
-from coordinator.control.stalls import Stalls
+from coordinator.control.shards.balance import BalanceControl
+from coordinator.control.shards.memory_pressure import ReliefControl
+from coordinator.control.shards.moves import MoveControl
+from coordinator.control.shards.replicas import LostCopy, ReplicaControl
+from coordinator.control.shards.reports import LossWishes, Reports
+from coordinator.control.shards.split_merge import ReshapeControl
+from coordinator.control.shards.stalls import Stalls
+from coordinator.control.shards.stats import CopyProgress, DamagedCopy, Figures
+from coordinator.control.shards.throttle import Pace
 from coordinator.control.timers import earliest
+from coordinator.cron.scheduler.controller import CronControl
 from coordinator.machine.state import State
 from coordinator.model import Monotonic, Move, Shard, WallMs
 from coordinator.placement.plan import Plan

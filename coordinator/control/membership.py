@@ -27,18 +27,8 @@ or another process, the session ends with a Farewell; after DOWN the worker may 
 from __future__ import annotations
 
 from coordinator.api.v1 import command_pb2, session_pb2
-from coordinator.config import SessionSettings
+from coordinator.config.settings import SessionSettings
 from coordinator.control.assignment import AssignmentIndex
-from coordinator.control.contacts import (
-    ADMITTED,
-    REGISTERED,
-    Contact,
-    NodeLive,
-    describe_silence,
-    farewell,
-    heard_now,
-    hello_problem,
-)
 from coordinator.control.interface import (
     Action,
     Applied,
@@ -57,8 +47,18 @@ from coordinator.control.interface import (
     Step,
     Tokens,
 )
+from coordinator.control.liveness import (
+    ADMITTED,
+    REGISTERED,
+    Contact,
+    NodeLive,
+    describe_silence,
+    farewell,
+    heard_now,
+    hello_problem,
+)
 from coordinator.control.proposals import Outcome, Proposals
-from coordinator.control.reports import LossWishes
+from coordinator.control.shards.reports import LossWishes
 from coordinator.control.timers import Timers, earliest
 from coordinator.machine.state import NodeChanged, State
 from coordinator.model import Monotonic, Node, NodeState, WallMs

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coordinator.config import ClusterConfig
+from coordinator.config.settings import ClusterConfig
 from coordinator.discovery.embedded import EmbeddedDiscovery
 from coordinator.discovery.interface import Discovery, HealthySet, MasterAddress, Registration
 from coordinator.model.errors import ConfigError

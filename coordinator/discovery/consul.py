@@ -28,7 +28,7 @@ from typing import Any
 from consul import Check
 from consul.exceptions import ACLDisabled, ACLPermissionDenied, BadRequest, ClientError
 
-from coordinator.config import ConsulSettings, MasterSettings
+from coordinator.config.settings import ConsulSettings, MasterSettings
 from coordinator.discovery.consul_client import ConsulClient
 from coordinator.discovery.interface import HealthySet, MasterAddress, Registration
 

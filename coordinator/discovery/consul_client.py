@@ -15,7 +15,7 @@ import aiohttp
 import consul.base
 from yarl import URL
 
-from coordinator.config import ConsulSettings
+from coordinator.config.settings import ConsulSettings
 
 CONNECT_TIMEOUT_S = 2.0
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coordinator.config import MasterSettings
+from coordinator.config.settings import MasterSettings
 from coordinator.discovery.interface import HealthySet, MasterAddress, Registration
 
 

@@ -154,7 +154,7 @@ class Draft:
         """The epoch that a change makes, to be asked before its move is changed.
 
         Where a primary is to cede, the next one belongs to the move's target, which may have begun it already
-        (worker_agent/cession.py): all but the cutover leave it out.
+        (worker_agent/replication/handoff.py): all but the cutover leave it out.
         """
         move = self.move_on(shard.id)
         is_kept = move is not None and move.phase is MovePhase.CEDING and not move.kind.is_reshape

@@ -25,7 +25,7 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from coordinator.api.v1 import command_pb2
-from coordinator.machine import cron, launches, losses, masters, moves, nodes, ranges, reshape
+from coordinator.machine import cron, launches, losses, masters, moves, nodes, ranges, split_merge
 from coordinator.machine.draft import Draft
 from coordinator.machine.state import Change, RememberedResult, State, Transition
 from coordinator.model import LogRecord, WallMs
@@ -68,9 +68,9 @@ HANDLERS: dict[str, Callable[[Draft, Any], None]] = {
     "cut_over": moves.cut_over,
     "remove_replica": moves.remove_replica,
     "abort_move": moves.abort_move,
-    "split_shard": reshape.split_shard,
-    "merge_shards": reshape.merge_shards,
-    "reshape": reshape.reshape,
+    "split_shard": split_merge.split_shard,
+    "merge_shards": split_merge.merge_shards,
+    "reshape": split_merge.reshape,
     "form_shards": moves.form_shards,
     "drop_replica": losses.drop_replica,
     "release_shard": losses.release_shard,

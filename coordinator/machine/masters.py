@@ -1,4 +1,5 @@
-"""Commands about the masters themselves. What they mean for elections and commits is coordinator/raft/voters.py's."""
+"""Commands about the masters themselves. What they mean for elections and commits is
+coordinator/raft/protocol/voters.py's."""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from coordinator.config import PlacementSettings
+from coordinator.config.settings import PlacementSettings
 from coordinator.machine.state import State
 from coordinator.model import NEVER_MS, Move, MoveKind, Node, NodeState, Shard, WallMs
 from coordinator.placement.plan import PlannedMove, Refusals, Without

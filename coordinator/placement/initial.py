@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from coordinator.config import PlacementSettings
+from coordinator.config.settings import PlacementSettings
 from coordinator.machine.state import State
 from coordinator.model import Shard
 from coordinator.placement.balance import balance

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 
-from coordinator.config import PlacementSettings
+from coordinator.config.settings import PlacementSettings
 from coordinator.machine.state import State
 from coordinator.model import CronJob, Node, NodeState
 from coordinator.placement.board import RingOf, is_drained, member_of

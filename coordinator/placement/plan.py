@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from coordinator.config import PlacementSettings
+from coordinator.config.settings import PlacementSettings
 from coordinator.machine.state import State
 from coordinator.model import Move, MoveKind, WallMs
 

@@ -26,7 +26,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from coordinator.config import PlacementSettings
+from coordinator.config.settings import PlacementSettings
 from coordinator.machine.state import State
 from coordinator.model import MoveKind, NodeState, WallMs
 from coordinator.placement.balance import balance

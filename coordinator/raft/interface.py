@@ -12,7 +12,7 @@ from coordinator.machine.masters import admission
 from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.machine.state import State, Transition
 from coordinator.model import AdmittedMaster
-from coordinator.raft.consensus import Apply
+from coordinator.raft.protocol.consensus import Apply
 
 log = logging.getLogger(__name__)
 

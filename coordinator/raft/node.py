@@ -19,23 +19,23 @@ from collections.abc import Callable
 from pathlib import Path
 
 from coordinator.api.v1 import command_pb2
-from coordinator.config import MasterSettings, RaftSettings
+from coordinator.config.settings import MasterSettings, RaftSettings
 from coordinator.machine.state import State, Transition
 from coordinator.model import Clock
 from coordinator.model.errors import ConfigError, NotLeader
-from coordinator.raft.address import parse_address
-from coordinator.raft.consensus import Consensus
-from coordinator.raft.engine import now_s
-from coordinator.raft.entry import COMMAND_BYTES_LIMIT
-from coordinator.raft.figures import RaftFigures
-from coordinator.raft.files import DiskFailed
-from coordinator.raft.gathering import LINGER_S
-from coordinator.raft.handover import hand_over
 from coordinator.raft.interface import Listeners, Machine, PeerStanding, RaftStatus
 from coordinator.raft.parts import Makers, Parts, Setting, open_parts
-from coordinator.raft.proposals import Proposals
+from coordinator.raft.protocol.batching import LINGER_S
+from coordinator.raft.protocol.consensus import Consensus
+from coordinator.raft.protocol.engine import now_s
+from coordinator.raft.protocol.entry import COMMAND_BYTES_LIMIT
+from coordinator.raft.protocol.leader_transfer import hand_over
+from coordinator.raft.protocol.proposals import Proposals
 from coordinator.raft.stalls import Stalls
-from coordinator.raft.transport import PeerTransport
+from coordinator.raft.stats import RaftFigures
+from coordinator.raft.storage.files import DiskFailed
+from coordinator.raft.transport.address import parse_address
+from coordinator.raft.transport.peers import PeerTransport
 from coordinator.security.credentials import Credentials
 
 log = logging.getLogger(__name__)

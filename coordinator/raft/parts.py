@@ -1,7 +1,7 @@
 """What a RaftNode is made of beside its connections: all that lives on its disk, and the consensus over it.
 
 In a module of its own so that simulations can put disks, threads and clocks of theirs in the place of the real ones
-(`Makers`, `tests/sim/raft_master.py`), with the node, its transport and the way they are put together as they are.
+(`Makers`, `tests/sim/raft/master.py`), with the node, its transport and the way they are put together as they are.
 """
 
 from __future__ import annotations
@@ -12,15 +12,15 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from coordinator.config import RaftSettings
+from coordinator.config.settings import RaftSettings
 from coordinator.model import WallMs
-from coordinator.raft.consensus import Consensus
-from coordinator.raft.identity import Identity
 from coordinator.raft.interface import Machine
-from coordinator.raft.journal import Journal
-from coordinator.raft.seat import Seat
-from coordinator.raft.snapshot import SnapshotStore
-from coordinator.raft.transport import PeerTransport
+from coordinator.raft.protocol.consensus import Consensus
+from coordinator.raft.protocol.voter_identity import Seat
+from coordinator.raft.storage.identity import Identity
+from coordinator.raft.storage.journal import Journal
+from coordinator.raft.storage.snapshot import SnapshotStore
+from coordinator.raft.transport.peers import PeerTransport
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,7 @@ from typing import Any
 import grpc
 from grpc import aio
 
-from coordinator.config import ClusterConfig
+from coordinator.config.settings import ClusterConfig
 from coordinator.model import NEVER_MS, WallMs
 from coordinator.model.errors import ConfigError
 from coordinator.security import tls

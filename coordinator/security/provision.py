@@ -9,7 +9,7 @@ import datetime
 from collections.abc import Iterable
 from pathlib import Path
 
-from coordinator.config import ClusterConfig
+from coordinator.config.settings import ClusterConfig
 from coordinator.model.errors import ConfigError
 from coordinator.security.certificates import (
     Identity,

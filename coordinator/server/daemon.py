@@ -23,32 +23,32 @@ from grpc_reflection.v1alpha import reflection
 from coordinator import __version__
 from coordinator.api.v1 import cluster_pb2, cluster_pb2_grpc, cron_pb2, cron_pb2_grpc, session_pb2, session_pb2_grpc
 from coordinator.client.channels import server_options
-from coordinator.config import ClusterConfig
-from coordinator.config_file import master_settings
+from coordinator.config.loader import master_settings
+from coordinator.config.settings import ClusterConfig
+from coordinator.cron.metrics import CronMetrics
+from coordinator.cron.service import CronService
 from coordinator.discovery import make_discovery
 from coordinator.discovery.interface import Registration
 from coordinator.model import NEVER_MS, Clock, SystemClock
 from coordinator.model.errors import CoordinatorError
 from coordinator.placement import Planner
 from coordinator.raft.node import RaftNode
+from coordinator.runtime.grpc_errors import ErrorInterceptor
+from coordinator.runtime.grpc_handlers import registering_once
+from coordinator.runtime.http import HttpServer, split_address
+from coordinator.runtime.lock import DirectoryLock
 from coordinator.security.certificates import Role
 from coordinator.security.credentials import add_port, of_daemon
-from coordinator.server import health as health_view
-from coordinator.server.authorize import AuthorizationInterceptor
-from coordinator.server.cluster import ClusterServicer
-from coordinator.server.cluster_parts import ClusterParts
-from coordinator.server.context import MasterContext
-from coordinator.server.cron import CronService
-from coordinator.server.cron_metrics import CronMetrics
-from coordinator.server.errors import ErrorInterceptor
-from coordinator.server.forward import Forwarder, MasterChannels
-from coordinator.server.handlers import registering_once
-from coordinator.server.http import HttpServer, split_address
+from coordinator.security.interceptor import AuthorizationInterceptor
 from coordinator.server.leader import LeaderDriver
-from coordinator.server.lock import DirectoryLock
-from coordinator.server.metrics import MasterMetrics
-from coordinator.server.sessions import SessionHub, SessionServicer
-from coordinator.server.story import Story
+from coordinator.server.rpc.base import ClusterParts
+from coordinator.server.rpc.cluster import ClusterServicer
+from coordinator.server.rpc.context import MasterContext
+from coordinator.server.rpc.forward import Forwarder, MasterChannels
+from coordinator.server.rpc.sessions import SessionHub, SessionServicer
+from coordinator.server.telemetry import health as health_view
+from coordinator.server.telemetry.event_log import Story
+from coordinator.server.telemetry.metrics import MasterMetrics
 
 WATCH_PERIOD_S = 0.1
 """How often the master's own standing is compared with what it shows of itself."""

@@ -24,15 +24,15 @@ from typing import Any, assert_never
 from coordinator.api.v1 import command_pb2, session_pb2
 from coordinator.control import interface
 from coordinator.control.leader import LeaderControl
+from coordinator.cron.batches import batches, results_of
 from coordinator.discovery.interface import Discovery
 from coordinator.machine.codec import job_spec_to_proto, launch_to_proto
 from coordinator.machine.state import Transition
 from coordinator.model import Monotonic
 from coordinator.model.errors import CoordinatorError
-from coordinator.server.batches import batches, results_of
-from coordinator.server.context import LEADER_POLL_S, MasterContext
-from coordinator.server.founders import admit_founders
-from coordinator.server.sessions import SessionHub
+from coordinator.server.initial_voters import admit_founders
+from coordinator.server.rpc.context import LEADER_POLL_S, MasterContext
+from coordinator.server.rpc.sessions import SessionHub
 
 _log = logging.getLogger(__name__)
 

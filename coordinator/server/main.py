@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING
 import click
 
 from coordinator import __version__
-from coordinator.config import ClusterConfig
-from coordinator.config_file import load, master_settings
+from coordinator.config.loader import load, master_settings
+from coordinator.config.settings import ClusterConfig
 from coordinator.model.errors import CoordinatorError
-from coordinator.server import logs
-from coordinator.server.open_files import allow_open_files
+from coordinator.runtime import logs
+from coordinator.runtime.open_files import allow_open_files
 
 if TYPE_CHECKING:
     from coordinator.server.daemon import Master

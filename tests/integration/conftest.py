@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tools.lib.consul_agent import ConsulAgent
-from tools.lib.consul_binary import ConsulInstallError, install_consul
-from tools.lib.run_tests import SERVERS_REQUIRED
+from tools.dev.consul_agent import ConsulAgent
+from tools.dev.consul_binary import ConsulInstallError, install_consul
+from tools.dev.run_tests import SERVERS_REQUIRED
 
 
 @pytest.fixture(scope="session")

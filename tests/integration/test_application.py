@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from coordinator.client import StateClient
-from coordinator.config import ClusterConfig
-from tools.lib.local_cluster import LocalCluster, wait_until
+from coordinator.config.settings import ClusterConfig
+from tools.dev.local_cluster import LocalCluster, wait_until
 
 README = Path(__file__).resolve().parents[2] / "worker_agent" / "README.md"
 USER = "ann"

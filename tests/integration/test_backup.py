@@ -14,11 +14,11 @@ from coordinator.api.v1 import types_pb2
 from coordinator.cli import main as cli_main
 from coordinator.cli.backup import read_backup
 from coordinator.client import ClusterClient
-from coordinator.config import ClusterConfig, PlacementSettings
+from coordinator.config.settings import ClusterConfig, PlacementSettings
 from coordinator.machine.backup import INDEX_LEAP, Backup
 from coordinator.model.errors import InvalidRequest
-from coordinator.raft.identity import Identity
-from tools.lib.local_cluster import LocalCluster, wait_until
+from coordinator.raft.storage.identity import Identity
+from tools.dev.local_cluster import LocalCluster, wait_until
 
 SHARDS = PlacementSettings().shards
 

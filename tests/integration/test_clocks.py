@@ -10,16 +10,16 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.config import RaftSettings
+from coordinator.config.settings import RaftSettings
 from coordinator.model import SystemClock, WallMs
 from coordinator.model.errors import Refused
 from coordinator.raft import RaftNode
 from tests.integration.test_raft_metrics import figures_of
-from tests.raft_cluster import IDS, Cluster, until
-from tests.raft_machine import MACHINE, command, times
-from tools.lib.debian_package import Package, PackageError, install
-from tools.lib.local_cluster import LocalCluster, wait_until
-from tools.lib.run_tests import SERVERS_REQUIRED
+from tests.support.raft_cluster import IDS, Cluster, until
+from tests.support.raft_machine import MACHINE, command, times
+from tools.dev.debian_package import Package, PackageError, install
+from tools.dev.local_cluster import LocalCluster, wait_until
+from tools.dev.run_tests import SERVERS_REQUIRED
 
 FAKETIME = Package(
     "libfaketime",

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.config import ConsulSettings
+from coordinator.config.settings import ConsulSettings
 from coordinator.discovery.consul import ConsulDiscovery
 from coordinator.discovery.interface import MasterAddress
-from tests.integration.consul_support import (
+from tests.support.consul import (
     MASTERS,
     asked,
     discovery_at,
@@ -24,8 +24,8 @@ from tests.integration.consul_support import (
     master,
     worker,
 )
-from tools.lib.consul_agent import ConsulAgent
-from tools.lib.ports import free_ports
+from tools.dev.consul_agent import ConsulAgent
+from tools.dev.ports import free_ports
 
 
 async def test_registration_shows_with_metadata_and_check(agent: ConsulAgent) -> None:

@@ -12,15 +12,15 @@ import pytest
 
 from coordinator.api.v1 import types_pb2
 from coordinator.client import ClusterClient
-from coordinator.config import ClusterConfig, ConsulSettings, DiscoverySettings
-from coordinator.config_file import render
+from coordinator.config.loader import render
+from coordinator.config.settings import ClusterConfig, ConsulSettings, DiscoverySettings
 from coordinator.model import CronJobSpec, OverlapPolicy
 from coordinator.security.certificates import Role
 from coordinator.security.provision import ensure
-from tools.lib.consul_agent import ConsulAgent
-from tools.lib.daemons import Daemon
-from tools.lib.local_cluster import LocalCluster, wait_until
-from tools.lib.ports import free_ports
+from tools.dev.consul_agent import ConsulAgent
+from tools.dev.daemons import Daemon
+from tools.dev.local_cluster import LocalCluster, wait_until
+from tools.dev.ports import free_ports
 
 AWAY_LAUNCHES = 6
 """Consul stays away for as many launches of a job that is due every second: four times the time of a suspicion."""
@@ -28,7 +28,9 @@ STILL_LAUNCHES = 6
 """Nothing may move for as many after Consul is back: its first answers, all critical or empty, are long over then."""
 MOVEMENTS = {"shard", "move", "node"}
 DEADLINE_S = 30.0
-TICK = CronJobSpec(id="tick", schedule="* * * * * *", python="worker_agent.loops:run", overlap=OverlapPolicy.ALLOW)
+TICK = CronJobSpec(
+    id="tick", schedule="* * * * * *", python="worker_agent.examples.loops:run", overlap=OverlapPolicy.ALLOW
+)
 MASTERS, WORKERS = {"m1", "m2", "m3"}, {"w1", "w2", "w3"}
 
 

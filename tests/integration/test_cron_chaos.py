@@ -21,10 +21,10 @@ import pytest
 
 from coordinator.api.v1 import types_pb2
 from coordinator.client import AsyncClusterClient
-from coordinator.config import ClusterConfig
+from coordinator.config.settings import ClusterConfig
 from coordinator.model.errors import CoordinatorError
-from tests.cron_chaos import Expected, check, command, figures, read_sink
-from tools.lib.local_cluster import LocalCluster
+from tests.support.cron_chaos import Expected, check, command, figures, read_sink
+from tools.dev.local_cluster import LocalCluster
 
 SUITE_S = 45.0
 ISSUE_S = 120.0
@@ -76,7 +76,7 @@ def jobs(sink: Path) -> list[types_pb2.CronJobSpec]:
     whole.catch_up_window_s, whole.catch_up_limit = 600.0, 600
     python = _job("python", sink, retry=NEVER, overlap=ALLOW, overlap_limit=100)
     del python.command[:]
-    python.python, python.schedule = "tests.launch_targets:tell_sink", "*/3 * * * * *"
+    python.python, python.schedule = "tests.support.launch_targets:tell_sink", "*/3 * * * * *"
     python.environment["SINK"] = str(sink)
     return [*made, whole, python]
 

@@ -10,12 +10,12 @@ from dataclasses import replace
 from pathlib import Path
 
 from coordinator.client import STALE
-from coordinator.config import ClusterConfig
-from coordinator.raft.files import ADVICE
-from tests.chaos import job
-from tests.disk_faults import flip, start, wait_end
-from tests.small_disk import fill, small_disk
-from tools.lib.local_cluster import LocalCluster, wait_until
+from coordinator.config.settings import ClusterConfig
+from coordinator.raft.storage.files import ADVICE
+from tests.support.chaos import job
+from tests.support.disk_faults import flip, start, wait_end
+from tests.support.small_disk import fill, small_disk
+from tools.dev.local_cluster import LocalCluster, wait_until
 
 SNAPSHOT_ENTRIES = 100
 

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.config import ClusterConfig, SecuritySettings
+from coordinator.config.settings import ClusterConfig, SecuritySettings
 from coordinator.model.errors import NoLeader
-from coordinator.raft.consensus import Consensus
-from coordinator.raft.seat import Seat
+from coordinator.raft.protocol.consensus import Consensus
+from coordinator.raft.protocol.voter_identity import Seat
 from coordinator.server.daemon import Master
-from tools.lib.local_cluster import make_config
+from tools.dev.local_cluster import make_config
 
 DEADLINE_S = 20.0
 

@@ -8,10 +8,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from coordinator.client.state import AsyncStateClient
-from coordinator.config import ClusterConfig
+from coordinator.config.settings import ClusterConfig
 from coordinator.model.errors import CoordinatorError
-from tests.small_disk import fill, small_disk
-from tools.lib.local_cluster import LocalCluster, wait_until
+from tests.support.small_disk import fill, small_disk
+from tools.dev.local_cluster import LocalCluster, wait_until
 
 WORKER_DISK_BYTES = 24 << 20
 USERS = [f"user-{number}" for number in range(24)]

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from coordinator.client.state import AsyncStateClient
-from coordinator.config import ClusterConfig
+from coordinator.config.settings import ClusterConfig
 from coordinator.model.errors import CoordinatorError, TooFewReplicas
-from tools.lib.local_cluster import LocalCluster
+from tools.dev.local_cluster import LocalCluster
 
 USERS = [f"user-{number}" for number in range(40)]
 

@@ -14,10 +14,10 @@ import pytest
 from coordinator.api.v1 import types_pb2
 from coordinator.client import StateClient
 from coordinator.client.state_types import Put, Read, Write
-from coordinator.config import ClusterConfig
+from coordinator.config.settings import ClusterConfig
 from coordinator.model.errors import CoordinatorError
-from tools.bench_lib.migration_pauses import unserved_ms
-from tools.lib.local_cluster import LocalCluster, wait_until
+from tools.benchmarks.migration_pauses import unserved_ms
+from tools.dev.local_cluster import LocalCluster, wait_until
 
 CLUSTERCTL = str(Path(sys.executable).with_name("clusterctl"))
 USERS = [f"user-{number}" for number in range(80)]

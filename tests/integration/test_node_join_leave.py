@@ -13,17 +13,17 @@ import psutil
 import pytest
 
 from coordinator.api.v1 import types_pb2
-from coordinator.config import ClusterConfig, ConsulSettings, DiscoverySettings
-from tools.lib.consul_agent import ConsulAgent
-from tools.lib.local_cluster import LocalCluster
-from tools.lib.node_place import Place, consul_has
+from coordinator.config.settings import ClusterConfig, ConsulSettings, DiscoverySettings
+from tools.dev.consul_agent import ConsulAgent
+from tools.dev.local_cluster import LocalCluster
+from tools.dev.node_place import Place, consul_has
 
 ROOT = Path(__file__).resolve().parents[2]
 
 
 def command_of(name: str, *arguments: str) -> list[str]:
     """The command line of one of the two tools."""
-    return [sys.executable, "-B", str(ROOT / "tools" / "lib" / "bootstrap.py"), "--here", name, *arguments]
+    return [sys.executable, "-B", str(ROOT / "tools" / "dev" / "bootstrap.py"), "--here", name, *arguments]
 
 
 def tool(name: str, *arguments: str) -> subprocess.CompletedProcess[str]:

@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from tools.lib.daemons import running_with
-from tools.lib.quickstart_check import POINTS
-from tools.lib.quickstart_directory import (
+from tools.dev.daemons import running_with
+from tools.dev.quickstart_check import POINTS
+from tools.dev.quickstart_directory import (
     MARKER_NAME,
     Ports,
     QuickstartError,
@@ -28,7 +28,7 @@ from tools.lib.quickstart_directory import (
 )
 
 ROOT = Path(__file__).resolve().parents[2]
-QUICKSTART = [sys.executable, "-B", str(ROOT / "tools" / "lib" / "bootstrap.py"), "--here", "quickstart"]
+QUICKSTART = [sys.executable, "-B", str(ROOT / "tools" / "dev" / "bootstrap.py"), "--here", "quickstart"]
 CLUSTERCTL = str(Path(sys.executable).with_name("clusterctl"))
 
 

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1 import command_pb2, peer_pb2
-from coordinator.config import RaftSettings
+from coordinator.config.settings import RaftSettings
 from coordinator.machine.state import Transition
 from coordinator.model import ManualClock
 from coordinator.model.errors import (
@@ -31,10 +31,10 @@ from coordinator.model.errors import (
     TimedOut,
 )
 from coordinator.raft import ApplyFailed, Machine
-from coordinator.raft.files import DiskFailed
-from coordinator.raft.frames import FRAME_BYTES_MAX, pack
-from tests.raft_cluster import CLUSTER_NAME, cluster, until
-from tests.raft_machine import POISON, applied, command, times
+from coordinator.raft.storage.files import DiskFailed
+from coordinator.raft.transport.frames import FRAME_BYTES_MAX, pack
+from tests.support.raft_cluster import CLUSTER_NAME, cluster, until
+from tests.support.raft_machine import POISON, applied, command, times
 
 
 async def test_propose_through_every_master(tmp_path: Path) -> None:

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.raft_cluster import IDS, until
-from tools.lib.ports import free_ports
+from tests.support.raft_cluster import IDS, until
+from tools.dev.ports import free_ports
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -48,7 +48,7 @@ class Processes:
         """Starts a master on its directory."""
         spec = json.dumps({"id": id, "directory": str(self.directory / id), "ports": self.ports})
         process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "tests.raft_process", spec, cwd=ROOT, limit=1 << 22,
+            sys.executable, "-m", "tests.support.raft_process", spec, cwd=ROOT, limit=1 << 22,
             stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
         )  # fmt: skip
         master = self.masters[id] = Master(process)

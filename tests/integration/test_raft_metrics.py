@@ -8,13 +8,13 @@ from pathlib import Path
 
 from prometheus_client import CollectorRegistry, generate_latest
 
-from coordinator.config import RaftSettings
+from coordinator.config.settings import RaftSettings
 from coordinator.raft import RaftNode
-from coordinator.raft.figures import Durations, kind_of
-from coordinator.server import raft_metrics
-from coordinator.server.raft_metrics import RaftMetrics
-from tests.raft_cluster import cluster, until
-from tests.raft_machine import command
+from coordinator.raft.stats import Durations, kind_of
+from coordinator.server.telemetry import raft_metrics
+from coordinator.server.telemetry.raft_metrics import RaftMetrics
+from tests.support.raft_cluster import cluster, until
+from tests.support.raft_machine import command
 
 
 def figures_of(raft: RaftNode) -> dict[str, float]:

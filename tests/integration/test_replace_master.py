@@ -13,10 +13,10 @@ import pytest
 from coordinator.api.v1 import cluster_pb2
 from coordinator.cli import main as cli_main
 from coordinator.client import STALE
-from coordinator.config_file import render
+from coordinator.config.loader import render
 from coordinator.model.errors import IndefiniteError, NoLeader, Refused
-from tools.lib.local_cluster import LocalCluster, wait_until
-from tools.lib.ports import free_ports
+from tools.dev.local_cluster import LocalCluster, wait_until
+from tools.dev.ports import free_ports
 
 
 @contextmanager

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from coordinator.client import StateClient
-from coordinator.config import ClusterConfig
-from tools.lib.local_cluster import LocalCluster, wait_until
-from worker_agent.store import ShardStore
-from worker_agent.store_interface import Digest
+from coordinator.config.settings import ClusterConfig
+from tools.dev.local_cluster import LocalCluster, wait_until
+from worker_agent.storage.interface import Digest
+from worker_agent.storage.store import ShardStore
 
 CLUSTERCTL = str(Path(sys.executable).with_name("clusterctl"))
 USER, SECRET = "ann", b"a value that stands nowhere else"

@@ -10,9 +10,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from coordinator.client import STALE
-from coordinator.config import ClusterConfig
-from tests.chaos import job
-from tools.lib.local_cluster import LocalCluster, wait_until
+from coordinator.config.settings import ClusterConfig
+from tests.support.chaos import job
+from tools.dev.local_cluster import LocalCluster, wait_until
 
 JOBS = 200
 JOB_BYTES = 100_000

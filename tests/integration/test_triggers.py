@@ -1,6 +1,7 @@
 """What sets shards in motion by itself, on real workers with the settings of the specification: users, and membership.
 
-The third trigger, memory, cannot differ between workers of one machine; tests/unit/test_control_sizes.py has it.
+The third trigger, memory, cannot differ between workers of one machine; tests/unit/coordinator/control/test_sizes.py
+has it.
 """
 
 from __future__ import annotations
@@ -15,9 +16,9 @@ import pytest
 from coordinator.api.v1 import types_pb2
 from coordinator.client.state import AsyncStateClient
 from coordinator.client.state_types import Delete, Put, Read, Request, Write
-from coordinator.config import ClusterConfig
+from coordinator.config.settings import ClusterConfig
 from coordinator.model.errors import CoordinatorError
-from tools.lib.local_cluster import LocalCluster, wait_until
+from tools.dev.local_cluster import LocalCluster, wait_until
 
 USERS_MAX = 1_200
 """Of the specification, and the default."""

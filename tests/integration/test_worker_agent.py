@@ -20,14 +20,14 @@ from grpc_reflection.v1alpha import reflection_pb2
 
 from coordinator import __version__
 from coordinator.api.v1 import session_pb2, types_pb2
-from coordinator.config import ClusterConfig, MasterSettings, SecuritySettings, SessionSettings, WorkerSettings
-from coordinator.config_file import render
+from coordinator.config.loader import render
+from coordinator.config.settings import ClusterConfig, MasterSettings, SecuritySettings, SessionSettings, WorkerSettings
 from coordinator.model.errors import CoordinatorError
-from coordinator.server.lock import DirectoryLocked
-from tests.integration.played_leader import WAIT_S, PlayedMaster, PlayedSession
+from coordinator.runtime.lock import DirectoryLocked
+from tests.support.played_leader import WAIT_S, PlayedMaster, PlayedSession
 from worker_agent.agent import WorkerAgent
-from worker_agent.hosting import decode
-from worker_agent.session_interface import End
+from worker_agent.session.assignments import decode
+from worker_agent.session.interface import End
 
 PRIMARY = session_pb2.REPLICA_ROLE_PRIMARY
 JOINING = session_pb2.REPLICA_ROLE_JOINING

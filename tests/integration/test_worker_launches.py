@@ -13,10 +13,10 @@ from grpc import aio
 
 from coordinator.api.v1 import launch_pb2, launch_pb2_grpc, session_pb2, types_pb2
 from coordinator.model.clock import monotonic_s
-from tests.integration.played_leader import WAIT_S, PlayedMaster, PlayedSession
 from tests.integration.test_worker_agent import running, write_config
-from worker_agent import driver
-from worker_agent.run_finder import lives, until_ended
+from tests.support.played_leader import WAIT_S, PlayedMaster, PlayedSession
+from worker_agent.process.finder import lives, until_ended
+from worker_agent.session import driver
 
 TOKEN = session_pb2.LaunchToken(job_id="tick", scheduled_at_unix_ms=1_767_268_800_000, attempt=1)
 RUNS_ON = "import os, time; os.write(1, b'up %d\\n' % os.getpid()); time.sleep(60)"

@@ -13,7 +13,7 @@ from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.machine.state import LaunchChanged, State
 from coordinator.machine.validate import validate, validate_step
 from coordinator.model import LaunchState, WallMs
-from tests.machine_driver import START_MS
+from tests.support.machine_driver import START_MS
 
 NAMES = ["a", "b", "c", "d"]
 names = st.sampled_from(NAMES)

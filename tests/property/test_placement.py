@@ -8,12 +8,12 @@ from math import ceil, floor
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from coordinator.config import PlacementSettings
+from coordinator.config.settings import PlacementSettings
 from coordinator.machine.state import State
 from coordinator.model import HASH_SPACE, MoveKind, Node, NodeState, WallMs
 from coordinator.placement import PlannedMove, Planner, Ring, RingMember
 from coordinator.placement.shares import band_around, fair_shares
-from tests.placement_cluster import (
+from tests.support.placement_cluster import (
     NOW_MS,
     assigned,
     check_plan,

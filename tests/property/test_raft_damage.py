@@ -19,12 +19,12 @@ import pytest
 from coordinator.machine.state import State
 from coordinator.model import WallMs
 from coordinator.model.errors import Damaged
-from coordinator.raft.entry import is_command, payload_of, stamp, time_of
-from coordinator.raft.files import ADVICE, SNAPSHOT_NAME
-from coordinator.raft.journal import Entry, Journal
-from coordinator.raft.snapshot import Snapshot, SnapshotStore, encode_file
-from tests.raft_machine import MACHINE, applied, command
-from tests.raft_network import InlineExecutor
+from coordinator.raft.protocol.entry import is_command, payload_of, stamp, time_of
+from coordinator.raft.storage.files import ADVICE, SNAPSHOT_NAME
+from coordinator.raft.storage.journal import Entry, Journal
+from coordinator.raft.storage.snapshot import Snapshot, SnapshotStore, encode_file
+from tests.support.raft_machine import MACHINE, applied, command
+from tests.support.raft_network import InlineExecutor
 
 OWNER = "test/m1"
 SEGMENT_BYTES = 2_000

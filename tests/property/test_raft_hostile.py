@@ -26,8 +26,8 @@ from coordinator.machine.machine import apply_bytes
 from coordinator.machine.state import State
 from coordinator.model import WallMs
 from coordinator.model.errors import Damaged
-from coordinator.raft.entry import stamp
-from coordinator.raft.frames import (
+from coordinator.raft.protocol.entry import stamp
+from coordinator.raft.transport.frames import (
     FRAME_BYTES_MAX,
     HELLO_BYTES_MAX,
     FrameSplitter,
@@ -37,8 +37,8 @@ from coordinator.raft.frames import (
     parse,
     to_message,
 )
-from tests.raft_machine import applied, command
-from tests.raft_network import network
+from tests.support.raft_machine import applied, command
+from tests.support.raft_network import network
 
 SETTINGS = settings(
     max_examples=120,
@@ -145,7 +145,7 @@ def directories(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Iterator[P
     """Fresh directories, on a disk that does not sync: these tests cut no power."""
     patch = pytest.MonkeyPatch()
     patch.setattr(os, "fsync", lambda descriptor: None)
-    patch.setattr("coordinator.raft.journal._fdatasync", lambda descriptor: None)
+    patch.setattr("coordinator.raft.storage.journal._fdatasync", lambda descriptor: None)
     base = tmp_path_factory.mktemp("masters")
     numbered = (base / str(number) for number in itertools.count())
 

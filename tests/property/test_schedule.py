@@ -8,7 +8,7 @@ from zoneinfo import ZoneInfo
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordinator.control.schedule import Schedule
+from coordinator.cron.schedule.parser import Schedule
 from coordinator.model import WallMs
 
 MINUTE_MS = 60_000

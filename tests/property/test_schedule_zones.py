@@ -1,4 +1,4 @@
-"""Schedules around every change of clocks of every zone from 2024 to 2030, against `tests/schedule_oracle.py`.
+"""Schedules around every change of clocks of every zone from 2024 to 2030, against `tests/support/schedule_oracle.py`.
 
 The suite takes a few expressions for each change, others for each zone; the campaign takes many:
 `SCHEDULE_DRAWS=60 tools/test -m campaign -k schedule`.
@@ -17,10 +17,10 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from coordinator.control.clock_changes import clock_note
-from coordinator.control.schedule import Schedule
+from coordinator.cron.schedule.daylight_saving import clock_note
+from coordinator.cron.schedule.parser import Schedule
 from coordinator.model import WallMs
-from tests.schedule_oracle import Walk, changes_of, read
+from tests.support.schedule_oracle import Walk, changes_of, read
 
 YEARS = (2024, 2030)
 DRAWS_IN_SUITE = 3

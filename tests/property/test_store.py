@@ -13,11 +13,11 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from coordinator.api.v1 import replication_pb2
 from coordinator.model import HASH_SPACE, WallMs
-from tests.model_store import ModelStore, merge_models, split_model
-from worker_agent.store import StoreSettings, create_store, open_store
-from worker_agent.store_codec import CURSOR_END
-from worker_agent.store_cut import merge_stores, split_store
-from worker_agent.store_interface import LogRecord
+from tests.support.model_store import ModelStore, merge_models, split_model
+from worker_agent.storage.codec import CURSOR_END
+from worker_agent.storage.interface import LogRecord
+from worker_agent.storage.split_merge import merge_stores, split_store
+from worker_agent.storage.store import StoreSettings, create_store, open_store
 
 SETTINGS = StoreSettings(
     remembered_ms=50, requests_kept=6, log_records_kept=8, log_bytes_kept=150, checkpoint_pages=1 << 40

@@ -8,10 +8,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordinator.api.v1 import state_pb2
-from coordinator.config import StateSettings
+from coordinator.config.settings import StateSettings
 from coordinator.model.errors import CoordinatorError, Refused, VersionConflict
-from tests.played_state import Rows
-from worker_agent.user_state import (
+from tests.support.played_state import Rows
+from worker_agent.state.writes import (
     Accept,
     Overlay,
     PendingWrite,

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 from coordinator.model.errors import CoordinatorError
 
 if TYPE_CHECKING:
-    from tests.sim.raft_net import Endpoint, Listener, Network
+    from tests.sim.raft.net import Endpoint, Listener, Network
 
 
 class Host(Protocol):

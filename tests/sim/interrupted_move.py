@@ -1,11 +1,11 @@
 """A move of a shard's replica to B in the simulated cluster, which may be cut at one of its steps.
 
-The world is cluster_world.py's without its random faults: the real consensus of three masters, the real state machine
+The world is cluster/world.py's without its random faults: the real consensus of three masters, the real state machine
 and controllers, the real session and replica machines; A is primary, R the second replica, B the target, and there is a
 fourth worker. What moves, and why, is the `Shape` of the move.
 
 A step is a message about the move between two workers, or between a worker and the leader, or a commit that changes the
-move or its shard. What masters say to each other is not counted: it is the same for every command, and raft_faults.py
+move or its shard. What masters say to each other is not counted: it is the same for every command, and raft/faults.py
 cuts it everywhere.
 
 A cut loses the message with its stream; a commit is applied and nobody has heard of it yet. At the same moment A, B or
@@ -23,19 +23,21 @@ from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.machine.codec import settings_to_proto
 from coordinator.machine.state import State
 from coordinator.model import Move, MoveKind, MovePhase, Shard
-from coordinator.raft import snapshot
-from tests.sim import raft_faults, replica_faults, replica_world
-from tests.sim.cluster_faults import TIMES, Plan
-from tests.sim.cluster_world import CHUNK_BYTES, RESTORED_S_MAX, World
-from tests.sim.raft_world import LIVE_S_MAX, _simulated
-from worker_agent.replica_core import Protections
-from worker_agent.shard_interface import SendToPeer
+from coordinator.raft.storage import snapshot
+from tests.sim.cluster.faults import TIMES, Plan
+from tests.sim.cluster.world import CHUNK_BYTES, RESTORED_S_MAX, World
+from tests.sim.raft import faults
+from tests.sim.raft.world import LIVE_S_MAX, _simulated
+from tests.sim.replica import faults as replica_faults
+from tests.sim.replica import world as replica_world
+from worker_agent.replication.core import Protections
+from worker_agent.replication.interface import SendToPeer
 
 if TYPE_CHECKING:
-    from tests.sim.cluster_net import SessionStream
+    from tests.sim.cluster.net import SessionStream
 
 PLAN = Plan(
-    masters=raft_faults.Plan(masters=3, clients=0, drift=0.02),
+    masters=faults.Plan(masters=3, clients=0, drift=0.02),
     workers=replica_faults.Plan(workers=4, replicas=2, clients=3, think_s=0.02, drift=0.02, times=TIMES),
     shards=4,
     users=6,

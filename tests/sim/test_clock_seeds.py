@@ -1,6 +1,6 @@
 """Whole lives of a cluster whose masters' wall clocks step: safe and live as ever, and soon a good clock leads.
 
-The worlds are raft_world.py's, with clocks that stay wrong after everything else is healed. One seed with its story:
+The worlds are raft/world.py's, with clocks that stay wrong after everything else is healed. One seed with its story:
 `SIM_SEED=4711 tools/test tests/sim/test_clock_seeds.py -k test_seed`.
 """
 
@@ -12,11 +12,11 @@ from statistics import median
 
 import pytest
 
-from tests.sim import raft_world
-from tests.sim.raft_checks import Violation
-from tests.sim.raft_faults import Plan
-from tests.sim.raft_master import Master
-from tests.sim.raft_world import World, run_seed
+from tests.sim.raft import world as raft_world
+from tests.sim.raft.checks import Violation
+from tests.sim.raft.faults import Plan
+from tests.sim.raft.master import Master
+from tests.sim.raft.world import World, run_seed
 from tests.sim.seeds import of_the_suite
 
 SEEDS = 60

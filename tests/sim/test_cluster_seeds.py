@@ -1,6 +1,6 @@
 """Whole lives of a whole cluster, each decided by one seed: masters, workers, shards and clients through all faults.
 
-The worlds are cluster_world.py's: 3 masters, 5 workers, 16 shards that are moved, cut and joined all the time. One
+The worlds are cluster/world.py's: 3 masters, 5 workers, 16 shards that are moved, cut and joined all the time. One
 seed, with its story when it fails: `SIM_SEED=4711 tools/test tests/sim/test_cluster_seeds.py -k test_seed`. As many as
 said, from SIM_FIRST on: `SIM_SEEDS=2000 tools/test -m campaign -k cluster`.
 
@@ -19,13 +19,14 @@ from functools import cache
 import pytest
 
 from coordinator.api.v1 import command_pb2
-from coordinator.control.moves import MoveControl
+from coordinator.control.shards.moves import MoveControl
 from coordinator.model import Monotonic, Move, MovePhase, Shard
-from tests.sim import raft_faults, replica_faults
-from tests.sim.cluster_faults import TIMES, Plan
-from tests.sim.cluster_world import RESTORED_S_MAX, run_seed
+from tests.sim.cluster.faults import TIMES, Plan
+from tests.sim.cluster.world import RESTORED_S_MAX, run_seed
+from tests.sim.raft import faults
+from tests.sim.replica import faults as replica_faults
 from tests.sim.seeds import SeedFailed, assert_decides_everything, digest, of_the_suite, play_campaign
-from worker_agent.replica_core import Protections
+from worker_agent.replication.core import Protections
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +109,7 @@ class Row:
         """Many writes to few shards, and no faults but these."""
         seconds = 5.0
         return Plan(
-            masters=raft_faults.Plan(clients=0, drift=0.03),
+            masters=faults.Plan(clients=0, drift=0.03),
             workers=replica_faults.Plan(
                 workers=5, replicas=self.replicas, clients=8, seconds=seconds, think_s=0.005, drift=0.03, times=TIMES
             ),

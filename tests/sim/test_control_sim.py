@@ -10,9 +10,9 @@ from dataclasses import replace
 import pytest
 
 from coordinator.api.v1 import command_pb2
-from coordinator.config import ClusterConfig, CronSettings, MoveSettings, PlacementSettings, SessionSettings
+from coordinator.config.settings import ClusterConfig, CronSettings, MoveSettings, PlacementSettings, SessionSettings
 from coordinator.model import CronJobSpec, LaunchState, NodeState
-from tests.sim.control_world import Faults, World
+from tests.sim.control.world import Faults, World
 
 CONFIG = ClusterConfig(
     name="sim",

@@ -1,6 +1,6 @@
 """A year of the fifteen loops, in slices of 43.8 hours, with a fault about every hour; each slice decided by one seed.
 
-The world is cron_world.py's; what must hold is in cron_oracle.py; what goes wrong is in cron_faults.py. The 200 seeds
+The world is cron/world.py's; what must hold is in cron/oracle.py; what goes wrong is in cron/faults.py. The 200 seeds
 of the suite together play every hour of one year once, with the changes of clocks of three zones. One seed, with its
 story when it fails: `SIM_SEED=4711 tools/test tests/sim/test_cron_seeds.py -k test_seed`. As many as said, from
 SIM_FIRST on: `SIM_SEEDS=2000 tools/test -m campaign -k cron`.
@@ -17,16 +17,18 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from coordinator.control import interface, launch_watch, launches
+from coordinator.control import interface
+from coordinator.cron.launches import tracker
+from coordinator.cron.launches import watch as launch_watch
 from coordinator.machine import cron as machine_cron
 from coordinator.machine import ranges
 from coordinator.machine.draft import Draft
 from coordinator.model import CatchUpPolicy, CronJob, CronJobSpec, Launch, LaunchState, OverlapPolicy, RetryPolicy
-from tests.sim import cron_worker
-from tests.sim.cron_faults import LEADER_MOMENTS, WORKER_MOMENTS, Plan, run_seed
-from tests.sim.cron_leader import Leader
-from tests.sim.cron_oracle import LATE_S_MAX
-from tests.sim.cron_worker import Promises
+from tests.sim.cron import worker
+from tests.sim.cron.faults import LEADER_MOMENTS, WORKER_MOMENTS, Plan, run_seed
+from tests.sim.cron.leader import Leader
+from tests.sim.cron.oracle import LATE_S_MAX
+from tests.sim.cron.worker import Promises
 from tests.sim.seeds import SeedFailed, assert_decides_everything, digest, of_the_suite, play_campaign
 
 
@@ -166,7 +168,7 @@ def _order_before_commit(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def _retry_never(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every lost attempt is followed by another one, whatever the policy says."""
-    monkeypatch.setattr(launches, "may_follow_loss", lambda spec, launch: launch.attempt < spec.attempts_max)
+    monkeypatch.setattr(tracker, "may_follow_loss", lambda spec, launch: launch.attempt < spec.attempts_max)
 
 
 def _decide_twice(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -190,7 +192,7 @@ def _lose_by_suspicion(monkeypatch: pytest.MonkeyPatch) -> None:
         is_suspect = node is not None and node.is_suspect
         return "it is suspect" if is_suspect else real(now, launch, watch, node, *others)
 
-    monkeypatch.setattr(launches, "lost_reason", lost_reason)
+    monkeypatch.setattr(tracker, "lost_reason", lost_reason)
 
 
 def _begin_all(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -199,7 +201,7 @@ def _begin_all(monkeypatch: pytest.MonkeyPatch) -> None:
     def may_begin(spec: CronJobSpec, open_launches: Sequence[Launch]) -> list[Launch]:
         return [launch for launch in open_launches if launch.state is LaunchState.WAITING]
 
-    monkeypatch.setattr(launches, "may_begin", may_begin)
+    monkeypatch.setattr(tracker, "may_begin", may_begin)
 
 
 def _leave_pauses_open(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -220,17 +222,17 @@ def _forget_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def _ignore_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader does not look at the launches that heartbeats name."""
-    monkeypatch.setattr(launches.LaunchTracker, "on_heartbeat", lambda *arguments: [])
+    monkeypatch.setattr(tracker.LaunchTracker, "on_heartbeat", lambda *arguments: [])
 
 
 def _feed_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader does not look who waits when a slot is free again."""
-    monkeypatch.setattr(launches.LaunchTracker, "_feed", lambda *arguments: [])
+    monkeypatch.setattr(tracker.LaunchTracker, "_feed", lambda *arguments: [])
 
 
 def _one_slot(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every seed has workers that decline."""
-    monkeypatch.setattr(cron_worker, "LAUNCHES_MAX", cron_worker.LAUNCHES_FEW)
+    monkeypatch.setattr(worker, "LAUNCHES_MAX", worker.LAUNCHES_FEW)
 
 
 WITHOUT = {

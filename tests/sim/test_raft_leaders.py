@@ -5,9 +5,9 @@ from __future__ import annotations
 from coordinator.api.v1 import command_pb2
 from coordinator.machine.state import State
 from coordinator.model.errors import CoordinatorError
-from tests.sim.raft_directed import run, running
-from tests.sim.raft_master import Master
-from tests.sim.raft_world import LIVE_S_MAX, World
+from tests.sim.raft.directed import run, running
+from tests.sim.raft.master import Master
+from tests.sim.raft.world import LIVE_S_MAX, World
 
 STOOD_STILL_S = 60.0
 HAND_OVER_S_MAX = 0.15

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tests.sim.raft_directed import run, running
-from tests.sim.raft_world import World
+from tests.sim.raft.directed import run, running
+from tests.sim.raft.world import World
 
 STOOD_STILL_S = 60.0
 AGAIN_S_MAX = 0.5

@@ -40,17 +40,17 @@ import pytest
 from pysyncobj.node import Node
 
 from coordinator.api.v1 import command_pb2
-from coordinator.raft.consensus import Consensus
-from coordinator.raft.elections import Protections
-from coordinator.raft.frames import Message
-from coordinator.raft.proposals import Proposals
-from coordinator.raft.segment import Segment
-from tests.raft_network import network
-from tests.sim.raft_checks import WatchedJournal
-from tests.sim.raft_disk import Disk, installed
-from tests.sim.raft_faults import Plan
-from tests.sim.raft_world import Mutation, run_seed
+from coordinator.raft.protocol.consensus import Consensus
+from coordinator.raft.protocol.elections import Protections
+from coordinator.raft.protocol.proposals import Proposals
+from coordinator.raft.storage.segment import Segment
+from coordinator.raft.transport.frames import Message
+from tests.sim.raft.checks import WatchedJournal
+from tests.sim.raft.disk import Disk, installed
+from tests.sim.raft.faults import Plan
+from tests.sim.raft.world import Mutation, run_seed
 from tests.sim.seeds import SeedFailed
+from tests.support.raft_network import network
 
 
 class CutOnOverlap(WatchedJournal):

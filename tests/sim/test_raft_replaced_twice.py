@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from coordinator.api.v1 import command_pb2
-from tests.sim.raft_directed import run, running
-from tests.sim.raft_master import Master
-from tests.sim.raft_world import World
+from tests.sim.raft.directed import run, running
+from tests.sim.raft.master import Master
+from tests.sim.raft.world import World
 
 
 def replace_disk(world: World, master: Master) -> None:

@@ -1,6 +1,6 @@
 """Whole lives of a cluster of masters, each decided by one seed: faults of every kind, then everything must be right.
 
-The worlds are raft_world.py's, what is checked is raft_checks.py's. One seed, with its story when it fails:
+The worlds are raft/world.py's, what is checked is raft/checks.py's. One seed, with its story when it fails:
 `SIM_SEED=4711 tools/test tests/sim/test_raft_seeds.py -k test_seed`. As many as said, from SIM_FIRST on:
 `SIM_SEEDS=5000 tools/test -m campaign -k raft`.
 """
@@ -15,13 +15,13 @@ from typing import Any
 import pytest
 
 from coordinator.raft import RaftNode
-from coordinator.raft.consensus import Consensus
-from coordinator.raft.elections import Elections
-from coordinator.raft.journal import Journal
-from coordinator.raft.link import Link
-from coordinator.raft.transport import PeerTransport
-from tests.sim.raft_disk import DiskFile
-from tests.sim.raft_world import run_seed
+from coordinator.raft.protocol.consensus import Consensus
+from coordinator.raft.protocol.elections import Elections
+from coordinator.raft.storage.journal import Journal
+from coordinator.raft.transport.link import Link
+from coordinator.raft.transport.peers import PeerTransport
+from tests.sim.raft.disk import DiskFile
+from tests.sim.raft.world import run_seed
 from tests.sim.seeds import assert_decides_everything, digest, of_the_suite, play_campaign
 
 WATCHED: tuple[tuple[type, str], ...] = (

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 from pysyncobj import FAIL_REASON
 
-from coordinator.config import RaftSettings
-from tests.raft_machine import applied, times
-from tests.raft_network import Network, network
+from coordinator.config.settings import RaftSettings
+from tests.support.raft_machine import applied, times
+from tests.support.raft_network import Network, network
 
 TURNS = 400
 IDS = ("m1", "m2", "m3")

@@ -1,6 +1,6 @@
 """Whole lives of replicated shards, each decided by one seed: faults of every kind, then everything must be right.
 
-The worlds, and what is checked in them, are replica_world.py's. One seed, with its story when it fails:
+The worlds, and what is checked in them, are replica/world.py's. One seed, with its story when it fails:
 `SIM_SEED=4711 tools/test tests/sim/test_replica_seeds.py -k test_seed`. As many as said, from SIM_FIRST on:
 `SIM_SEEDS=5000 tools/test -m campaign -k replica`.
 
@@ -16,10 +16,10 @@ from functools import cache
 
 import pytest
 
-from tests.sim.replica_faults import Plan
-from tests.sim.replica_world import run_seed
+from tests.sim.replica.faults import Plan
+from tests.sim.replica.world import run_seed
 from tests.sim.seeds import SeedFailed, assert_decides_everything, digest, of_the_suite, play_campaign
-from worker_agent.replica_core import Protections
+from worker_agent.replication.core import Protections
 
 
 @dataclass(frozen=True, slots=True)

@@ -444,7 +444,7 @@ class CopyChunk(_message.Message):
     read_at_sequence: _builtins.int
     """Applied sequence of the primary when it read this chunk."""
     rows: _builtins.bytes
-    """The rows, as the store packs them; for users' state the image of an SQLite database (worker_agent/store_copy.py)."""
+    """The rows, as the store packs them; for users' state the image of an SQLite database (worker_agent/storage/chunks.py)."""
     checksum: _builtins.int
     """XXH3-64 of `rows`."""
     start_epoch: _builtins.int

@@ -1,0 +1,401 @@
+"""The leader's cron controller: when a job is due, what is decided, and on which worker it runs. A passive machine.
+
+Invariant, kept by the state machine: the scheduled times of one job are decided in ascending order, each exactly once;
+`decided_until` is the watermark. So whatever this controller proposes twice, late or after another leader did, is
+refused; it only has to see to it that every time *is* decided, with a launch or with a record that says why not.
+
+- At most one decision per job is on its way; different jobs do not wait for each other. What is decided for many in one
+  instant leaves as one log entry (server/leader.py).
+- A time is *due* at the scheduled time and the job's jitter. The scheduled time stays the identity and the watermark.
+  Where nothing is in its way, its launch is committed and ordered a little before, and starts on time
+  (commit_ahead.py).
+- A time is on time while `wall - due <= start_deadline_s`: launched, though late. An every-second job loses no
+  second to a change of leader. Older times belong to the catch-up policy (catch_up.py). Those, and what is late by more
+  than a failover takes, take turns (slots.py). Of what is due in one instant the most urgent class is decided first.
+- What an earlier launch that has not ended means for a time that is due is overlap.py's.
+- What workers report gathers for a moment (REPORT_GATHER_S), and any proposal takes along what has gathered.
+- While no worker of the job serves, its due time waits for one. Beyond the deadline it is recorded as missed if the
+  catch-up policy is `none`; else it stays undecided for as long as none serves, and is caught up with then.
+- A wall clock that steps back launches nothing twice: the watermark is ahead of it. One that steps forward makes old
+  times, which the catch-up policy treats. The wall clock is read again every WALL_CHECK_S at the latest.
+- A paused job (or all, by the settings) launches nothing. What passed until it goes on, or until another schedule took
+  the place of the one before, is recorded as skipped first of all (passed.py), also while the job is paused (again).
+
+What follows the commit (waits, orders, reports, stops, lost workers) is launches.py.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterable, Sequence
+
+from coordinator.api.v1 import command_pb2
+from coordinator.config.settings import CronSettings
+from coordinator.control.in_flight import InFlight
+from coordinator.control.interface import (
+    Action,
+    Applied,
+    Event,
+    HeartbeatReceived,
+    LaunchReported,
+    ProposalEnded,
+    Propose,
+    SessionOpened,
+    Step,
+    Tokens,
+)
+from coordinator.control.timers import Gathered, Moment
+from coordinator.cron.launches.job_workers import has_moved_on, serving_workers, waits_without_deadline, why_none_serves
+from coordinator.cron.launches.reports import Report
+from coordinator.cron.launches.retries import survives_loss
+from coordinator.cron.launches.tracker import RETRY_S, LaunchTracker
+from coordinator.cron.schedule.parser import Schedule, compile_schedule
+from coordinator.cron.scheduler import commands
+from coordinator.cron.scheduler.catch_up import CatchUpPlan
+from coordinator.cron.scheduler.catch_up_plans import CatchUpPlanner
+from coordinator.cron.scheduler.clock_watch import ClockWatch
+from coordinator.cron.scheduler.commit_ahead import decide_at_ms
+from coordinator.cron.scheduler.job_watch import JobWatch
+from coordinator.cron.scheduler.missed import TURN_S, PassedRecorder
+from coordinator.cron.scheduler.overlap import Verdict, judge
+from coordinator.cron.scheduler.slots import ON_TIME_MS, Slots, split_late
+from coordinator.machine.state import JobChanged, LaunchChanged, LaunchKey, NodeChanged, SettingsChanged, State
+from coordinator.model import CronJob, LaunchState, Monotonic, WallMs
+from coordinator.model.errors import InvalidRequest
+
+REPORT_GATHER_S = 0.1
+"""How long a worker's report waits for others, or for a decision, to share a log entry; a run that ends meanwhile needs
+one command for both. Neither the due time of a launch waits, nor an end that another launch of the job waits for."""
+FIRST_LOOKS = 400  # Jobs at which a new leader looks in one step: with their schedules some 60 ms.
+WALL_CHECK_S = 1.0
+"""A step of the wall clock is noticed within this time."""
+
+
+class CronControl:
+    """Implements `Controller`. `now` and `wall` of the constructor are the moment at which this master leads."""
+
+    def __init__(self, state: State, settings: CronSettings, tokens: Tokens, now: Monotonic, wall: WallMs) -> None:
+        self._state = state
+        self._clocks = ClockWatch(now, wall)
+        self._ahead_ms = round(settings.commit_ahead_s * 1_000)
+        self._in_flight: InFlight[str] = InFlight(tokens)
+        self._launches = LaunchTracker(
+            state, settings, tokens, self._clocks.last, lambda job_id: job_id in self._in_flight
+        )
+        late, old = split_late(state)
+        self._catch_up_slots = Slots(old, settings.catch_up_per_s, now, wall)
+        self._late_slots = Slots(late, settings.catch_up_per_s, now, wall)
+        self._jobs: dict[str, JobWatch] = {}
+        self._due: list[tuple[WallMs, str]] = []
+        self._reported: Gathered[LaunchKey] = Gathered(REPORT_GATHER_S)
+        self._backing_off: set[str] = set()
+        self._passed = PassedRecorder()
+        self._planner = CatchUpPlanner()
+        self._look_at = now
+        self._unseen: list[str] | None = None  # Jobs to be looked at first, the most urgent last; None at the start.
+
+    @property
+    def waits_for_workers(self) -> bool:
+        """True while a launch waits for nothing but a worker that takes it."""
+        return self._launches.is_starved
+
+    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
+        """Takes an event in."""
+        actions: list[Action] = []
+        at = self._clocks.look(now, wall)
+        match event:
+            case Applied():
+                actions += self._on_applied(at, event)
+            case SessionOpened(session, hello):
+                actions += self._launches.on_session(at, session, hello)
+            case HeartbeatReceived(session, node_id, heartbeat):
+                actions += self._launches.on_heartbeat(at, session, node_id, heartbeat)
+            case LaunchReported(session, node_id, message):
+                report = Report(session, node_id, message)
+                actions += self._launches.on_report(at, report)
+                self._reported.add(at.now, report.key)
+                waiting = [it for it in self._launches.open_launches(message.job_id) if it.state is LaunchState.WAITING]
+                if report.is_end and (waiting or self._is_held_up(message.job_id)):
+                    self._reported.hurry(at.now)
+            case ProposalEnded():
+                actions += self._on_proposal_ended(at, event)
+            case _:
+                pass  # Closed sessions and the like are the membership controller's.
+        return self._step(at, actions)
+
+    def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
+        """Takes the passing of time in."""
+        return self._step(self._clocks.look(now, wall), [])
+
+    def _step(self, at: Moment, actions: list[Action]) -> Step:
+        """Does what is due, and says when to come again."""
+        if self._unseen is None:
+            self._unseen = sorted(self._state.jobs, key=self._urgency, reverse=True)
+            actions += self._launches.review_all(at)
+        if at.now >= self._look_at:  # Events come by the dozen, without a turn for others between them.
+            self._look_at = Monotonic(at.now + TURN_S)
+            actions += self._review_jobs(at, self._unseen[-FIRST_LOOKS:])
+            del self._unseen[-FIRST_LOOKS:]
+        due = (*self._reported.take_due(at.now), *self._launches.timers.take_due(at.now))
+        actions += self._review_launches(at, due)
+        actions += self._review_jobs(at, [*self._take_due(at.wall), *self._backing_off])
+        for job_id in self._passed.turns():
+            actions += self._review(at, job_id)
+        for job_id in self._planner.turns(at.now):
+            actions += self._review(at, job_id)
+        is_leaving = any(isinstance(action, Propose) for action in actions)
+        actions += self._review_launches(at, self._reported.take() if is_leaving else self._reported.take_due(at.now))
+        return Step(tuple(actions), self._next_wake(at))
+
+    def _take_due(self, wall: WallMs) -> list[str]:
+        """The jobs at which it is time to look."""
+        due: list[str] = []
+        while self._due and self._due[0][0] <= wall:
+            wake_ms, job_id = heapq.heappop(self._due)
+            watch = self._jobs.get(job_id)
+            if watch is not None and watch.wake_ms == wake_ms:
+                watch.wake_ms = None
+                due.append(job_id)
+        return due
+
+    def _review_jobs(self, at: Moment, job_ids: Iterable[str]) -> list[Action]:
+        """Looks at jobs, the most urgent class first: it gets the free slots of the workers."""
+        actions: list[Action] = []
+        for job_id in sorted(set(job_ids), key=self._urgency):
+            actions += self._review(at, job_id)
+        return actions
+
+    def _urgency(self, job_id: str) -> tuple[int, str]:
+        job = self._state.jobs.get(job_id)
+        return (job.spec.priority_class if job is not None else 0, job_id)
+
+    def _is_held_up(self, job_id: str) -> bool:
+        watch = self._jobs.get(job_id)
+        return watch is not None and watch.is_held_up
+
+    def _review_launches(self, at: Moment, keys: Sequence[LaunchKey]) -> list[Action]:
+        """Looks at launches for which it is time, then at jobs that wait for what becomes of those."""
+        actions = self._launches.review(at, keys)
+        for job_id in dict.fromkeys(key[0] for key in keys):
+            if self._is_held_up(job_id):
+                actions += self._review(at, job_id)
+        return actions
+
+    def _next_wake(self, at: Moment) -> Monotonic:
+        times = [at.now + WALL_CHECK_S]
+        times += [at.now + (self._due[0][0] - at.wall) / 1_000] if self._due else []
+        moments = (self._launches.timers.next_wake(), self._reported.due_at, self._planner.next_turn)
+        times += [moment for moment in moments if moment is not None]
+        times += [at.now + TURN_S] if self._passed.is_waiting or self._unseen else []
+        times += [self._jobs[job_id].backoff_until or at.now for job_id in self._backing_off]
+        return Monotonic(max(at.now, min(times)))
+
+    def _on_applied(self, at: Moment, event: Applied) -> list[Action]:
+        self._state = event.state
+        touched: dict[str, None] = dict.fromkeys(self._in_flight.on_state(event.state.index))
+        freed = list(touched)
+        launch_changes: list[LaunchChanged] = []
+        actions: list[Action] = []
+        review_all = review_launches = False
+        for change in event.changes:
+            match change:
+                case LaunchChanged():
+                    launch_changes.append(change)
+                    if self._is_held_up(change.after.job_id):
+                        touched[change.after.job_id] = None
+                case JobChanged(before, after):
+                    job = after or before
+                    if job is not None:
+                        touched[job.id] = None
+                    if before is not None and after is None:
+                        actions += self._launches.forget_job(at, before.id)
+                    elif before is not None and after is not None and has_moved_on(before, after):
+                        freed.append(after.id)
+                case NodeChanged():
+                    review_launches = True
+                case SettingsChanged():
+                    review_all = True
+                case _:
+                    pass  # Shards and moves.
+        actions += self._launches.on_applied(at, event.state, launch_changes)
+        if review_launches:
+            actions += self._launches.review_all(at)
+            touched.update(dict.fromkeys(id for id, watch in self._jobs.items() if watch.starved_ms is not None))
+        else:
+            for job_id in freed:
+                actions += self._launches.review_job(at, job_id)
+        return actions + self._review_jobs(at, self._state.jobs if review_all else touched)
+
+    def _on_proposal_ended(self, at: Moment, event: ProposalEnded) -> list[Action]:
+        ended = self._in_flight.on_ended(event, self._state.index)
+        if ended is not None:
+            watch = self._jobs.get(ended.subject)
+            if watch is not None and not ended.applied:
+                watch.backoff_until = Monotonic(at.now + RETRY_S)
+            return [*self._launches.review_waiting(at, ended.subject), *self._review(at, ended.subject)]
+        launch_ended = self._launches.in_flight.on_ended(event, self._state.index)
+        if launch_ended is None:
+            return []
+        actions = self._launches.on_ended(at, launch_ended)
+        if self._is_held_up(launch_ended.subject[0]):
+            actions += self._review(at, launch_ended.subject[0])
+        return actions
+
+    def _review(self, at: Moment, job_id: str) -> list[Action]:
+        """Looks at one job: proposes the next decision, or notes when to look again."""
+        job = self._state.jobs.get(job_id)
+        if job is None:
+            self._jobs.pop(job_id, None)
+            self._backing_off.discard(job_id)
+            self._passed.forget(job_id)
+            return []
+        watch = self._job_watch(job)
+        if job_id in self._in_flight or self._is_backing_off(at.now, job_id, watch):
+            return []
+        if not self._passed.is_prepared(job):
+            return []
+        record = self._passed.next_of(job)
+        if record is not None:
+            skipped = LaunchState.SKIPPED
+            at_ms, reason = record.scheduled_at_ms, record.reason
+            return self._propose(job, commands.no_launch(job, at_ms, skipped, reason, record.earlier))
+        if job.paused or self._state.settings.cron_paused or watch.schedule is None:
+            watch.plan = watch.starved_ms = watch.wake_ms = None
+            return []
+        if watch.closed_ms != job.closed_until_ms:
+            watch.closed_ms = job.closed_until_ms
+            watch.scheduled_ms = watch.schedule.next_after(job.closed_until_ms)
+            if job.passed:
+                watch.plan = watch.starved_ms = None
+        scheduled_ms = watch.scheduled_ms
+        due_ms = None if scheduled_ms is None else WallMs(scheduled_ms + watch.jitter_ms)
+        watch.is_held_up = self._launches.is_beginning(job_id)
+        if scheduled_ms is None or due_ms is None or due_ms > at.wall:
+            watch.plan = watch.starved_ms = None
+            decision = self._decide_ahead(at, job, watch, due_ms)
+        else:
+            decision = None if watch.is_held_up else self._decide(at, job, watch, watch.schedule, scheduled_ms)
+        return [] if decision is None else self._propose(job, decision)
+
+    def _propose(self, job: CronJob, command: command_pb2.Command) -> list[Action]:
+        """Proposes a decision, which holds as long as nothing else of the job is closed."""
+        command.cause = f"cron/{job.id}/{self._state.index}"
+        if command.HasField("commit_launch"):
+            command.commit_launch.closed_until_unix_ms = job.closed_until_ms
+        else:
+            command.record_no_launch.closed_until_unix_ms = job.closed_until_ms
+        return [self._in_flight.propose(job.id, command)]
+
+    def _decide_ahead(
+        self, at: Moment, job: CronJob, watch: JobWatch, due_ms: WallMs | None
+    ) -> command_pb2.Command | None:
+        """The command that launches what is due soon; None while it is too early, or something is in its way."""
+        ahead_ms = None if due_ms is None else decide_at_ms(due_ms, self._ahead_ms)
+        is_early = ahead_ms is None or at.wall < ahead_ms
+        self._wake(job.id, watch, ahead_ms if is_early else due_ms)
+        if is_early or watch.scheduled_ms is None or watch.is_held_up or watch.kept_on:
+            return None
+        watch.is_held_up = judge(job.spec, self._launches.open_launches(job.id)).verdict is not Verdict.LAUNCH
+        worker = "" if watch.is_held_up else self._launches.choose_worker(serving_workers(self._state, job))
+        if not survives_loss(job.spec):
+            watch.kept_on = worker  # Else what is less urgent and decided ahead would take the last slot.
+            return None
+        return commands.commit(job, watch.scheduled_ms, worker) if worker else None
+
+    def _decide(
+        self, at: Moment, job: CronJob, watch: JobWatch, schedule: Schedule, scheduled_ms: WallMs
+    ) -> command_pb2.Command | None:
+        """The command for a time that is due; None while it waits for a worker, a plan, or a result to be committed."""
+        due_ms = WallMs(scheduled_ms + watch.jitter_ms)
+        deadline_ms = WallMs(due_ms + round(job.spec.start_deadline_s * 1_000))
+        if watch.plan is not None and scheduled_ms > watch.plan.until_ms:
+            watch.plan = None
+        workers = serving_workers(self._state, job)
+        if at.wall > deadline_ms or watch.plan is not None:
+            if waits_without_deadline(self._state, job):
+                watch.plan = None
+                self._starve(job, watch, due_ms)
+                return None
+            is_starved = watch.starved_ms is not None and due_ms >= watch.starved_ms
+            if watch.plan is None and (workers or not is_starved):
+                reason = watch.starved_reason if is_starved else self._clocks.why_undecided(job, due_ms, deadline_ms)
+                watch.plan = self._planner.plan(at, job, schedule, reason)
+                if watch.plan is None:
+                    return None
+        if workers:
+            watch.starved_ms = None
+        if watch.plan is not None:
+            return self._by_plan(at, job, watch.plan, scheduled_ms)
+        judgement = judge(job.spec, self._launches.open_launches(job.id))
+        if judgement.verdict is not Verdict.LAUNCH and self._launches.is_ending(job.id):
+            watch.is_held_up = True
+            self._reported.hurry(at.now)
+            return None
+        if judgement.verdict is Verdict.SKIP:
+            return commands.no_launch(job, scheduled_ms, LaunchState.SKIPPED, judgement.reason)
+        if judgement.verdict is Verdict.WAIT:
+            return commands.commit_waiting(job, scheduled_ms, judgement.reason)
+        if workers:
+            return self._launch(at, job, scheduled_ms, due_ms, deadline_ms, workers)
+        if at.wall > deadline_ms:
+            reason = f"no worker can run it: {why_none_serves(self._state, job)}"
+            return commands.no_launch(job, scheduled_ms, LaunchState.MISSED, reason)
+        self._wake(job.id, watch, WallMs(deadline_ms + 1))
+        self._starve(job, watch, due_ms)
+        return None
+
+    def _by_plan(self, at: Moment, job: CronJob, plan: CatchUpPlan, scheduled_ms: WallMs) -> command_pb2.Command:
+        """What the catch-up plan says of a time."""
+        if scheduled_ms in plan.launch:
+            slot_ms = self._catch_up_slots.take(at.now, at.wall)
+            why = f"waits for its turn after an outage: {plan.cause}"
+            return commands.commit_waiting(job, scheduled_ms, why, slot_ms)
+        if plan.shared_until_ms is not None and scheduled_ms <= plan.shared_until_ms:
+            return commands.no_launch(job, plan.shared_until_ms, LaunchState.MISSED, plan.shared_reason)
+        return commands.no_launch(job, scheduled_ms, LaunchState.MISSED, plan.reason)
+
+    def _launch(
+        self, at: Moment, job: CronJob, scheduled_ms: WallMs, due_ms: WallMs, deadline_ms: WallMs, workers: list[str]
+    ) -> command_pb2.Command:
+        """On a worker now, or in its turn when it is late."""
+        if at.wall - due_ms > ON_TIME_MS:
+            slot_ms = self._late_slots.take_before(at.now, at.wall, deadline_ms)
+            if slot_ms > at.wall:
+                return commands.commit_waiting(job, scheduled_ms, "is late and waits for its turn", slot_ms)
+        worker = self._jobs[job.id].take_kept(workers) or self._launches.choose_worker(workers) or workers[0]
+        return commands.commit(job, scheduled_ms, worker)
+
+    def _starve(self, job: CronJob, watch: JobWatch, due_ms: WallMs) -> None:
+        """Leaves a time undecided while no worker serves; whatever may change that has the job looked at again."""
+        if watch.starved_ms is None:
+            watch.starved_ms = due_ms
+            watch.starved_reason = f"no worker could run it: {why_none_serves(self._state, job)}"
+
+    def _job_watch(self, job: CronJob) -> JobWatch:
+        """The job's soft state, made anew when its definition is another one."""
+        before = self._jobs.get(job.id)
+        if before is not None and (before.spec is job.spec or before.spec == job.spec):
+            return before
+        try:
+            schedule = compile_schedule(job.spec.schedule, job.spec.time_zone)
+        except InvalidRequest:
+            schedule = None
+        watch = self._jobs[job.id] = JobWatch(job.spec, schedule, job.spec.jitter_ms)
+        if before is not None and before.schedule is schedule:
+            watch.closed_ms, watch.scheduled_ms = before.closed_ms, before.scheduled_ms
+        return watch
+
+    def _is_backing_off(self, now: Monotonic, job_id: str, watch: JobWatch) -> bool:
+        if watch.backoff_until is not None and now < watch.backoff_until:
+            self._backing_off.add(job_id)
+            return True
+        watch.backoff_until = None
+        self._backing_off.discard(job_id)
+        return False
+
+    def _wake(self, job_id: str, watch: JobWatch, wake_ms: WallMs | None) -> None:
+        if watch.wake_ms == wake_ms:
+            return
+        watch.wake_ms = wake_ms
+        if wake_ms is not None:
+            heapq.heappush(self._due, (wake_ms, job_id))

@@ -1,0 +1,53 @@
+"""What a master's disk has when its cluster can never go on, because a majority of the disks is lost.
+
+Its whole log counts, also what it never heard to be committed: that may have been acknowledged, and the disks that
+would know are gone. (etcd's `--force-new-cluster` and Consul's peers.json take a survivor's log in the same way.)
+"""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+
+from coordinator.machine.machine import apply_bytes
+from coordinator.machine.state import State
+from coordinator.model.errors import Damaged
+from coordinator.raft.protocol.entry import NO_OP, payload_of, time_of
+from coordinator.raft.storage.journal import Journal
+from coordinator.raft.storage.snapshot import SnapshotStore
+from coordinator.raft.storage.vote import owner_of
+
+
+@dataclass(frozen=True, slots=True)
+class Survivor:
+    """The state at the end of a log."""
+
+    cluster_name: str
+    master_id: str
+    state: State
+    term: int
+    """Of the last log entry: of two disks the one with the later term, then the higher index, has more."""
+
+
+def read_survivor(directory: Path) -> Survivor:
+    """Reads a copy of a master's data directory; opening changes files, as at any start. Raises Damaged, OSError."""
+    owner = owner_of(directory)
+    journal = Journal(directory, owner)
+    try:
+        with ThreadPoolExecutor(1) as executor:
+            snapshot = SnapshotStore(directory, executor).load(journal.holds)
+        state, applied_index = State(), 0
+        if snapshot is not None:
+            journal.align(snapshot.before, snapshot.last)
+            state, applied_index = snapshot.state, snapshot.index
+        elif len(journal) and journal[0][1] != 1:
+            raise Damaged(f"{directory}: the log begins at entry {journal[0][1]}, and there is no snapshot before it")
+        for entry, index, _ in list(journal):
+            if index > applied_index and entry != NO_OP:
+                state = apply_bytes(state, payload_of(entry), index, time_of(entry)).state
+        term = journal[-1][2] if len(journal) else 0
+    finally:
+        journal.close()
+    cluster_name, _, master_id = owner.rpartition("/")
+    return Survivor(cluster_name, master_id, state, term)

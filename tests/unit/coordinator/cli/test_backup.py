@@ -1,0 +1,430 @@
+"""Backups: the file, the state that a restore makes of it, and the directories that masters start from."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from coordinator.api.v1 import cluster_pb2, command_pb2, snapshot_pb2, types_pb2
+from coordinator.cli import main as cli_main
+from coordinator.config.loader import render
+from coordinator.config.settings import ClusterConfig, MasterSettings, RaftSettings
+from coordinator.machine.backup import (
+    EPOCH_LEAP,
+    INDEX_LEAP,
+    OPEN,
+    TERM_LEAP,
+    Backup,
+    check_restored_id,
+    decode_backup,
+    encode_backup,
+    restored_id,
+    restored_state,
+    restored_term,
+)
+from coordinator.machine.codec import settings_to_proto
+from coordinator.machine.machine import apply
+from coordinator.machine.snapshot import encode_snapshot
+from coordinator.machine.state import State
+from coordinator.machine.validate import validate, validate_step
+from coordinator.model import ManualClock, SystemClock, WallMs
+from coordinator.model.errors import ConfigError, Damaged, InvalidRequest, Refused
+from coordinator.raft import RaftNode, interface
+from coordinator.raft.protocol.entry import NO_OP, stamp
+from coordinator.raft.storage.identity import Identity
+from coordinator.raft.storage.journal import Journal
+from coordinator.raft.storage.restore import require_empty, write_master
+from coordinator.raft.storage.snapshot import decode_file
+from coordinator.runtime.lock import DirectoryLock
+from coordinator.security.certificates import Role
+from coordinator.security.provision import ensure
+from coordinator.server.rpc.masters import ClusterMasters
+from tests.support.machine_driver import MachineDriver
+from tests.unit.coordinator.cron.test_machine_launches import cluster, commit, finish
+
+NONCE = "0123456789abcdef"
+HEADER = snapshot_pb2.BackupHeader(cluster_name="local", term=7, taken_unix_ms=1_700_000_000_000, master_id="m2")
+
+
+def some_state() -> State:
+    """A cluster with workers, assigned and unassigned shards, and a move in progress."""
+    driver = MachineDriver()
+    driver.bootstrap()
+    for name in "abc":
+        driver.add_worker(name)
+    driver.assign(1, "a", "b")
+    driver.start_move(1, "a", "c", types_pb2.MOVE_KIND_BALANCE)
+    return driver.state
+
+
+def some_backup(state: State | None = None) -> Backup:
+    """What a file of that state holds."""
+    return decode_backup(encode_backup(HEADER, state or some_state()), "file")
+
+
+def test_what_was_backed_up_comes_back() -> None:
+    """The state is whole, and the header says of what and when it is."""
+    state = some_state()
+    backup = some_backup(state)
+    assert backup.state == state
+    assert (backup.header.index, backup.header.cluster_id) == (state.index, "c1")
+    assert (backup.header.term, backup.header.master_id) == (7, "m2")
+
+
+async def test_a_master_rests_while_it_makes_a_backup(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The thread that encodes lets go of the interpreter after each piece, as for a snapshot, so no election begins."""
+    rests_s: list[float] = []
+    monkeypatch.setattr(interface, "time", SimpleNamespace(sleep=rests_s.append))
+    state = some_state()
+
+    async def read(consistency: int, context: Any) -> State:
+        return state
+
+    master = SimpleNamespace(
+        read=read, config=ClusterConfig(), raft=SimpleNamespace(term=7), clock=ManualClock(), self_id="m2"
+    )
+    service = ClusterMasters(cast(Any, SimpleNamespace(master=master)))
+    parts = [part.data async for part in service.Backup(cluster_pb2.BackupRequest(), cast(Any, None))]
+    assert decode_backup(b"".join(parts), "file").state == state
+    pieces: list[None] = []
+    encode_snapshot(state, pause=lambda: pieces.append(None))
+    assert rests_s == [interface.REST_S] * len(pieces)
+
+
+def test_every_damage_is_found() -> None:
+    """Each flipped byte and each cut raises Damaged with the file's name, in one line."""
+    content = encode_backup(HEADER, some_state())
+    damaged = [content[:size] for size in range(len(content))]
+    damaged += [content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :] for at in range(len(content))]
+    for data in (*damaged, content + b"x"):
+        with pytest.raises(Damaged, match=r"^some file: [^\n]*$"):
+            decode_backup(data, "some file")
+
+
+def test_a_newer_format_is_named() -> None:
+    """A file of a later version says so, instead of looking damaged."""
+    content = bytearray(encode_backup(HEADER, some_state()))
+    content[7] += 1
+    with pytest.raises(Damaged, match="version 2 of the format, this clusterctl reads 1; use a newer one"):
+        decode_backup(bytes(content), "file")
+
+
+def test_the_restored_state_is_ahead_of_everything_and_otherwise_the_same() -> None:
+    """Index, epochs, term and next ids leap; workers, ranges, replicas, moves, jobs and story stay; it goes on."""
+    state, backup = some_state(), some_backup()
+    restored = restored_state(backup, restored_id(backup, NONCE))
+    validate(restored)
+    assert restored.index == state.index + INDEX_LEAP
+    assert restored_term(backup) == 7 + TERM_LEAP
+    assert restored.shards[1].epoch == state.shards[1].epoch + EPOCH_LEAP
+    assert restored.shards[2].epoch == 0
+    assert min(restored.next_shard_id - state.next_shard_id, restored.next_move_id - state.next_move_id) > 0
+    same = replace(
+        restored,
+        cluster_id=state.cluster_id,
+        index=state.index,
+        shards=state.shards,
+        next_shard_id=state.next_shard_id,
+        next_move_id=state.next_move_id,
+    )
+    assert same == state
+    assert [replace(restored.shards[id], epoch=0) for id in state.shards] == [
+        replace(shard, epoch=0) for shard in state.shards.values()
+    ]
+    command = command_pb2.Command(drain_node=command_pb2.DrainNode(node_id="a"))
+    after = apply(restored, command, restored.index + 2, restored.time_ms)
+    assert after.result.WhichOneof("outcome") == "applied"
+    validate(after.state)
+    validate_step(restored, after.state)
+    assert restored_state(backup, "x", pause_cron=True).settings.cron_paused
+
+
+def test_a_cluster_that_begins_with_cron_paused_runs_nothing_again() -> None:
+    """What was open in the backup ends there: nobody knows what became of it. Without the pause it goes on."""
+    driver, at = cluster()
+    times = waiting, retried, ordered, running = [at + 60_000 * number for number in range(4)]
+    commit(driver, waiting)
+    for time in (retried, ordered, running):
+        commit(driver, time, "a")
+    driver.accept(finish_launch=finish(retried, 1, types_pb2.LAUNCH_STATE_FAILED, retry_at=running + 60_000))
+    driver.accept(start_launch=command_pb2.StartLaunch(job_id="j", scheduled_at_unix_ms=running, attempt=1))
+    backup = some_backup(driver.state)
+    assert restored_state(backup, "x").launches == driver.state.launches
+    paused = restored_state(backup, "x", pause_cron=True)
+    validate(paused)
+    assert paused.settings.cron_paused
+    ends = [paused.launches["j", WallMs(time)] for time in times]
+    assert [end.state.name for end in ends] == ["CANCELLED", "CANCELLED", "LOST", "LOST"]
+    assert [end.reason for end in ends] == [OPEN, f"exit status 1; {OPEN}", OPEN, OPEN]
+
+
+def test_an_identity_belongs_to_one_backup() -> None:
+    """The id that one restore printed is taken with the same file only."""
+    backup, other = some_backup(), some_backup(replace(some_state(), next_move_id=99))
+    made = restored_id(backup, NONCE)
+    assert len(made) == 32
+    check_restored_id(backup, made)
+    for wrong in (restored_id(other, NONCE), made[:-1], made.upper(), "c1"):
+        with pytest.raises(InvalidRequest, match="is not of this backup"):
+            check_restored_id(backup, wrong)
+
+
+def test_a_restored_directory_is_what_a_master_starts_from(tmp_path: Path) -> None:
+    """It has the snapshot, the term, no vote, and the identity; a master of another name refuses it."""
+    backup = some_backup()
+    state = restored_state(backup, restored_id(backup, NONCE))
+    directory = tmp_path / "m1"
+    write_master(directory, "local/m1", ["m1"], state, 1_000_007)
+    snapshot = decode_file((directory / "snapshot").read_bytes(), "snapshot")
+    assert snapshot.state == state
+    assert snapshot.last[1:] == (state.index + 1, 1_000_007)
+    assert Identity(directory).cluster_id == state.cluster_id
+    journal = Journal(directory, "local/m1")
+    assert (journal.getCurrentTerm(), journal.getVotedForNodeId()) == (1_000_007, None)
+    journal.align(snapshot.before, snapshot.last)
+    assert len(journal) == 2
+    journal.close()
+    with pytest.raises(Damaged, match="belongs to local/m1"):
+        Journal(directory, "local/m2")
+
+
+def test_a_stopped_masters_disk_gives_a_backup(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """It has the state that the disk has, and the disk stays as it was; a master that runs, or none, is told."""
+    directory, file = tmp_path / "m1", tmp_path / "state.backup"
+    arguments = ["backup", str(file), "--from", str(directory)]
+    assert cli_main.run(arguments) == 1
+    assert "no data directory of a master" in capsys.readouterr().err
+    state = some_state()
+    write_master(directory, "local/m1", ["m1", "m2", "m3"], state, 7)
+    before = {path.name: path.read_bytes() for path in directory.iterdir()}
+    with DirectoryLock(directory):
+        assert cli_main.run(arguments) == 1
+        assert "stop it first" in capsys.readouterr().err
+    assert not file.exists()
+    assert cli_main.run(arguments) == 0
+    made = decode_backup(file.read_bytes(), "file")
+    assert (made.state, made.header.term, made.header.master_id) == (state, 7, "m1")
+    assert {path.name: path.read_bytes() for path in directory.iterdir() if path.name != "lock"} == before
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["m1", "state.backup"]
+
+    (directory / "lost+found").mkdir()
+    inside = directory / "state.backup"
+    assert cli_main.run(["backup", str(inside), "--from", str(directory)]) == 0
+    assert inside.read_bytes() == file.read_bytes()
+    (directory / "snapshot").write_bytes(before["snapshot"][:-1] + b"?")
+    capsys.readouterr()
+    assert cli_main.run(arguments) == 1
+    told = capsys.readouterr().err
+    assert f"error: {directory}/snapshot, offset" in told
+    assert "take another master's disk" in told
+    assert "start it empty" not in told
+
+
+def test_a_backup_from_a_disk_has_what_came_after_the_snapshot(tmp_path: Path) -> None:
+    """The whole log counts, though this master never heard that its end is committed; term and index are the log's."""
+    directory, file, state = tmp_path / "m1", tmp_path / "state.backup", some_state()
+    write_master(directory, "local/m1", ["m1", "m2", "m3"], state, 7)
+    snapshot = decode_file((directory / "snapshot").read_bytes(), "snapshot")
+    journal = Journal(directory, "local/m1")
+    journal.align(snapshot.before, snapshot.last)
+    paused = settings_to_proto(replace(state.settings, cron_paused=True))
+    pause = command_pb2.Command(change_settings=command_pb2.ChangeSettings(settings=paused))
+    journal.add(NO_OP, snapshot.index + 1, 9)
+    journal.add(stamp(pause.SerializeToString(), WallMs(state.time_ms + 1)), snapshot.index + 2, 9)
+    journal.sync()
+    journal.close()
+    assert cli_main.run(["backup", str(file), "--from", str(directory)]) == 0
+    made = decode_backup(file.read_bytes(), "file")
+    assert made.state.settings == replace(state.settings, cron_paused=True)
+    assert (made.header.term, made.header.index) == (9, snapshot.index + 2)
+
+
+def test_a_directory_with_anything_in_it_is_refused(tmp_path: Path) -> None:
+    """One line names the directory and a file of it; what a daemon leaves without state does not count."""
+    require_empty(tmp_path / "missing")
+    (tmp_path / "lock").write_text("1\n")
+    require_empty(tmp_path)
+    (tmp_path / "vote.json").write_text("{}")
+    with pytest.raises(Refused, match=r"has state \(vote.json\); a restore never overwrites any"):
+        require_empty(tmp_path)
+
+
+def test_half_a_restore_does_not_start(tmp_path: Path) -> None:
+    """A directory whose restore was interrupted before the snapshot is refused by master and restore."""
+    backup = some_backup()
+    write_master(tmp_path / "m1", "local/m1", ["m1"], restored_state(backup, restored_id(backup, NONCE)), 1_000_007)
+    (tmp_path / "m1" / "snapshot").unlink()
+    with pytest.raises(Damaged, match="the log is gone"):
+        Journal(tmp_path / "m1", "local/m1")
+    with pytest.raises(Refused, match="has state"):
+        require_empty(tmp_path / "m1")
+
+
+def test_an_identity_is_never_changed(tmp_path: Path) -> None:
+    """A directory learns one identity, keeps it over a restart, and refuses another one and a damaged file."""
+    identity = Identity(tmp_path)
+    identity.learn("")
+    assert identity.cluster_id == ""
+    identity.learn("c1")
+    identity.learn("c1")
+    assert Identity(tmp_path).cluster_id == "c1"
+    with pytest.raises(Damaged, match="belongs to cluster c1, but its state to c2"):
+        identity.learn("c2")
+    for content in (b"", b"{}", b'{"cluster_id": "c1", "crc32": 1}', b"[]", b"\xff"):
+        (tmp_path / "identity.json").write_bytes(content)
+        with pytest.raises(Damaged, match=r"identity.json, offset 0"):
+            Identity(tmp_path)
+
+
+async def test_a_master_does_not_start_among_others(tmp_path: Path) -> None:
+    """With a table of itself alone a disk of three masters would elect itself at once; it says what is to be done."""
+    masters = tuple(MasterSettings(id, "127.0.0.1:1", "127.0.0.1:0", "127.0.0.1:2") for id in ("m1", "m2", "m3"))
+    state = restored_state(some_backup(), "c2")
+    write_master(tmp_path / "m1", "local/m1", ["m3", "m1", "m2"], state, 1_000_007)
+
+    def node(*masters: MasterSettings) -> RaftNode:
+        settings, clock = RaftSettings(), SystemClock()
+        return RaftNode(
+            self_id="m1",
+            masters=masters,
+            cluster_name="local",
+            directory=tmp_path / "m1",
+            settings=settings,
+            clock=clock,
+        )
+
+    alone, whole = node(masters[0]), node(*masters)
+    with pytest.raises(
+        ConfigError, match=r"^the configuration's masters are m1, but .*/m1 belongs .* of m1, m2, m3, .*"
+    ):
+        await alone.start()
+    await whole.start()
+    await whole.stop()
+
+
+def test_a_disk_learns_its_masters_before_it_votes(tmp_path: Path) -> None:
+    """A table may be mended until the cluster is founded; a voter of an older version takes the one that it finds."""
+    Identity(tmp_path).learn_masters(["m1", "m2"])
+    identity = Identity(tmp_path)
+    identity.learn_masters(["m3", "m1", "m2"])
+    identity.become_voter()
+    assert Identity(tmp_path).masters == ["m1", "m2", "m3"]
+    with pytest.raises(ConfigError):
+        Identity(tmp_path).learn_masters(["m1", "m2"])
+    (tmp_path / "identity.json").unlink()
+    (tmp_path / "vote.json").touch()
+    Identity(tmp_path).learn_masters(["m1"])
+    assert Identity(tmp_path).masters == ["m1"]
+
+
+class TestCommands:
+    @pytest.fixture
+    def config(self, tmp_path: Path) -> Path:
+        """A configuration of three masters."""
+        masters = tuple(
+            MasterSettings(f"m{n}", f"127.0.0.1:71{n}", f"127.0.0.1:72{n}", f"127.0.0.1:73{n}") for n in (1, 2, 3)
+        )
+        path = tmp_path / "cluster.toml"
+        path.write_text(render(ClusterConfig(masters=masters)))
+        return path
+
+    @pytest.fixture
+    def file(self, tmp_path: Path) -> Path:
+        """A backup file."""
+        path = tmp_path / "state.backup"
+        path.write_bytes(encode_backup(HEADER, some_state()))
+        return path
+
+    def test_verify(self, file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+        """A sound file is described, a damaged one and a missing one are errors of one line."""
+        assert cli_main.run(["backup", "--verify", str(file)]) == 0
+        assert "3 workers, 4 shards, 0 cron jobs" in capsys.readouterr().out
+        assert cli_main.run(["backup", "--verify", str(file), "-o", "json"]) == 0
+        assert '"cluster_id": "c1"' in capsys.readouterr().out
+        file.write_bytes(file.read_bytes()[:-1])
+        assert cli_main.run(["backup", "--verify", str(file)]) == 1
+        assert "use another backup" in capsys.readouterr().err
+        assert cli_main.run(["backup", "--verify", str(file.with_name("gone"))]) == 1
+        assert "cannot be read" in capsys.readouterr().err
+
+    def test_a_failed_backup_leaves_the_old_file(
+        self, file: Path, tmp_path_factory: pytest.TempPathFactory, capsys: pytest.CaptureFixture[str]
+    ) -> None:
+        """Without a cluster the file stays as it was, and nothing else is left beside it."""
+        certificates = tmp_path_factory.mktemp("certificates")
+        ensure(certificates, "fleet", [(Role.OPERATOR, "ann")])
+        shown = ["--certificate-directory", str(certificates)]
+        before = file.read_bytes()
+        assert cli_main.run(["--address", "127.0.0.1:1", *shown, "--timeout", "1", "backup", str(file)]) == 3
+        assert "cannot reach the cluster" in " ".join(capsys.readouterr().err.split())
+        assert file.read_bytes() == before
+        assert [path.name for path in file.parent.iterdir() if path != file.parent / "cluster.toml"] == [file.name]
+
+    def test_restore_of_one_after_the_other(
+        self, config: Path, file: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    ) -> None:
+        """The first restore prints the id that the others take; all get the same state; none is overwritten."""
+        assert cli_main.run(["restore", str(file), "--config", str(config), "--id", "m1"]) == 0
+        said = capsys.readouterr().out
+        cluster_id = Identity(tmp_path / "data" / "m1").cluster_id
+        assert f"--id m2 --id m3 --cluster-id {cluster_id}" in said
+        assert f"worker-agent --accept-cluster {cluster_id}" in said
+        arguments = ["restore", str(file), "--config", str(config), "--cluster-id", cluster_id]
+        assert cli_main.run([*arguments, "--id", "m2", "--id", "m3"]) == 0
+        snapshots = {(tmp_path / "data" / f"m{n}" / "snapshot").read_bytes() for n in (1, 2, 3)}
+        assert len(snapshots) == 1
+        capsys.readouterr()
+        assert cli_main.run([*arguments, "--id", "m3"]) == 1
+        assert "has state" in capsys.readouterr().err
+
+    def test_all_masters_begin_with_the_same_schedules(
+        self, config: Path, file: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    ) -> None:
+        """The command for the next masters pauses cron as the first one did, and without that its id is refused."""
+        assert cli_main.run(["restore", str(file), "--config", str(config), "--id", "m1", "--pause-cron"]) == 0
+        line = next(line for line in capsys.readouterr().out.splitlines() if "clusterctl restore" in line)
+        following = line.split()[1:]
+        assert cli_main.run([word for word in following if word != "--pause-cron"]) == 1
+        assert "was made with --pause-cron; restore every master with it" in " ".join(capsys.readouterr().err.split())
+        assert cli_main.run(following) == 0
+        assert len({(tmp_path / "data" / f"m{n}" / "snapshot").read_bytes() for n in (1, 2, 3)}) == 1
+
+    def test_restore_of_all_looks_before_it_writes(
+        self, config: Path, file: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    ) -> None:
+        """When the last directory has state, the first one is not written either."""
+        (tmp_path / "elsewhere" / "m3").mkdir(parents=True)
+        (tmp_path / "elsewhere" / "m3" / "snapshot").write_text("")
+        arguments = ["restore", str(file), "--config", str(config), "--all"]
+        assert cli_main.run([*arguments, "--into", str(tmp_path / "elsewhere")]) == 1
+        assert "a restore never overwrites any" in " ".join(capsys.readouterr().err.split())
+        assert not (tmp_path / "elsewhere" / "m1").exists()
+        assert cli_main.run(arguments) == 0
+        assert "next: start all masters" in capsys.readouterr().out
+
+    @pytest.mark.parametrize(
+        ("arguments", "status", "said"),
+        [
+            (["--id", "m9"], 1, "'m9' is not a master of this configuration"),
+            (["--id", "m1", "--cluster-id", "c1"], 1, "is not of this backup"),
+            ([], 2, "name the masters with --id ID, or use --all"),
+            (["--all", "--id", "m1"], 2, "name the masters with --id ID, or use --all"),
+        ],
+    )
+    def test_wrong_restores_write_nothing(
+        self,
+        config: Path,
+        file: Path,
+        arguments: list[str],
+        status: int,
+        said: str,
+        capsys: pytest.CaptureFixture[str],
+    ) -> None:
+        """Each is refused in words, before anything is made."""
+        assert cli_main.run(["restore", str(file), "--config", str(config), *arguments]) == status
+        assert said in " ".join(capsys.readouterr().err.split())
+        assert not (config.parent / "data").exists()

@@ -1,0 +1,155 @@
+"""What `clusterctl nodes drain --wait` and `tools/node-leave` wait for, and say, while runs are left on a worker."""
+
+from __future__ import annotations
+
+import click
+import pytest
+from click.testing import CliRunner, Result
+
+from coordinator.api.v1 import cluster_pb2, cron_pb2, types_pb2
+from coordinator.cli import drain as emptying
+from coordinator.cli import main as cli_main
+from coordinator.cli.drain import LOOK_EVERY_S, SETTLE_S, Emptying
+from coordinator.cli.formatting import local_time
+from coordinator.cli.nodes import nodes_table
+from coordinator.cli.session import Session
+from coordinator.machine.codec import job_spec_to_proto
+from coordinator.model import CronJobSpec, RetryPolicy
+from tools.dev import node_leave
+from tools.dev.node_place import NodeError
+
+BEGAN_MS = 1_711_825_200_000
+BEGAN = local_time(BEGAN_MS)
+JOBS = {"nightly": RetryPolicy.NEVER, "tick": RetryPolicy.ON_LOST}
+
+
+class PlayedCluster:
+    """Answers as a cluster would whose worker w1 drains, and has these shards and runs of these jobs."""
+
+    def __init__(self, *running: str, shards: int = 0) -> None:
+        self.running = list(running)
+        self.shards = shards
+        self.counted: int | None = None
+        """How many runs the worker says that it has, if not those."""
+        self.looks = 0
+
+    def close(self) -> None:
+        """Nothing to end."""
+
+    def drain_node(self, node_id: str, *, dry_run: bool = False) -> cluster_pb2.DrainNodeResponse:
+        """It is safe."""
+        return cluster_pb2.DrainNodeResponse(safe=True)
+
+    def list_nodes(self, *, node_id: str = "") -> cluster_pb2.ListNodesResponse:
+        """The worker."""
+        node = types_pb2.Node(id="w1", state=types_pb2.NODE_STATE_DRAINING, drain_requested=True)
+        view = cluster_pb2.NodeView(node=node, replicas=self.shards, connected=True)
+        view.metrics.running_launches = len(self.running) if self.counted is None else self.counted
+        return cluster_pb2.ListNodesResponse(nodes=[view])
+
+    def list_jobs(self) -> cron_pb2.ListJobsResponse:
+        """The jobs; another worker runs one of each, too."""
+        self.looks += 1
+        specs = [CronJobSpec(id=name, schedule="* * * * *", command=("true",), retry=JOBS[name]) for name in JOBS]
+        jobs = [types_pb2.CronJob(spec=job_spec_to_proto(spec), owner="w2") for spec in specs]
+        return cron_pb2.ListJobsResponse(jobs=[cron_pb2.CronJobView(job=job, running=1) for job in jobs])
+
+    def list_launches(self, *, job_id: str, latest: int) -> cron_pb2.ListLaunchesResponse:
+        """What runs, and what has ended."""
+        running, ended = types_pb2.LAUNCH_STATE_RUNNING, types_pb2.LAUNCH_STATE_SUCCEEDED
+        stand = [("w2", running), ("w1", ended), *[("w1", running)] * self.running.count(job_id)]
+        launches = [
+            types_pb2.Launch(
+                job_id=job_id,
+                attempt=1,
+                worker=worker,
+                state=state,
+                trigger=types_pb2.LAUNCH_TRIGGER_SCHEDULE,
+                started_unix_ms=BEGAN_MS,
+            )
+            for worker, state in stand
+        ]
+        return cron_pb2.ListLaunchesResponse(launches=launches)
+
+
+def drain(cluster: PlayedCluster, *options: str) -> Result:
+    """Runs the command."""
+    session = Session(_client=cluster)  # type: ignore[arg-type]
+    return CliRunner().invoke(cli_main.cli, ["nodes", "drain", "w1", *options], obj=session, standalone_mode=False)
+
+
+def test_a_worker_is_empty_once_its_runs_have_ended() -> None:
+    """Shards come first, then the runs by name and since when; one of a deleted job counts though nobody names it."""
+    cluster, now_s = PlayedCluster("nightly", shards=3), [0.0]
+    waiting = Emptying(cluster, "w1", now=lambda: now_s[0])  # type: ignore[arg-type]
+    assert waiting.left() == "w1: 3 shards and 0 jobs left, 0 as primary"
+    cluster.shards = 0
+    assert waiting.left() == f"w1: runs left: nightly since {BEGAN}"
+    now_s[0] += SETTLE_S
+    cluster.running, cluster.counted = [], 1
+    now_s[0] += LOOK_EVERY_S
+    assert waiting.left() == "w1: runs left: 1 more by the worker's own count"
+    cluster.counted = 0
+    assert waiting.left() is None
+
+
+def test_a_run_that_was_committed_ahead_is_waited_for() -> None:
+    """A worker whose last job has just gone may hold a launch that is not due yet: nobody tells it as a run."""
+    cluster, now_s = PlayedCluster(), [0.0]
+    waiting = Emptying(cluster, "w1", now=lambda: now_s[0])  # type: ignore[arg-type]
+    assert "a run may be about to begin" in str(waiting.left())
+    now_s[0] += 1.0
+    cluster.running = ["tick"]
+    assert waiting.left() == f"w1: runs left: tick since {BEGAN}"
+    now_s[0] += 3_600
+    cluster.running = []
+    assert waiting.left() is None
+
+
+def test_a_long_run_costs_the_masters_little() -> None:
+    """Who runs what is asked for all jobs, so only every few seconds while the worker counts as many runs as before."""
+    cluster, now_s = PlayedCluster("nightly"), [0.0]
+    waiting = Emptying(cluster, "w1", now=lambda: now_s[0])  # type: ignore[arg-type]
+    for _ in range(400):
+        assert waiting.left() is not None
+        now_s[0] += 0.25
+    assert cluster.looks == 100 / LOOK_EVERY_S
+
+
+def test_drain_says_what_is_left_and_what_becomes_of_it() -> None:
+    """When the time is up, or with --force, each run has its fate: by its retry policy it is lost, or starts over."""
+    fate = f"runs left: nightly since {BEGAN}, tick since {BEGAN}; if w1 is stopped now, nightly is lost, tick starts"
+    late = drain(PlayedCluster("nightly", "tick"), "--wait", "--wait-timeout", "0")
+    said = " ".join(late.output.split())
+    assert late.return_value == 1
+    assert "error: w1 is not empty after " in said
+    assert f"{fate} over elsewhere. The drain goes on" in said
+    forced = drain(PlayedCluster("nightly", "tick"), "--wait", "--force")
+    said = " ".join(forced.output.split())
+    assert forced.return_value == 0
+    assert said.startswith("w1 has no shards and no jobs, after ")
+    assert f"{fate} over elsewhere" in said
+    assert "can be stopped" not in said
+    assert isinstance(drain(PlayedCluster(), "--force").exception, click.UsageError)
+
+
+def test_drain_says_when_the_worker_can_be_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without runs nothing else is said, also with --force."""
+    monkeypatch.setattr(emptying, "SETTLE_S", 0.0)
+    for options in (("--wait",), ("--wait", "--force")):
+        assert drain(PlayedCluster(), *options).output.endswith("; it can be stopped\n")
+
+
+def test_node_leave_stops_no_worker_that_runs_something(capsys: pytest.CaptureFixture[str]) -> None:
+    """It gives up with what is left, and how to go on; with --force it goes on, and says what it ends."""
+    with pytest.raises(NodeError, match="nightly is lost; the drain goes on, run this again, or with --force"):
+        node_leave.empty(PlayedCluster("nightly"), "w1", 0.0, False)  # type: ignore[arg-type]
+    node_leave.empty(PlayedCluster("nightly"), "w1", 0.0, True)  # type: ignore[arg-type]
+    assert "; if w1 is stopped now, nightly is lost\n" in capsys.readouterr().out
+
+
+def test_the_list_shows_that_a_worker_without_shards_is_not_empty() -> None:
+    """A worker that drains has its runs beside its state."""
+    assert "draining, 1 runs" in nodes_table(PlayedCluster("tick").list_nodes().nodes)
+    assert "draining, 2 run " in nodes_table(PlayedCluster("tick", "tick").list_nodes().nodes)
+    assert "run" not in nodes_table(PlayedCluster().list_nodes().nodes)

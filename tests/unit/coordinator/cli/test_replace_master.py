@@ -1,0 +1,89 @@
+"""What the leader does when it is asked to replace a master, over the real state machine, without connections."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from coordinator.api.v1 import cluster_pb2, command_pb2
+from coordinator.config.settings import ClusterConfig, MasterSettings
+from coordinator.machine.machine import apply
+from coordinator.machine.state import State
+from coordinator.model import WallMs
+from coordinator.model.errors import InvalidRequest
+from coordinator.raft.interface import PeerStanding
+from coordinator.server.rpc.base import ClusterParts
+from coordinator.server.rpc.context import Call
+from coordinator.server.rpc.masters import ClusterMasters
+
+CALL = cast(Call, SimpleNamespace(time_remaining=lambda: 5.0))
+
+
+class Leader:
+    """The leader m1, with its node and its forwarder; m2 is connected wherever it is looked for."""
+
+    self_id = "m1"
+    config = ClusterConfig(masters=tuple(MasterSettings(id, "g:1", "p:1", "h:1") for id in ("m1", "m2", "m3")))
+
+    def __init__(self) -> None:
+        self.raft = self
+        self.state = State()
+        self.standings = {"m2": PeerStanding("new", is_learner=True, is_founder=False, matched_index=1)}
+        self.places: list[str] = []
+        """Where it was told to look for m2."""
+
+    def status(self) -> SimpleNamespace:
+        """Nothing is to be caught up with."""
+        return SimpleNamespace(commit_index=0)
+
+    def standing(self, id: str) -> PeerStanding | None:
+        """As the connection shows it."""
+        return self.standings.get(id)
+
+    def move_peer(self, id: str, address: str) -> None:
+        """Notes the place."""
+        self.places.append(address)
+
+    async def submit(self, command: command_pb2.Command, request_id: str, call: Call) -> None:
+        """Applies an admission; the disk votes from then on."""
+        self.state = apply(self.state, command, self.state.index + 1, WallMs(1)).state
+        disk_id = command.admit_master.disk_id
+        self.standings["m2"] = PeerStanding(disk_id, is_learner=False, is_founder=False, matched_index=1)
+
+    async def answer(self, call: Call, here: Callable[[], Awaitable[Any]], name: str, request: Any) -> Any:
+        """This master leads, so it answers itself."""
+        return await here()
+
+
+@pytest.fixture
+def leader() -> Leader:
+    """The leader that is asked."""
+    return Leader()
+
+
+@pytest.fixture
+def service(leader: Leader) -> ClusterMasters:
+    """The servicer under test."""
+    return ClusterMasters(cast(ClusterParts, SimpleNamespace(master=leader, forwarder=leader)))
+
+
+async def test_a_replaced_master_may_move_again(leader: Leader, service: ClusterMasters) -> None:
+    """Each new address is committed, also where the disk stays; the same one again, or none, changes nothing."""
+    indexes = []
+    for address in ("a.example:1", "b.example:1", "b.example:1", ""):
+        request = cluster_pb2.ReplaceMasterRequest(master_id="m2", peer_address=address)
+        assert (await service.ReplaceMaster(request, CALL)).disk_id == "new"
+        indexes.append(leader.state.index)
+        assert leader.state.masters["m2"].peer_address == (address or "b.example:1")
+    assert indexes == [1, 2, 2, 2]
+
+
+async def test_a_typo_in_an_address_is_refused(leader: Leader, service: ClusterMasters) -> None:
+    """Nobody is told to look for a master where none can be."""
+    for address in ("10.0.0..7:7152", "nowhere", "a.example:0", "0.0.0.0:7152"):
+        with pytest.raises(InvalidRequest, match=f"^peer address '{address}' of m2 "):
+            await service.ReplaceMaster(cluster_pb2.ReplaceMasterRequest(master_id="m2", peer_address=address), CALL)
+    assert leader.places == []

@@ -1,0 +1,411 @@
+"""Pipelines: one stream carries all operations to a worker, none waits for another, and breaks are told as such."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+from collections.abc import AsyncIterator, Awaitable
+from contextlib import asynccontextmanager
+
+import pytest
+
+from coordinator.api.v1 import state_pb2
+from coordinator.client import workers
+from coordinator.client.loop_thread import LoopThread
+from coordinator.client.outbox import PART_BYTES, UNREAD_MAX, Outbox
+from coordinator.client.pipeline import OPERATION_BYTES_MAX, Pipeline
+from coordinator.client.retry import may_retry
+from coordinator.client.workers import WorkerLinks
+from coordinator.model.errors import (
+    CoordinatorError,
+    IndefiniteError,
+    InvalidRequest,
+    NotPrimary,
+    OutcomeUnknown,
+    TimedOut,
+    Unreachable,
+)
+from tests.support.played_cluster import one_shard
+from tests.support.played_state import PlayedShard, PlayedWorker, played_workers
+
+USERS = itertools.count()
+
+
+def write(value: bytes = b"1", user: str = "") -> state_pb2.Operation:
+    """A write of a user of its own, who waits for nobody."""
+    mutation = state_pb2.Mutation(key="a", put=value)
+    return state_pb2.Operation(write=state_pb2.WriteRequest(user=user or f"u{next(USERS)}", mutations=[mutation]))
+
+
+def read(user: str) -> state_pb2.Operation:
+    return state_pb2.Operation(read=state_pb2.ReadRequest(user=user, keys=["a"]))
+
+
+@asynccontextmanager
+async def pipeline() -> AsyncIterator[tuple[PlayedShard, PlayedWorker, Pipeline]]:
+    async with played_workers(one_shard()) as [worker]:
+        links = WorkerLinks(None)
+        link = await links.connect(worker.address, 5.0)
+        try:
+            yield worker.host.shards[0], worker, link.pipeline
+        finally:
+            await links.close()
+
+
+async def error_of(answer: Awaitable[object]) -> CoordinatorError:
+    with pytest.raises(CoordinatorError) as caught:
+        await answer
+    return caught.value
+
+
+async def test_no_operation_waits_for_another() -> None:
+    """A read is answered while a write that was asked before it still waits for its disks; errors come one by one."""
+    async with pipeline() as (shard, _, client):
+        shard.rows.apply(b"")
+        shard.is_held = True
+        writing = client.ask(write(), 5.0, 1, 1)
+        assert (await client.ask(read("nobody"), 5.0, 1, 1)) == state_pb2.ReadResponse()
+        assert isinstance(await error_of(client.ask(state_pb2.Operation(), 5.0, 0, 0)), InvalidRequest)
+        assert not writing.done()
+        shard.apply_next()
+        assert await writing == state_pb2.WriteResponse(version=2)
+
+
+async def test_operations_gather_while_their_worker_is_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+    """What is asked one by one of a worker that reads nothing leaves in a few messages, and is answered after all."""
+    monkeypatch.setattr("worker_agent.state.pipeline.OPEN_MAX", 1)
+    async with pipeline() as (shard, _worker, client), pipeline() as (_, _, other):
+        await client.ask(read("nobody"), 5.0, 1, 1)
+        shard.is_held = True
+        answers = [client.ask(write(), 60.0, 1, 1)]
+        await shard.has_submitted.wait()
+        for _ in range(50):
+            answers.append(client.ask(read("nobody"), 60.0, 1, 1))
+            await other.ask(read("nobody"), 5.0, 1, 1)  # Time enough for a message of its own.
+        shard.apply_next()
+        await asyncio.gather(*answers)
+        assert client._stream is not None
+        assert client._stream._outbox._sent_part <= 2 + UNREAD_MAX
+
+
+async def test_messages_that_were_read_hold_nothing_up() -> None:
+    """However many of them wait for their shard without an answer, the next one is sent."""
+    async with pipeline() as (shard, _worker, client), asyncio.timeout(10.0):
+        shard.is_held = True
+        writes = []
+        for _ in range(5 * UNREAD_MAX):
+            shard.has_submitted.clear()
+            writes.append(client.ask(write(), 60.0, 1, 1))
+            await shard.has_submitted.wait()
+        for _ in writes:
+            shard.apply_next()
+        await asyncio.gather(*writes)
+
+
+async def test_an_outbox_waits_for_receipts_but_not_to_give_one() -> None:
+    """A reader of an earlier version gives none and is not waited for; once one came, parts wait, and receipts go."""
+    outbox: Outbox[state_pb2.Item] = Outbox()
+    item = state_pb2.Item(key="a")
+    for _ in range(2 * UNREAD_MAX):
+        outbox.put(item)
+        assert await outbox.take() == [item]
+        outbox.number_part()
+    outbox.note_receipt(UNREAD_MAX)
+    outbox.put(item)
+    outbox.note_read(UNREAD_MAX)
+    assert (await outbox.take(), outbox.give_receipt()) == ([], UNREAD_MAX)
+    outbox.put(item)
+    outbox.note_receipt(UNREAD_MAX + 1)
+    assert await outbox.take() == [item, item]
+
+
+async def test_a_write_whose_shard_stops_goes_on_where_it_serves_next() -> None:
+    """What was submitted when the shard stopped is done again once it serves, as for a call of its own."""
+    async with pipeline() as (shard, worker, client):
+        shard.is_held = True
+        operation = write()
+        operation.write.request_id = "r"
+        writing = client.ask(operation, 5.0, 1, 1)
+        await shard.has_submitted.wait()
+        shard.stop_serving(OutcomeUnknown("stopped in the middle"))
+        await worker.host.waits.wait()
+        shard.is_held, shard.is_serving, shard.is_primary = False, True, True
+        worker.host.tell()
+        assert await writing == state_pb2.WriteResponse(version=1)
+
+
+async def test_a_broken_stream_leaves_open_only_what_was_sent() -> None:
+    """Of what the worker may have begun nobody knows; what was never written definitely was not begun."""
+    async with pipeline() as (shard, worker, client):
+        shard.is_held = True
+        sent = client.ask(write(), 5.0, 1, 1)
+        await shard.has_submitted.wait()
+        await worker.stop()
+        assert isinstance(await error_of(sent), OutcomeUnknown)
+        stream = client._stream
+        assert stream is not None
+        assert stream.is_over
+        unsent = client.ask(write(), 5.0, 1, 1)
+        assert client._stream is not stream
+        assert isinstance(await error_of(unsent), Unreachable)
+
+
+async def test_a_worker_that_dies_fails_nobody_for_good(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Where a write fails with the connection grpc forgets why it ended, and that may keep nobody from retrying."""
+    said = IndefiniteError("Internal error from Core")
+    monkeypatch.setattr("coordinator.client.pipeline.error_of", lambda failure, address: said)
+    async with pipeline() as (shard, worker, client):
+        shard.is_held = True
+        sent = client.ask(write(), 5.0, 1, 1)
+        await shard.has_submitted.wait()
+        await worker.stop()
+        error = await error_of(sent)
+        assert may_retry(error)
+        assert not error.DEFINITE
+
+
+async def test_what_was_given_up_before_it_was_sent_is_not_sent() -> None:
+    """Nobody works for a caller who has gone."""
+    async with pipeline() as (_, worker, client):
+        client.ask(write(), 5.0, 1, 1).cancel()
+        assert await client.ask(read("nobody"), 5.0, 1, 1) == state_pb2.ReadResponse()
+        assert worker.asked == ["read"]
+
+
+async def test_who_waits_in_vain_hears_of_it_in_time() -> None:
+    """An answer that does not come ends as TimedOut, one that is given up is forgotten, and the others go on."""
+    async with pipeline() as (shard, _, client):
+        shard.is_held = True
+        given_up, late = client.ask(write(), 5.0, 1, 1), client.ask(write(), 0.1, 1, 1)
+        await shard.has_submitted.wait()
+        given_up.cancel()
+        assert isinstance(await error_of(late), TimedOut)
+        assert len(shard.submitted) == 2
+        shard.is_held = False
+        shard.apply_next()
+        shard.apply_next()
+        assert await client.ask(write(), 5.0, 1, 1) == state_pb2.WriteResponse(version=3)
+
+
+async def test_an_exception_that_nobody_expected_ends_one_operation(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A bug in the worker is told to the one who met it, with a number that the log has too; the stream goes on."""
+    async with pipeline() as (shard, worker, client):
+
+        def broken(request: state_pb2.WriteRequest) -> None:
+            raise KeyError("secret")
+
+        with monkeypatch.context() as patch, caplog.at_level(logging.ERROR):
+            patch.setattr(worker.core, "try_write", broken)
+            error = await error_of(client.ask(write(), 5.0, 1, 1))
+        assert str(error).startswith("internal error ")
+        assert str(error).split()[2].rstrip(";") in caplog.text
+        assert not error.DEFINITE
+        shard.rows.apply(b"")
+        assert await client.ask(write(), 5.0, 1, 1) == state_pb2.WriteResponse(version=2)
+
+
+async def test_a_bug_while_writing_holds_nobody_up(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The stream ends, so that who waits can ask again, over the next one."""
+    async with pipeline() as (_, _worker, client):
+        assert await client.ask(read("nobody"), 5.0, 1, 1) == state_pb2.ReadResponse()
+
+        async def broken(request: state_pb2.PipelineRequest) -> None:
+            raise KeyError("unexpected")
+
+        assert client._stream is not None
+        monkeypatch.setattr(client._stream._call, "write", broken)
+        assert isinstance(await error_of(client.ask(read("nobody"), 5.0, 1, 1)), OutcomeUnknown)
+        assert "bug in the stream" in caplog.text
+        assert await client.ask(read("nobody"), 5.0, 1, 1) == state_pb2.ReadResponse()
+
+
+async def test_a_worker_that_stops_answers_what_it_has_begun() -> None:
+    """A clean stop waits for what is on its way, and refuses definitely what comes after."""
+    async with pipeline() as (shard, worker, client):
+        shard.is_held = True
+        writing = client.ask(write(), 5.0, 1, 1)
+        await shard.has_submitted.wait()
+        closing = asyncio.create_task(worker.service.close())
+        asyncio.get_running_loop().call_soon(shard.apply_next)
+        assert await writing == state_pb2.WriteResponse(version=1)
+        await closing
+        assert client._stream is not None
+        await asyncio.wait([client._stream.task])
+        assert isinstance(await error_of(client.ask(write(), 5.0, 1, 1)), NotPrimary)
+
+
+async def test_a_clean_stop_leaves_nothing_open() -> None:
+    """Whatever is asked while a worker stops is done, or definitely not begun."""
+    async with pipeline() as (shard, worker, client):
+        answers = [client.ask(write(), 5.0, 1, 1) for _ in range(100)]
+        await asyncio.wait(answers, return_when=asyncio.FIRST_COMPLETED)
+        closing = asyncio.create_task(worker.service.close())
+        while not closing.done():
+            answers.append(client.ask(write(), 5.0, 1, 1))
+            await asyncio.sleep(0)
+        outcomes = await asyncio.gather(*answers, return_exceptions=True)
+        done = [outcome for outcome in outcomes if isinstance(outcome, state_pb2.WriteResponse)]
+        errors = [outcome for outcome in outcomes if isinstance(outcome, CoordinatorError)]
+        assert len(done) == shard.rows.sequence
+        assert len(done) + len(errors) == len(answers)
+        assert all(error.DEFINITE for error in errors), {type(error) for error in errors}
+
+
+async def test_an_operation_that_is_too_large_harms_nobody_else() -> None:
+    """It is refused before it is sent: gRPC would end the stream."""
+    async with pipeline() as (shard, _, client):
+        shard.is_held = True
+        writing = client.ask(write(), 5.0, 1, 1)
+        await shard.has_submitted.wait()
+        with pytest.raises(InvalidRequest, match="one operation has at most"):
+            client.ask(write(bytes(OPERATION_BYTES_MAX)), 5.0, 1, 1)
+        shard.apply_next()
+        assert await writing == state_pb2.WriteResponse(version=1)
+
+
+async def test_what_was_given_up_is_not_begun_later(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A worker that was busy for long does not work for callers who have gone, but for what was on the wire."""
+    monkeypatch.setattr("worker_agent.state.pipeline.OPEN_MAX", 1)
+    async with pipeline() as (shard, _, client):
+        shard.is_held = True
+        first = client.ask(write(), 5.0, 1, 1)
+        await shard.has_submitted.wait()
+        late = [client.ask(write(bytes(100_000)), 0.1, 1, 1) for _ in range(50)]
+        assert all(isinstance(error, TimedOut) for error in await asyncio.gather(*late, return_exceptions=True))
+        assert isinstance(await error_of(client.ask(write(), 0.1, 1, 1)), TimedOut)
+        shard.is_held = False
+        shard.apply_next()
+        assert await first == state_pb2.WriteResponse(version=1)
+        await client.ask(write(), 5.0, 1, 1)
+        assert shard.rows.sequence <= 15, "a part of 4 MiB was read, the rest of the 5 MB was on the wire"
+
+
+async def test_a_write_that_does_not_end_frees_its_place(monkeypatch: pytest.MonkeyPatch) -> None:
+    """When its time is over the worker says so, and takes the next operation."""
+    monkeypatch.setattr("worker_agent.state.pipeline.OPEN_MAX", 1)
+    async with pipeline() as (shard, _, client):
+        shard.is_held = True
+        stuck = client.ask(write(), 0.2, 1, 1)
+        await shard.has_submitted.wait()
+        assert await client.ask(read("nobody"), 5.0, 1, 1) == state_pb2.ReadResponse()
+        assert "begun and not confirmed" in str(await error_of(stuck))
+
+
+async def test_who_waits_when_the_client_is_closed_hears_it() -> None:
+    """Also when it is closed in the same moment; nothing is asked again behind its back."""
+    async with pipeline() as (shard, _, client):
+        shard.is_held = True
+        waiting = client.ask(write(), 5.0, 1, 1)
+        await shard.has_submitted.wait()
+        await client.close()
+        assert "was closed" in str(await error_of(waiting))
+        client._stream = None
+        hardly_begun = client.ask(write(), 5.0, 1, 1)
+        await client.close()
+        assert isinstance(await error_of(hardly_begun), Unreachable)
+
+
+@pytest.mark.parametrize("runs_by_itself", [True, False])
+async def test_a_closed_client_leaves_nothing_to_other_event_loops(runs_by_itself: bool) -> None:
+    """gRPC hands late news of a closed loop to any other one of the process, which prints a traceback for each."""
+    problems: list[object] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: problems.append(context))
+    async with played_workers(one_shard()) as [worker]:
+
+        async def ask(links: WorkerLinks) -> None:
+            link = await links.connect(worker.address, 5.0)
+            await link.pipeline.ask(write(), 5.0, 1, 1)
+
+        async def client() -> None:
+            links = WorkerLinks(None)
+            await ask(links)
+            await links.close()
+
+        def client_without_a_loop() -> None:
+            links = WorkerLinks(None)
+            thread = LoopThread("client", links.close)
+            thread.run(ask(links))
+            thread.close()
+
+        for _ in range(50):
+            one = (asyncio.run, client()) if runs_by_itself else (client_without_a_loop,)
+            await asyncio.gather(asyncio.to_thread(*one), asyncio.to_thread(client_without_a_loop))
+    assert problems == []
+
+
+@pytest.mark.parametrize("is_ever_told", [True, False])
+async def test_closing_waits_for_the_end_of_the_last_write(is_ever_told: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Word of it may come after that of the call's end, through another loop's thread; it is awaited, not for ever."""
+    async with pipeline() as (_, _worker, client):
+        await client.ask(read("nobody"), 5.0, 1, 1)
+        assert client._stream is not None
+        call, loop = client._stream._call, asyncio.get_running_loop()
+        done_writing, is_told, is_heard = call.done_writing, asyncio.Event(), asyncio.Event()
+
+        async def told_late() -> None:
+            await done_writing()
+            await call.code()
+            if is_ever_told:
+                loop.call_later(0.05, is_told.set)
+            await is_told.wait()
+            is_heard.set()
+
+        if is_ever_told:  # Then it is awaited, not timed.
+            monkeypatch.setattr("coordinator.client.pipeline.CLOSE_TIMEOUT_S", 60.0)
+        monkeypatch.setattr(call, "done_writing", told_late)
+        await client.close()
+        assert is_heard.is_set() == is_ever_told
+
+
+async def test_who_asks_faster_than_he_is_answered_is_held_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The worker begins only so many operations at once, and answers all of them in the end."""
+    monkeypatch.setattr("worker_agent.state.pipeline.OPEN_MAX", 3)
+    async with pipeline() as (shard, worker, client):
+        shard.is_held = True
+        answers = [client.ask(write(), 5.0, 1, 1) for _ in range(20)]
+        most = 0
+        while not all(answer.done() for answer in answers):
+            await asyncio.sleep(0)
+            most = max(most, len(shard.submitted))
+            if shard.submitted:
+                shard.apply_next()
+        expected = [state_pb2.WriteResponse(version=version) for version in range(1, 21)]
+        assert [await answer for answer in answers] == expected
+        assert 0 < most <= 3
+        assert len(worker.asked) == 20
+
+
+async def test_many_messages_leave_in_parts() -> None:
+    """What waits leaves together, up to the size of a part; a message above it goes alone; the end drops the rest."""
+    outbox: Outbox[state_pb2.Item] = Outbox()
+    small = state_pb2.Item(key="a", value=b"x")
+    large = state_pb2.Item(key="b", value=bytes(PART_BYTES))
+    for item in (small, small, large, small):
+        outbox.put(item)
+    assert outbox.bytes == 3 * small.ByteSize() + large.ByteSize()
+    assert [await outbox.take() for _ in range(3)] == [[small, small], [large], [small]]
+    assert outbox.bytes == 0
+    outbox.put(small)
+    outbox.end()
+    outbox.put(large)
+    assert await outbox.take() is None
+    assert outbox.rest() == [small]
+
+
+async def test_a_connection_that_is_followed_is_never_idle(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Output may be followed for days over a connection on which nothing else is asked."""
+    monkeypatch.setattr(workers, "IDLE_S", 0.0)
+    links = WorkerLinks(None)
+    followed, used, new = (f"127.0.0.1:{port}" for port in (1, 2, 3))
+    links.expect(followed)
+    links._links[followed].streams = 1
+    for address in (used, new):
+        await asyncio.sleep(0.001)
+        links.expect(address)
+    assert list(links._links) == [followed, new]
+    await links.close()

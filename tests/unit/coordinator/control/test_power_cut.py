@@ -1,0 +1,122 @@
+"""All workers stop at once: whose roles go where, and when. The joined controllers on the real machine."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from coordinator.api.v1 import session_pb2
+from coordinator.config.settings import ClusterConfig, CronSettings
+from coordinator.control.interface import SessionOpened
+from coordinator.control.leader import LeaderControl
+from coordinator.model import NodeState, Shard
+from tests.support.control_driver import ControlDriver, heartbeat, hello, report
+from tests.support.machine_driver import MachineDriver
+
+ACCEPTED = session_pb2.REPLICA_PROGRESS_ACCEPTED
+LOST = session_pb2.REPLICA_PROGRESS_LOST
+CONFIG = ClusterConfig(cron=CronSettings(jobs=()))
+BOTH = ("w1", "w2")
+
+
+class Scene(ControlDriver):
+    """Workers w1 and w2 hold both shards; w1 is primary of shard 1, w2 of shard 2."""
+
+    def __init__(self) -> None:
+        machine = MachineDriver()
+        machine.bootstrap(shards=2)
+        for name in BOTH:
+            machine.add_worker(name)
+        machine.assign(1, "w1", "w2")
+        machine.assign(2, "w2", "w1")
+        super().__init__(machine)
+        self.sessions = 0
+        self.begin()
+
+    def begin(self) -> None:
+        """A new leader, whom no worker has found yet."""
+        self.controller = LeaderControl(
+            self.machine.state, CONFIG, self.tokens, self.now, self.wall, random.Random(1), leader_id="m1", term=2
+        )
+        self.settle(self.advance())
+
+    def join(self, name: str, incarnation: str = "1") -> None:
+        """A worker's session with its first heartbeat; a new incarnation is a restart."""
+        self.sessions += 1
+        self.settle(self.tell(SessionOpened(self.sessions, hello(name, incarnation))))
+        self.settle(self.tell(heartbeat(self.sessions, name)))
+
+    def says(self, name: str, progress: session_pb2.ReplicaProgress.ValueType) -> None:
+        """The worker whose session is the latest says that of both shards."""
+        for shard_id in (1, 2):
+            said = report(self.sessions, name, shard_id, self.shard(shard_id).epoch, progress)
+            self.settle(self.tell(said))
+
+    def silence(self, seconds: float) -> None:
+        """Nobody is heard for so long."""
+        for _ in range(round(seconds / 0.1)):
+            self.settle(self.advance(0.1))
+
+    def shard(self, shard_id: int) -> Shard:
+        """The shard as it is agreed."""
+        return self.machine.shard(shard_id)
+
+    def roles(self) -> list[tuple[str, tuple[str, ...]]]:
+        """Primary and replicas in sync of both shards."""
+        return [(self.shard(shard_id).primary, self.shard(shard_id).in_sync) for shard_id in (1, 2)]
+
+
+@pytest.fixture
+def dark() -> Scene:
+    """Both workers were heard until a moment ago, and are down since the same power cut."""
+    scene = Scene()
+    for name in BOTH:
+        scene.join(name)
+        scene.says(name, ACCEPTED)
+        scene.settle(scene.advance(0.4))
+    scene.silence(20.0)
+    assert [scene.machine.state.nodes[name].state for name in BOTH] == [NodeState.DOWN] * 2
+    return scene
+
+
+def test_a_power_cut_leaves_all_copies_in_sync(dark: Scene) -> None:
+    """Shows that no worker takes over from another that is as dead as itself; the first one back has all roles."""
+    assert dark.roles() == [("w1", BOTH), ("w2", BOTH)]
+    dark.join("w1", "2")
+    assert dark.roles() == [("w1", BOTH), ("w2", BOTH)]
+    dark.says("w1", ACCEPTED)
+    assert dark.roles() == [("w1", BOTH), ("w1", ("w1",))]
+
+
+def test_who_comes_back_without_its_disk_takes_nothing_over(dark: Scene) -> None:
+    """Shows that users' state is there after a power cut that cost one disk, whichever worker is back first."""
+    dark.join("w2", "2")
+    dark.says("w2", LOST)
+    dark.silence(1.0)
+    assert dark.roles() == [("w1", BOTH), ("w2", BOTH)]
+    dark.join("w1", "2")
+    dark.says("w1", ACCEPTED)
+    assert dark.roles() == [("w1", ("w1",)), ("w1", ("w1",))]
+
+
+def test_a_new_leader_hands_nothing_to_whom_it_has_not_heard() -> None:
+    """Shows that a worker which restarts keeps its roles where the leader does not know yet that another one lives."""
+    scene = Scene()
+    scene.join("w1", "2")
+    assert scene.roles() == [("w1", BOTH), ("w2", BOTH)]
+
+
+def test_a_late_heartbeat_costs_a_failover_no_more_than_its_delay() -> None:
+    """Shows that a worker which was not heard when the other one was lost takes over as soon as it is heard."""
+    scene = Scene()
+    scene.join("w1")
+    scene.silence(0.6)
+    scene.join("w2")
+    scene.says("w2", ACCEPTED)
+    scene.silence(1.0)
+    assert scene.machine.state.nodes["w1"].is_suspect
+    assert scene.roles() == [("w1", BOTH), ("w2", BOTH)]
+    scene.settle(scene.tell(heartbeat(scene.sessions, "w2", 2)))
+    scene.silence(0.3)
+    assert scene.roles() == [("w2", ("w2",)), ("w2", BOTH)]

@@ -1,0 +1,272 @@
+"""The replicas controller: forms what is new, takes out what fails, never the last copy."""
+
+from __future__ import annotations
+
+from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
+from coordinator.config.settings import MoveSettings
+from coordinator.control.interface import Applied, Propose, ReplicasReported
+from coordinator.control.shards.replicas import FORM_PAUSE_S, GATHER_S, HEARD_PAUSE_S, HOLD_S_MAX, ReplicaControl
+from coordinator.control.shards.reports import LossWishes
+from coordinator.model.errors import NoLeader
+from tests.support.control_driver import ControlDriver, only, operations, report
+from tests.support.machine_driver import MachineDriver
+
+ACCEPTED = session_pb2.REPLICA_PROGRESS_ACCEPTED
+LOST = session_pb2.REPLICA_PROGRESS_LOST
+
+
+class Scene(ControlDriver):
+    """Three workers; every shard is on all of them, w1 is primary."""
+
+    def __init__(self, shards: int = 2, is_formed: bool = True) -> None:
+        machine = MachineDriver()
+        machine.bootstrap(shards=shards, replicas=3)
+        for name in ("w1", "w2", "w3"):
+            machine.add_worker(name)
+        for shard_id in range(1, shards + 1):
+            machine.assign(shard_id, "w1", "w2", "w3", is_formed=is_formed)
+        super().__init__(machine)
+        self.begin()
+
+    def begin(self) -> None:
+        """A new leader, whom nobody has told anything yet."""
+        self.reports = type(self.reports)()
+        self.heard = frozenset(self.machine.state.nodes)
+        self.replicas = ReplicaControl(
+            self.machine.state, self.reports, self.tokens, self.now, 1 << 20, lambda now: self.heard, hold_s=600.0
+        )
+        self.controller = self.replicas
+
+    def all_say(self, name: str, progress: session_pb2.ReplicaProgress.ValueType = ACCEPTED) -> list[str]:
+        """A worker's reports on all shards; what is committed."""
+        said = tuple(
+            session_pb2.ReplicaReport(shard_id=shard.id, epoch=shard.epoch, progress=progress)
+            for shard in self.machine.state.shards.values()
+        )
+        return operations(self.settle(self.tell(ReplicasReported(1, name, said))))
+
+    def says(self, name: str, progress: session_pb2.ReplicaProgress.ValueType, lagging: str = "") -> list[str]:
+        """A worker's report on shard 1; what is committed."""
+        said = report(1, name, 1, self.machine.shard(1).epoch, progress, lagging=lagging)
+        return operations(self.settle(self.tell(said)))
+
+    def lose(self, *names: str) -> None:
+        """Workers are given up, by the leader's wishes as they are now."""
+        self.heard -= set(names)
+        for name in names:
+            command = command_pb2.Command(expire_node=command_pb2.ExpireNode(node_id=name, incarnation="1"))
+            wishes = LossWishes(self.reports, MoveSettings(), heirs_max=1)
+            wishes.fill(command, self.machine.state, (1,), name, self.heard, is_fault=False)
+            self.settle(self.run(expire_node=command.expire_node))
+
+    def is_back(self, name: str, last: int = 0, lagging: str = "") -> list[str]:
+        """A worker has found a store of shard 1, and heard no other replica yet; what is committed."""
+        epoch = self.machine.shard(1).epoch
+        said = report(1, name, 1, epoch, ACCEPTED, lagging=lagging, last_sequence=last, is_unconfirmed=True)
+        return operations(self.settle(self.tell(said)))
+
+
+def test_a_new_cluster_is_formed_by_one_command() -> None:
+    """256 shards whose replicas all report are formed at once, and only when the last replica has."""
+    scene = Scene(shards=256, is_formed=False)
+    assert scene.all_say("w1") == scene.all_say("w2") == []
+    assert scene.advance(1.0) == []
+    assert scene.all_say("w3") == []
+    assert operations(scene.settle(scene.advance(GATHER_S))) == ["form_shards"]
+    assert all(shard.is_formed for shard in scene.machine.state.shards.values())
+    assert scene.settle(scene.advance(1.0)) == []
+    assert scene.next_wake is None
+
+
+def test_stores_that_are_made_slowly_share_commands() -> None:
+    """Reports that trickle in cost a command for each pause, not one for each shard."""
+    scene = Scene(shards=60, is_formed=False)
+    scene.all_say("w1")
+    scene.all_say("w2")
+    commands = []
+    for shard_id in range(1, 61):
+        said = scene.tell(report(1, "w3", shard_id, scene.machine.shard(shard_id).epoch, ACCEPTED))
+        commands += operations(scene.settle([*said, *scene.advance(0.02)]))
+    commands += operations(scene.settle(scene.advance(FORM_PAUSE_S)))
+    assert all(shard.is_formed for shard in scene.machine.state.shards.values())
+    assert len(commands) <= 60 * 0.02 / FORM_PAUSE_S + 2
+
+
+def test_a_new_leader_forms_from_the_reports_that_come_again() -> None:
+    """Nothing of it is in the predecessor's memory only."""
+    scene = Scene(is_formed=False)
+    scene.all_say("w1")
+    scene.begin()
+    for name in ("w1", "w2", "w3"):
+        scene.all_say(name)
+    assert operations(scene.settle(scene.advance(GATHER_S))) == ["form_shards"]
+
+
+def test_who_says_that_its_copy_is_lost_does_not_form() -> None:
+    """A first replica without a store holds the shard up, until it is taken out; then the others form it."""
+    scene = Scene(shards=1, is_formed=False)
+    scene.all_say("w1")
+    scene.all_say("w2")
+    assert scene.all_say("w3", LOST) == ["drop_replica"]
+    scene.all_say("w1")
+    scene.all_say("w2")
+    assert operations(scene.settle(scene.advance(GATHER_S))) == ["form_shards"]
+
+
+def test_what_was_said_before_the_cutover_counts_after_it() -> None:
+    """A primary that took over from hand to hand names who lags in an epoch that is not on record, and only once."""
+    scene = Scene(shards=1)
+    move_id = scene.machine.start_move(1, "w1", "w2", types_pb2.MOVE_KIND_TRANSFER)
+    scene.begin()
+    epoch = scene.machine.shard(1).epoch
+    assert scene.settle(scene.tell(report(1, "w2", 1, epoch + 1, ACCEPTED, lagging="w3"))) == []
+    cut_over = command_pb2.CutOver(move_id=move_id, expected_epoch=epoch)
+    assert operations(scene.settle(scene.run(cut_over=cut_over))) == ["drop_replica"]
+    assert scene.machine.shard(1).in_sync == ("w1", "w2")
+
+
+def test_changes_that_come_together_may_name_who_is_gone() -> None:
+    """A shard's primary of a moment ago may be no worker any more, when the controller hears of both at once."""
+    scene = Scene(shards=1)
+    machine = scene.machine
+    drop = command_pb2.DropReplica(shard_id=1, expected_epoch=machine.shard(1).epoch, node_id="w3", reason="test")
+    changes = [*machine.accept(drop_replica=drop).changes]
+    changes += machine.accept(expire_node=command_pb2.ExpireNode(node_id="w1", incarnation="1")).changes
+    changes += machine.accept(remove_node=command_pb2.RemoveNode(node_id="w1")).changes
+    assert "w1" not in machine.state.nodes
+    assert scene.tell(Applied(machine.state, tuple(changes))) == []
+
+
+def test_the_parents_of_a_cut_are_forgotten_the_same_way() -> None:
+    """Once each replica has said that the halves have stores of their own."""
+    scene = Scene(shards=1)
+    move_id = scene.machine.accept(split_shard=command_pb2.SplitShard(shard_id=1)).result.applied.move_id
+    halves = scene.machine.reshape(move_id)
+    scene.begin()
+    for name in ("w1", "w2", "w3"):
+        scene.all_say(name)
+    assert operations(scene.settle(scene.advance(GATHER_S))) == ["form_shards"]
+    assert [scene.machine.shard(shard_id).parents for shard_id in halves] == [(), ()]
+
+
+def test_a_replica_that_lags_is_taken_out() -> None:
+    """On the primary's word alone, of the present epoch, with the reason."""
+    scene = Scene()
+    assert scene.says("w2", ACCEPTED, lagging="w3") == []
+    assert scene.tell(report(1, "w1", 1, scene.machine.shard(1).epoch - 1, ACCEPTED, lagging="w3")) == []
+    assert scene.says("w1", ACCEPTED, lagging="w3") == ["drop_replica"]
+    shard = scene.machine.shard(1)
+    assert (shard.primary, shard.in_sync, shard.absent) == ("w1", ("w1", "w2"), ("w3",))
+
+
+def test_a_primary_that_lost_its_data_hands_its_role_on() -> None:
+    """To the replica whose log reaches furthest."""
+    scene = Scene()
+    epoch = scene.machine.shard(1).epoch
+    scene.tell(report(1, "w2", 1, epoch, ACCEPTED, last_sequence=7))
+    scene.tell(report(1, "w3", 1, epoch, ACCEPTED, last_sequence=9))
+    assert scene.says("w1", LOST) == ["drop_replica"]
+    assert scene.machine.shard(1).primary == "w3"
+
+
+def test_the_last_copy_stays_and_is_shown() -> None:
+    """A shard whose other replicas are gone waits for the one that says that it is lost."""
+    scene = Scene()
+    scene.says("w1", ACCEPTED, lagging="w2")
+    scene.says("w1", ACCEPTED, lagging="w3")
+    assert scene.says("w1", LOST) == []
+    assert [(lost.shard_id, lost.node_id) for lost in scene.replicas.lost_copies()] == [(1, "w1")]
+    scene.says("w1", ACCEPTED)
+    assert scene.replicas.lost_copies() == ()
+
+
+def test_a_shard_that_was_released_while_nobody_served_gets_a_primary_later() -> None:
+    """Its only other replica takes over once it serves, is heard, and has said that its copy is there."""
+    scene = Scene(shards=1)
+    rules = command_pb2.LossRules(quarantine_workers=2, quarantine_window_ms=60_000)
+    for name in ("w1", "w2", "w3"):
+        scene.settle(scene.run(suspect_node=command_pb2.SuspectNode(node_id=name, incarnation="1", loss=rules)))
+    assert scene.machine.shard(1).quarantine
+    scene.settle(scene.run(release_shard=command_pb2.ReleaseShard(shard_id=1)))
+    assert (scene.machine.shard(1).primary, scene.machine.shard(1).in_sync) == ("w2", ("w2", "w3"))
+    scene.heard = frozenset()
+    scene.settle(scene.run(activate_node=command_pb2.ActivateNode(node_id="w3", incarnation="1")))
+    assert scene.says("w3", ACCEPTED) == []
+    scene.heard = frozenset({"w3"})
+    assert operations(scene.settle(scene.advance(HEARD_PAUSE_S))) == ["drop_replica"]
+    assert (scene.machine.shard(1).primary, scene.machine.shard(1).in_sync) == ("w3", ("w3",))
+
+
+def test_the_first_one_back_waits_once_for_a_second() -> None:
+    """Neither the others' expiry nor its own word leaves it alone before the hold is over; then each goes at once."""
+    scene = Scene(shards=1)
+    scene.is_back("w2")
+    scene.lose("w1", "w3")
+    assert scene.is_back("w2") == []
+    assert scene.advance(HOLD_S_MAX - 1.0) == []
+    assert scene.machine.shard(1).in_sync == ("w1", "w2", "w3")
+    assert scene.replicas.problems()[0].startswith("w2 is the first one back for 1 of its shards")
+    assert operations(scene.settle(scene.advance(1.1))) == ["drop_replica"]
+    assert scene.is_back("w2", lagging="w3") == ["drop_replica"]
+    assert (scene.machine.shard(1).in_sync, scene.replicas.problems()) == (("w2",), ())
+
+
+def test_of_two_that_are_back_the_longer_log_wins_at_once() -> None:
+    """Whichever came first."""
+    scene = Scene(shards=1)
+    scene.lose("w1")
+    assert scene.is_back("w2", last=3) == []
+    assert scene.is_back("w3", last=9) == ["drop_replica"]
+    assert scene.machine.shard(1).primary == "w3"
+
+
+def test_a_primary_that_is_back_first_has_nobody_taken_out_before_it_is_confirmed() -> None:
+    """But nobody waits for a replica that says itself that it has nothing."""
+    scene = Scene(shards=1)
+    assert scene.is_back("w1", lagging="w2 w3") == []
+    assert scene.says("w3", LOST) == ["drop_replica"]
+    assert scene.is_back("w1", lagging="w2") == []
+    assert scene.says("w1", ACCEPTED, lagging="w2") == ["drop_replica"]
+
+
+def test_the_longer_log_wins_also_where_two_that_are_back_do_not_reach_each_other() -> None:
+    """When the hold is over it is the primary that goes, not the one that it names."""
+    scene = Scene(shards=1)
+    scene.says("w3", LOST)
+    assert scene.is_back("w1", last=3, lagging="w2") == scene.is_back("w2", last=900) == []
+    scene.settle(scene.advance(HOLD_S_MAX + 0.1))
+    assert scene.machine.shard(1).in_sync == ("w2",)
+
+
+def test_nothing_waits_beside_a_confirmed_copy() -> None:
+    """Though another one that stays is not confirmed, and silent."""
+    scene = Scene(shards=1)
+    scene.is_back("w3")
+    scene.heard -= {"w3"}
+    assert scene.says("w1", ACCEPTED, lagging="w2") == ["drop_replica"]
+
+
+def test_a_drop_that_failed_is_proposed_again() -> None:
+    """After a pause, and once at a time."""
+    scene = Scene()
+    first = scene.tell(report(1, "w1", 1, scene.machine.shard(1).epoch, ACCEPTED, lagging="w3"))
+    assert operations(first) == ["drop_replica"]
+    assert scene.advance(0.05) == []
+    assert scene.fail(only(first, Propose)[0], NoLeader("nobody leads")) == []
+    assert operations(scene.settle(scene.advance(0.2))) == ["drop_replica"]
+
+
+def test_wishes_go_with_the_commands_that_take_a_worker_out() -> None:
+    """Only where the furthest log is not the machine's own choice, and never more than the command may hold."""
+    scene = Scene(shards=4)
+    for shard_id, furthest in ((1, "w3"), (2, "w2"), (3, "w3"), (4, "w3")):
+        epoch = scene.machine.shard(shard_id).epoch
+        scene.tell(report(1, furthest, shard_id, epoch, ACCEPTED, last_sequence=9))
+    command = command_pb2.Command(suspect_node=command_pb2.SuspectNode(node_id="w1", incarnation="1"))
+    wishes = LossWishes(scene.reports, MoveSettings(), heirs_max=2)
+    wishes.fill(command, scene.machine.state, (1, 2, 3, 4), "w1", scene.heard, is_fault=True)
+    assert dict(command.suspect_node.loss.heirs) == {1: "w3", 3: "w3"}
+    assert command.suspect_node.loss.quarantine_workers == 3
+    clean = command_pb2.Command(expire_node=command_pb2.ExpireNode(node_id="w1", incarnation="1"))
+    wishes.fill(clean, scene.machine.state, (), "w1", scene.heard, is_fault=False)
+    assert clean.expire_node.loss.quarantine_workers == 0

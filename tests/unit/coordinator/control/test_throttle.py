@@ -1,0 +1,154 @@
+"""Moves give way to users: how many a worker takes part in follows from how long its users' writes take."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import pairwise
+
+from coordinator.api.v1 import command_pb2, types_pb2
+from coordinator.config.settings import PlacementSettings
+from coordinator.control.shards.balance import BalanceControl
+from coordinator.control.shards.throttle import FORGET_S, LOOK_S, REST_S, ROOM_FIRST, TOLD_S, Pace, Turn
+from coordinator.model import Monotonic, MoveKind
+from coordinator.placement.plan import PlannedMove, within_budgets
+from coordinator.placement.planner import Planner
+from tests.support.control_driver import operations
+from tests.support.machine_driver import MachineDriver
+from tests.support.placement_cluster import assigned, cluster, named
+from tests.unit.coordinator.control.test_balance import SETTINGS, Scene
+from worker_agent.state.write_times import PERIOD_S, WriteTimes
+
+SLOW_MS = SETTINGS.moves_yield_ms + 1
+
+
+def move(shard_id: int, source: str, target: str, kind: MoveKind = MoveKind.BALANCE) -> PlannedMove:
+    is_copied = kind is not MoveKind.TRANSFER
+    return PlannedMove(shard_id, source, target, kind, "why", 1, sender=source if is_copied else "")
+
+
+def started(pace: Pace, now: float, moves: Sequence[PlannedMove]) -> list[int]:
+    """Shards whose moves may start."""
+    turn = turn_of(pace, now)
+    return [one.shard_id for one in moves if turn.may_start(one)]
+
+
+def turn_of(pace: Pace, now: float) -> Turn:
+    machine = MachineDriver()
+    machine.bootstrap()
+    for name in ("w1", "w2", "w3"):
+        node = types_pb2.Node(id=name, incarnation="1", weight=1.0, grpc_address=f"{name}:1")
+        machine.run(register_node=command_pb2.RegisterNode(node=node))
+    return pace.turn(Monotonic(now), machine.state)
+
+
+def test_a_slow_worker_takes_part_in_one_move_at_a_time() -> None:
+    """It rests between two, also while it stays slow for ever; repairs and roles that are handed over do not wait."""
+    pace = Pace(PlacementSettings())
+    for name in ("w1", "w2", "w3"):
+        pace.take(Monotonic(100.0), name, SLOW_MS if name == "w1" else 0.0)
+    moves = [move(1, "w1", "w2"), move(2, "w1", "w3"), move(3, "w2", "w3")]
+    urgent = [move(4, "w1", "w2", MoveKind.REPAIR), move(5, "w1", "w2", MoveKind.TRANSFER)]
+    assert started(pace, 100.0, moves) == [1, 3]
+    assert started(pace, 100.0 + REST_S - 0.1, moves) == [3]
+    assert started(pace, 100.0 + REST_S, moves) == [1, 3]
+    assert started(pace, 100.0 + REST_S, urgent) == [4, 5]
+
+
+def test_people_hear_why_moves_wait() -> None:
+    """`clusterctl status` names the worker and its figure, for as long as that keeps moves from starting."""
+    pace, moves = Pace(PlacementSettings()), [move(1, "w1", "w2"), move(2, "w1", "w3")]
+    pace.take(Monotonic(100.0), "w1", 312.0)
+    assert pace.problems(Monotonic(100.0)) == ()
+    assert started(pace, 100.0, moves) == [1]
+    [problem] = pace.problems(Monotonic(101.0))
+    assert problem.startswith("writes of users take 312 ms at w1, more than [placement] moves_yield_ms (250)")
+    assert pace.problems(Monotonic(100.0 + TOLD_S)) == ()
+    started(pace, 110.0, moves)
+    pace.take(Monotonic(110.0), "w1", 20.0)
+    assert pace.problems(Monotonic(110.0)) == ()
+
+
+def test_moves_feel_their_way() -> None:
+    """A worker whose users write begins with few moves; fast writes double them, slow ones halve them, down to one."""
+    pace, now = Pace(PlacementSettings()), Monotonic(100.0)
+    moves = [move(shard_id, "w1", f"w{shard_id}") for shard_id in range(2, 30)]
+    counts = [len(started(pace, now, moves))]
+    for write_ms in (1.0, 1.0, 1.0, 1.0, SLOW_MS, SLOW_MS, SLOW_MS, SLOW_MS, 1.0, 1.0, 0.0):
+        pace.take(now, "w1", write_ms)
+        counts.append(len(started(pace, now, moves)))
+        now = Monotonic(now + REST_S * (write_ms > 1.0) + LOOK_S)
+    assert counts == [ROOM_FIRST, 4, 8, 8, 8, 4, 2, 1, 1, 1, 2, 8]
+    pace.take(Monotonic(now + FORGET_S), "w1", 1.0)
+    assert len(started(pace, now + FORGET_S, moves)) == ROOM_FIRST
+
+
+def test_it_is_the_primary_that_sends() -> None:
+    """Whichever copy leaves, the new one is made by the primary: one of a slow one's shards moves at a time."""
+    planner = Planner(SETTINGS)
+    state = assigned(cluster(named(3), 64), planner)
+    pace, now = Pace(PlacementSettings()), Monotonic(100.0)
+    pace.take(now, "w1", SLOW_MS)
+    led = [shard for shard in state.shards.values() if shard.primary == "w1"][:3]
+    moves = [move(shard.id, next(name for name in shard.in_sync if name != "w1"), "w9") for shard in led]
+    turn = pace.turn(now, state)
+    assert [turn.may_start(one) for one in moves] == [True, False, False]
+
+
+def test_zero_means_that_moves_never_give_way() -> None:
+    """With moves_yield_ms = 0 no time is too long."""
+    pace = Pace(PlacementSettings(moves_yield_ms=0.0))
+    pace.take(Monotonic(0.0), "w1", 1e9)
+    moves = [move(shard_id, "w1", "w2") for shard_id in range(1, 9)]
+    assert len(started(pace, 0.0, moves)) == 8
+
+
+def test_what_is_held_back_takes_nothing_of_the_budgets() -> None:
+    """Moves between fast workers start although those of a slow one are first in the plan."""
+    settings = PlacementSettings(moves_max=2)
+    pace = Pace(settings)
+    pace.take(Monotonic(0.0), "w1", SLOW_MS)
+    moves = [move(shard_id, "w1", "w2") for shard_id in (1, 2, 3)] + [move(4, "w2", "w3")]
+    marked = within_budgets(moves, MachineDriver().state, settings, turn_of(pace, 0.0).may_start)
+    assert [one.shard_id for one in marked if one.within_budget] == [1, 4]
+
+
+def test_moves_that_were_held_back_start_when_there_is_room() -> None:
+    """The balance controller looks again by itself, and fills a newcomer one move after the other."""
+    scene = Scene()
+    pace = Pace(SETTINGS)
+    scene.assign_all("w1", "w2")
+    scene.balance = scene.controller = BalanceControl(
+        scene.machine.state, SETTINGS, scene.tokens, scene.now, scene.planner, pace=pace
+    )
+    for name in ("w1", "w2", "w3"):
+        pace.take(scene.now, name, SLOW_MS)
+    scene.settle(scene.come("w3"))
+    begun: list[float] = []
+    for _ in range(round(12 / LOOK_S)):
+        actions = scene.advance(LOOK_S)
+        if operations(actions):
+            assert operations(actions) == ["start_move"]
+            begun.append(scene.now)
+        scene.settle(actions)
+        for move_id in list(scene.machine.state.moves):
+            scene.end_move(move_id)
+    assert len(begun) >= 4
+    assert all(later - earlier >= REST_S for earlier, later in pairwise(begun))
+
+
+def test_the_mean_is_of_the_last_seconds() -> None:
+    """Old writes are forgotten, at once where nothing was written for a while; one that hangs counts more and more."""
+    times = WriteTimes()
+    assert times.mean_ms(5.0) == 0.0
+    first, second, third = times.begin(4.9), times.begin(4.7), times.begin(5.5)
+    times.end(5.0, first)
+    times.end(5.0, second)
+    assert round(times.mean_ms(5.0)) == 200
+    times.end(5.0 + PERIOD_S, third)
+    assert round(times.mean_ms(5.0 + PERIOD_S)) == 300
+    assert round(times.mean_ms(5.0 + 2 * PERIOD_S)) == 500
+    assert times.mean_ms(5.0 + 9 * PERIOD_S) == 0.0
+    hanging = times.begin(20.0)
+    assert round(times.mean_ms(25.0)) == 5_000
+    times.end(25.0, hanging)
+    assert times.mean_ms(30.0) == 0.0

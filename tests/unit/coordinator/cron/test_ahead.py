@@ -1,0 +1,227 @@
+"""Launches that are committed and ordered before they are due."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from coordinator.api.v1 import command_pb2, types_pb2
+from coordinator.control.interface import StopLaunch
+from coordinator.machine.codec import job_spec_to_proto
+from coordinator.model import LaunchState, OverlapPolicy, RetryPolicy
+from tests.support.cron_harness import START_MS, CronHarness, every_second, report_of
+
+AHEAD_S = 0.5
+
+
+def leading(*, workers: tuple[str, ...] = ("w1", "w2", "w3"), **fields: object) -> CronHarness:
+    """A leader of a job that is due every second, half a second before the first time."""
+    harness = CronHarness(every_second(**fields), workers=workers)
+    harness.lead(commit_ahead_s=AHEAD_S)
+    harness.advance(0.499)
+    assert harness.history() == []
+    return harness
+
+
+def test_the_order_says_how_long_it_is_until_the_launch_is_due() -> None:
+    """It is committed `commit_ahead_s` before its time, and whoever leads orders it with the time that is left."""
+    harness = leading()
+    harness.advance(0.001)
+    [order] = harness.orders
+    assert (order.launch, order.start_in_ms) == (harness.launch(1), 500)
+    assert (order.launch.committed_ms, order.launch.due_ms) == (START_MS + 500, START_MS + 1_000)
+    harness.advance(0.2)
+    harness.lead(commit_ahead_s=AHEAD_S)
+    assert harness.orders[1].start_in_ms == 300
+    harness.advance(1.0)
+    harness.lead(commit_ahead_s=AHEAD_S)
+    assert [order.start_in_ms for order in harness.orders] == [500, 300, 0]
+
+
+def test_what_comes_due_within_a_tenth_of_a_second_is_decided_in_one_go() -> None:
+    """Jobs whose jitter spreads them over it share an instant, and each is ordered to start when it is due itself."""
+    harness = CronHarness(*(every_second(id=f"job-{n}", jitter_s=1.0) for n in range(40)))
+    harness.lead(commit_ahead_s=AHEAD_S)
+    harness.advance(1.0)
+    decided = {order.launch.committed_ms % 1_000 for order in harness.orders}
+    assert len(harness.orders) > 20
+    assert decided <= set(range(0, 1_000, 100))
+    for order in harness.orders:
+        assert order.launch.committed_ms + order.start_in_ms == order.launch.due_ms
+        assert 500 <= order.start_in_ms < 600 or order.launch.committed_ms == START_MS
+
+
+def test_a_wall_clock_that_steps_back_delays_no_order() -> None:
+    """What is ordered when the clock is an hour behind waits for a tenth more than `commit_ahead_s` at most."""
+    harness = leading()
+    harness.advance(0.1)
+    harness.clock.step_wall(-3_600_000)
+    harness.open_session("w1")
+    assert [order.start_in_ms for order in harness.orders] == [500, 600]
+
+
+def test_while_the_previous_launch_runs_nothing_is_decided_ahead() -> None:
+    """A run may end in time: then the next launch is committed at once. Else that is skipped when it is due."""
+    harness = leading()
+    harness.advance(0.001)
+    harness.start(harness.orders[0])
+    harness.advance(1.2)
+    assert harness.story() == [(1, "RUNNING")]
+    harness.finish(harness.orders[0])
+    assert harness.story() == [(1, "SUCCEEDED"), (2, "COMMITTED")]
+    assert harness.orders[1].start_in_ms == 300
+    harness.start(harness.orders[1])
+    harness.advance(1.25)
+    assert harness.story()[2:] == []
+    harness.advance(0.05)
+    assert harness.story()[2:] == [(3, "SKIPPED")]
+
+
+def _suspect(harness: CronHarness) -> None:
+    harness.suspect("w1")
+
+
+def _fill(harness: CronHarness) -> None:
+    harness.heartbeat("w1", slots_free=0)
+
+
+@pytest.mark.parametrize("hinder", [_suspect, _fill])
+def test_without_a_free_worker_nothing_is_decided_ahead(hinder: Callable[[CronHarness], None]) -> None:
+    """One may be there in time, so nobody is chosen before the launch is due."""
+    harness = leading(workers=("w1",))
+    hinder(harness)
+    harness.advance(0.4)
+    assert harness.history() == []
+
+
+@pytest.mark.parametrize("once", [{"retry": RetryPolicy.NEVER}, {"attempts_max": 1}])
+def test_a_job_that_is_never_tried_again_is_committed_when_it_is_due(once: dict[str, Any]) -> None:
+    """What a worker has and has not started would be lost with it."""
+    harness = leading(**once)
+    harness.advance(0.5)
+    assert harness.history() == []
+    harness.advance(0.001)
+    assert [order.start_in_ms for order in harness.orders] == [0]
+
+
+def test_the_most_urgent_job_gets_the_last_slot_though_it_is_committed_later() -> None:
+    """A slot is kept for a job that is never tried again, while others that are due with it are decided ahead."""
+    urgent = every_second(id="urgent", priority_class=0, retry=RetryPolicy.NEVER)
+    harness = CronHarness(every_second(), urgent, workers=("w1",))
+    harness.lead(commit_ahead_s=AHEAD_S)
+    harness.heartbeat("w1", slots_free=1)
+    harness.advance(1.0)
+    assert [order.launch.job_id for order in harness.orders] == ["urgent", "tick"]
+
+
+@pytest.mark.parametrize("everything", [False, True])
+def test_a_pause_takes_back_what_is_not_due_yet(everything: bool) -> None:
+    """Its worker is told not to start it; what is due and was not confirmed yet goes on."""
+    harness = leading(overlap=OverlapPolicy.ALLOW)
+    harness.advance(1.1)
+    assert harness.story() == [(1, "COMMITTED"), (2, "COMMITTED")]
+    if everything:
+        settings = types_pb2.Settings(replicas=2, cron_paused=True)
+        harness.accept(change_settings=command_pb2.ChangeSettings(settings=settings))
+    else:
+        harness.accept(set_job_paused=command_pb2.SetJobPaused(job_id="tick", paused=True))
+    reason = "all jobs were paused" if everything else "the job was paused"
+    assert harness.stops == [StopLaunch("w1", "tick", harness.launch(2).scheduled_at_ms, 1, reason)]
+    harness.report("w1", report_of(harness.launch(2), LaunchState.CANCELLED))
+    assert harness.story() == [(1, "COMMITTED"), (2, "CANCELLED")]
+
+
+@pytest.mark.parametrize("backups", [("w2",), ()])
+def test_a_pause_takes_back_what_lost_its_worker_before_it_was_due(backups: tuple[str, ...]) -> None:
+    """Another attempt has not started either, nor has one that waits for a worker."""
+    harness = leading(workers=("w1", *backups))
+    harness.advance(0.1)
+    harness.expire("w1")
+    assert harness.launch(1).state is (LaunchState.COMMITTED if backups else LaunchState.WAITING)
+    harness.accept(set_job_paused=command_pb2.SetJobPaused(job_id="tick", paused=True))
+    assert [(stop.node_id, stop.attempt) for stop in harness.stops] == [(backup, 2) for backup in backups]
+    assert harness.launch(1).cancel_reason == "the job was paused"
+
+
+def test_a_deleted_job_does_not_start_any_more() -> None:
+    """The worker is told to drop what it has of it and has not started."""
+    harness = leading()
+    harness.advance(0.001)
+    key = harness.launch(1).key
+    harness.accept(delete_job=command_pb2.DeleteJob(job_id="tick"))
+    assert harness.stops == [StopLaunch("w1", *key, 1, "the job was deleted")]
+
+
+def test_a_job_that_is_made_anew_does_not_lose_its_first_time() -> None:
+    """The worker was told to drop a launch with the same token: the new job's goes on with another attempt."""
+    harness = leading()
+    harness.advance(0.1)
+    dropped = harness.launch(1)
+    harness.accept(delete_job=command_pb2.DeleteJob(job_id="tick"))
+    harness.accept(apply_job=command_pb2.ApplyJob(spec=job_spec_to_proto(every_second())))
+    harness.assign("tick", "w1", "w2")
+    assert harness.launch(1).key == dropped.key
+    harness.report("w1", report_of(dropped, LaunchState.CANCELLED))
+    assert [(order.node_id, order.launch.attempt) for order in harness.orders] == [("w1", 1), ("w1", 1), ("w2", 2)]
+
+
+def test_a_change_of_schedule_neither_repeats_nor_loses_a_time() -> None:
+    """What was committed ahead runs as it was; the new schedule goes on behind it."""
+    harness = leading(overlap=OverlapPolicy.ALLOW)
+    harness.advance(0.2)
+    spec = types_pb2.CronJobSpec(id="tick", schedule="*/2 * * * * *", command=["true"])
+    harness.accept(apply_job=command_pb2.ApplyJob(spec=spec))
+    assert harness.stops == []
+    harness.finish(harness.orders[0])
+    harness.advance(3.0)
+    assert harness.story() == [(1, "SUCCEEDED"), (2, "COMMITTED")]
+
+
+def test_an_attempt_that_an_earlier_agent_took_with_it_goes_on_at_once() -> None:
+    """An agent that was killed and is back says that it lost the run; nobody waits for `order_timeout_s`."""
+    harness = leading()
+    harness.advance(0.1)
+    harness.report("w1", report_of(harness.launch(1), LaunchState.LOST))
+    launch = harness.launch(1)
+    assert (launch.state, launch.attempt, launch.worker) == (LaunchState.COMMITTED, 2, "w2")
+    assert "w1 has lost it" in launch.earlier_attempts[0].reason
+
+
+def _drain(harness: CronHarness, name: str) -> None:
+    harness.accept(drain_node=command_pb2.DrainNode(node_id=name))
+
+
+def test_a_worker_that_drains_gets_no_launch_while_another_one_serves() -> None:
+    """That holds from the drain on, before the planner has given the job away; where it is the only one, it runs it."""
+    harness = leading(workers=("w1", "w2"))
+    _drain(harness, "w1")
+    harness.advance(0.501)
+    [order] = harness.orders
+    assert order.node_id == "w2"
+    harness.finish(order)
+    harness.suspect("w2")
+    harness.advance(1)
+    assert [order.node_id for order in harness.orders] == ["w2", "w1"]
+
+
+@pytest.mark.parametrize("stops", [False, True])
+def test_a_drain_loses_nothing_that_is_committed_ahead(stops: bool) -> None:
+    """The worker runs what it had before the drain, or declines it when it stops; then another one has it at once."""
+    harness = leading()
+    harness.advance(0.1)
+    _drain(harness, "w1")
+    harness.assign("tick", "w2", "w3")
+    [order] = harness.orders
+    assert order.node_id == "w1"
+    if stops:
+        harness.decline(order)
+        order = harness.orders[1]
+        assert (order.node_id, order.start_in_ms) == ("w2", 401)
+    harness.advance(0.45)
+    harness.finish(order)
+    assert harness.launch(1).state is LaunchState.SUCCEEDED
+    harness.advance(0.5)
+    assert harness.orders[-1].node_id == "w2"
+    assert harness.orders[-1].launch.scheduled_at_ms == START_MS + 2_000

@@ -1,0 +1,85 @@
+"""The Consul backend against a server that answers as Consul does, where no real one is needed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+from aiohttp import web
+
+from coordinator.config.settings import ConsulSettings
+from coordinator.discovery import HealthySet
+from coordinator.discovery.consul import ConsulDiscovery
+from coordinator.discovery.consul_client import ConsulClient
+
+ENTRY = {
+    "Service": {"Meta": {"cluster": "test", "id": "w1", "grpc_address": "w1.example:7301"}, "Tags": []},
+    "Checks": [{"Status": "passing"}],
+}
+
+
+class FakeConsul:
+    """Shows one healthy worker until the token is revoked."""
+
+    def __init__(self) -> None:
+        self.is_revoked = False
+        self._answered: asyncio.Queue[int] = asyncio.Queue()
+
+    async def answer(self, request: web.Request) -> web.Response:
+        """Answers any question."""
+        if request.path == "/v1/health/service/worker-agent":
+            self._answered.put_nowait(403 if self.is_revoked else 200)
+        if self.is_revoked:
+            return web.Response(status=403, text="ACL not found")
+        is_about_health = request.path.startswith("/v1/health")
+        return web.json_response([ENTRY] if is_about_health else {}, headers={"X-Consul-Index": "7"})
+
+    async def was_heard(self, status: int) -> None:
+        """Returns once such an answer about the workers was taken in: whoever asks again has done that."""
+        for _ in range(2):
+            while await self._answered.get() != status:
+                pass
+
+
+@asynccontextmanager
+async def asked(consul: FakeConsul) -> AsyncIterator[ConsulDiscovery]:
+    """Discovery that has begun to ask."""
+    application = web.Application()
+    application.router.add_route("*", "/{path:.*}", consul.answer)
+    runner = web.AppRunner(application, access_log=None, shutdown_timeout=0.1)
+    await runner.setup()
+    await web.TCPSite(runner, "127.0.0.1", 0).start()
+    discovery = ConsulDiscovery(ConsulSettings(address=f"127.0.0.1:{runner.addresses[0][1]}"), (), "test")
+    try:
+        await discovery.start()
+        discovery.healthy("worker-agent")
+        async with asyncio.timeout(20.0):
+            await consul.was_heard(200)
+            yield discovery
+    finally:
+        await discovery.stop()
+        await runner.cleanup()
+
+
+async def test_a_revoked_token_takes_away_the_opinion() -> None:
+    """While Consul refuses to tell who is healthy its last answer does not count, and the reason is known."""
+    consul = FakeConsul()
+    async with asked(consul) as discovery:
+        assert discovery.healthy("worker-agent") == HealthySet(known=True, ids=frozenset({"w1"}))
+        consul.is_revoked = True
+        await consul.was_heard(403)
+        assert discovery.healthy("worker-agent") == HealthySet(known=False, refusal="ACL not found")
+
+
+def test_an_empty_variable_is_no_token(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Containers often have CONSUL_HTTP_TOKEN set to nothing; the token of the configuration counts then."""
+    monkeypatch.setenv("CONSUL_HTTP_TOKEN", "")
+
+    async def token() -> str | None:
+        client = ConsulClient(ConsulSettings(token="secret"))
+        await client.close()
+        return client.token
+
+    assert asyncio.run(token()) == "secret"

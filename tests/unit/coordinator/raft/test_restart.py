@@ -1,0 +1,53 @@
+"""Masters that begin with much to apply, or with a snapshot that has decayed."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from coordinator.api.v1 import command_pb2
+from coordinator.raft import RaftNode
+from coordinator.raft.protocol import engine
+from tests.support.raft_cluster import cluster, until
+
+WRITES = 50
+
+
+async def write(leader: RaftNode) -> None:
+    """Commands that the machine may refuse: they are in the log all the same."""
+    for number in range(WRITES):
+        barrier = command_pb2.Barrier()
+        await leader.propose(command_pb2.Command(cause="test", request_id=f"{number}", barrier=barrier))
+
+
+async def test_a_log_is_applied_in_turns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One entry in each step: masters that restart elect a leader all the same, and it shows everything."""
+    monkeypatch.setattr(engine, "APPLY_S", 0.0)
+    async with cluster(tmp_path) as masters:
+        await write(await masters.leader())
+        applied = (await masters.leader()).status().applied_index
+        await masters.stop()
+        await masters.start()
+        leader = await masters.leader()
+        await leader.barrier()
+        assert leader.status().applied_index > applied
+        await masters.agree()
+
+
+async def test_a_decayed_snapshot_is_written_again_though_nothing_is_new(tmp_path: Path) -> None:
+    """A master with an empty disk gets one from a leader whose file is damaged, also while nobody writes anything."""
+    async with cluster(tmp_path) as masters:
+        leader, follower = await masters.leader(), (await masters.followers())[0].self_id
+        await write(leader)
+        leader.write_snapshot()
+        path = tmp_path / leader.self_id / "snapshot"
+        await until(path.exists)
+        await masters.stop(follower)
+        shutil.rmtree(tmp_path / follower)
+        content = bytearray(path.read_bytes())
+        content[len(content) // 2] ^= 1
+        path.write_bytes(content)
+        await masters.start(follower)
+        await masters.agree()

@@ -1,0 +1,22 @@
+"""A daemon that is started with the usual limit of open files raises it by itself."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no such limit")
+def test_the_soft_limit_is_raised_to_the_hard_one() -> None:
+    """Shows it in a process of its own, whose hard limit is lower than what is wanted."""
+    source = (
+        "import resource\n"
+        "from coordinator.runtime.open_files import allow_open_files\n"
+        "resource.setrlimit(resource.RLIMIT_NOFILE, (256, 4000))\n"
+        "allow_open_files()\n"
+        "print(resource.getrlimit(resource.RLIMIT_NOFILE))\n"
+    )
+    ran = subprocess.run([sys.executable, "-c", source], capture_output=True, text=True, check=True)
+    assert ran.stdout.strip() == "(4000, 4000)"

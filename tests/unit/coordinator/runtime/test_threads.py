@@ -1,0 +1,21 @@
+"""The agent's own threads."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+
+from coordinator.runtime.threads import in_thread
+
+
+async def test_an_application_that_blocks_all_threads_holds_the_agent_up_no_more() -> None:
+    """However many calls of its own wait for a thread, what the agent has to write down is written."""
+    release = threading.Event()
+    calls = [asyncio.create_task(asyncio.to_thread(release.wait)) for _ in range(100)]
+    await asyncio.sleep(0)
+    try:
+        async with asyncio.timeout(10):
+            assert await in_thread(int, "7") == 7
+    finally:
+        release.set()
+        await asyncio.gather(*calls)

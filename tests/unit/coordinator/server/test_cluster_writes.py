@@ -1,0 +1,28 @@
+"""What a master refuses before it gets into the log, because only the configuration shows that it is wrong."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import cast
+
+import pytest
+
+from coordinator.api.v1 import cluster_pb2
+from coordinator.config.settings import ClusterConfig, StateSettings
+from coordinator.machine.state import State
+from coordinator.model.errors import Refused
+from coordinator.server.rpc.base import ClusterParts
+from coordinator.server.rpc.context import Call
+from coordinator.server.rpc.writes import ClusterWrites
+
+
+async def test_fewer_replicas_than_writes_need_are_refused() -> None:
+    """With fewer replicas than [state] min_in_sync no write would be taken any more; what to do first is said."""
+
+    async def read(consistency: cluster_pb2.Consistency.ValueType, call: Call) -> State:
+        return State()
+
+    master = SimpleNamespace(config=ClusterConfig(state=StateSettings(min_in_sync=2)), read=read)
+    writes = ClusterWrites(cast(ClusterParts, SimpleNamespace(master=master)))
+    with pytest.raises(Refused, match=r"since \[state\] min_in_sync is 2; lower that first"):
+        await writes._change_settings(cluster_pb2.ChangeSettingsRequest(replicas=1), cast(Call, None))

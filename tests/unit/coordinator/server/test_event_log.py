@@ -1,0 +1,43 @@
+"""The story as its readers get it: at once, in order, and never with a hole that nobody tells of."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import cast
+
+import pytest
+from immutables import Map
+
+from coordinator.machine.state import State
+from coordinator.model import LogRecord, WallMs
+from coordinator.model.errors import Overloaded
+from coordinator.raft.node import RaftNode
+from coordinator.server.telemetry.event_log import Story
+
+
+def kept(first: int, last: int) -> State:
+    """A state that keeps these events."""
+    records = {number: LogRecord(number, number, WallMs(0), "node", "w1", "") for number in range(first, last + 1)}
+    return State(events=Map(records), next_event_sequence=last + 1)
+
+
+async def told(state: State, from_sequence: int, *, continues: bool = False) -> list[list[int]]:
+    """The sequences in each batch that a reader gets who does not follow."""
+    raft = cast(RaftNode, SimpleNamespace(state=state, on_transition=lambda callback: None))
+    batches = Story(raft, asyncio.Event()).read(from_sequence, 0, False, "", continues=continues)
+    return [[record.sequence for record in batch] async for batch in batches]
+
+
+async def test_a_reader_hears_at_once_that_it_is_heard() -> None:
+    """The first batch comes also when it is empty, so that silence and a lost master can be told apart."""
+    assert await told(kept(1, 3), 2) == [[2, 3]]
+    assert await told(kept(1, 3), 4) == [[]]
+
+
+async def test_a_hole_is_an_error_for_who_goes_on_and_none_for_who_begins() -> None:
+    """Who asks for all that there is gets what is kept; who had the events before is told that some are gone."""
+    assert await told(kept(5, 6), 1) == [[5, 6]]
+    assert await told(kept(5, 6), 5, continues=True) == [[5, 6]]
+    with pytest.raises(Overloaded, match="it needs event 4, the oldest that is kept is 5"):
+        await told(kept(5, 6), 4, continues=True)

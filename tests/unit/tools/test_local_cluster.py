@@ -1,0 +1,26 @@
+"""Waiting for a cluster of real processes: what is said when it takes too long."""
+
+from __future__ import annotations
+
+import pytest
+
+from coordinator.model.errors import Unreachable
+from tools.dev.local_cluster import NotSoInTime, wait_until
+
+
+@pytest.mark.parametrize(("answers", "said"), [((False, True), True), ((True, False), False)])
+def test_only_an_error_that_lasts_is_named(answers: tuple[bool, ...], said: bool) -> None:
+    """Shows that masters that did not answer at first are not blamed for what they answer later."""
+    looks = iter(answers)
+    is_down = False
+
+    def look() -> bool:
+        nonlocal is_down
+        is_down = next(looks, is_down)
+        if is_down:
+            raise Unreachable("no master answers")
+        return False
+
+    with pytest.raises(NotSoInTime) as failure:
+        wait_until(look, 0.3, "all is whole")
+    assert ("no master answers" in str(failure.value)) is said

@@ -1,0 +1,563 @@
+"""One hosted shard with a real store: who is told that it serves, and what damage on its disk does to it."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+import threading
+from collections.abc import AsyncIterator, Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+import pytest
+
+from coordinator.api.v1 import replication_pb2, session_pb2
+from coordinator.config.settings import StateSettings
+from coordinator.model import HASH_SPACE, Monotonic, SystemClock
+from coordinator.model.errors import Damaged, OutcomeUnknown
+from worker_agent.replication import core, follower
+from worker_agent.replication.interface import (
+    PeerConnected,
+    PeerSaid,
+    ReadLog,
+    ReplicaRole,
+    ReplicaTimes,
+    SeeEpoch,
+    ShardView,
+    StoreDone,
+    StoreFailed,
+)
+from worker_agent.shards import shard as shard_module
+from worker_agent.shards.context import CopyRate, ShardContext
+from worker_agent.shards.host import Shards
+from worker_agent.shards.integrity import ScrubTally
+from worker_agent.shards.opening import find_store
+from worker_agent.shards.shard import Shard
+from worker_agent.state.interface import Place
+from worker_agent.storage import queue as store_queue
+from worker_agent.storage.database import SyncFailed
+from worker_agent.storage.interface import LogRecord
+from worker_agent.storage.queue import StoreQueue
+from worker_agent.storage.reopen import open_again, write_log_anew
+from worker_agent.storage.store import ShardStore, StoreSettings, create_store
+
+Said = TypeVar("Said")
+ALONE = ShardView(1, 0, HASH_SPACE, 1, ReplicaRole.PRIMARY, "w1", ("w1",), (), is_formed=False)
+
+
+@dataclass
+class Hosting:
+    """A shard of its own, and what it told."""
+
+    path: Path
+    shard: Shard
+    serving: list[bool] = field(default_factory=list)
+    reports: list[session_pb2.ReplicaReport] = field(default_factory=list)
+    sent: list[replication_pb2.ShardMessage] = field(default_factory=list)
+    told: asyncio.Event = field(default_factory=asyncio.Event)
+    tally: ScrubTally = field(default_factory=ScrubTally)
+    changed: asyncio.Event = field(default_factory=asyncio.Event)
+
+    async def next_change(self) -> None:
+        """Returns at the next change that the shard tells."""
+        self.changed.clear()
+        await self.changed.wait()
+
+    def say(self, what: list[Said], word: Said) -> None:
+        """It told a peer or the leader something."""
+        what.append(word)
+        self.told.set()
+
+    async def until(self, is_so: Callable[[], bool]) -> None:
+        """Returns once it has told enough."""
+        async with asyncio.timeout(10):
+            while not is_so():
+                self.told.clear()
+                await self.told.wait()
+
+    async def until_serving(self, wanted: bool) -> None:
+        """Returns once it serves, or does not."""
+        async with asyncio.timeout(10):
+            while self.shard.is_serving != wanted:
+                await self.next_change()
+
+    async def put(self, key: str) -> None:
+        """A write."""
+        effects = replication_pb2.Effects(user="ann", effects=[replication_pb2.Effect(key=key, value=b"value")])
+        await self.shard.submit(effects.SerializeToString())
+
+    def damage(self) -> None:
+        """Somebody changes the rows behind the store's back."""
+        with closing(sqlite3.connect(self.path)) as connection, connection:
+            connection.execute("UPDATE entries SET value = x'00'")
+
+    def flip(self) -> None:
+        """A bit of the rows flips."""
+        with closing(sqlite3.connect(self.path)) as connection, connection:
+            connection.execute("UPDATE entries SET value = x'76616c7566'")
+
+    async def damage_told(self) -> str:
+        """What the leader hears."""
+        figure = await self.shard.figures()
+        assert figure is not None
+        return figure.damage
+
+    async def scrub(self) -> None:
+        """A whole round."""
+        cursor = await self.shard.care.scrub(b"")
+        while cursor:
+            cursor = await self.shard.care.scrub(cursor)
+
+
+@pytest.fixture
+async def hosting(tmp_path: Path) -> AsyncIterator[Hosting]:
+    """A shard that has one replica, which serves it."""
+    with ThreadPoolExecutor(2) as pool:
+        context = ShardContext(
+            node_id="w1",
+            pool=pool,
+            openings_pool=pool,
+            copies_pool=pool,
+            clock=SystemClock(),
+            store_settings=StoreSettings(),
+            times=ReplicaTimes(replica_lease_s=0.1, heartbeat_s=0.02),
+            has_session_lease=lambda now: True,
+            report=lambda report: made.say(made.reports, report),
+            send=lambda node_id, message, is_answer: made.say(made.sent, message),
+            connected_peers=lambda: (),
+            place=lambda node_id: Place(node_id, ""),
+            on_changed=lambda: made.changed.set(),
+            changed=lambda: made.next_change(),
+            on_serving=lambda shard, is_serving: made.serving.append(is_serving),
+        )
+        shard = Shard(ALONE, tmp_path / "1.sqlite", context, Monotonic(0.0))
+        made = Hosting(tmp_path / "1.sqlite", shard, tally=context.scrub_tally)
+        await shard.open()
+        shard.assign(replace(ALONE, is_formed=True))
+        await made.until_serving(True)
+        yield made
+        await shard.close()
+
+
+async def test_serving_is_told_in_order(hosting: Hosting) -> None:
+    """Whoever follows a shard hears of each beginning and each end once, the closing included."""
+    assert hosting.serving == [True]
+    await hosting.put("a")
+    hosting.shard.assign(replace(ALONE, is_formed=True, epoch=2, role=ReplicaRole.IN_SYNC, primary="w2"))
+    hosting.shard.assign(replace(ALONE, is_formed=True, epoch=3))
+    await hosting.until_serving(True)
+    assert hosting.serving == [True, False, True]
+    await hosting.shard.close()
+    await hosting.shard.close()
+    assert hosting.serving == [True, False, True, False]
+
+
+async def test_a_last_copy_takes_writes_again_after_a_failed_sync(
+    hosting: Hosting, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The store is opened again by itself, without a new process or anybody who writes, also where that fails first."""
+    faults = ["it still cannot sync", "too many open files"]
+
+    def write_log(path: Path) -> None:
+        if len(faults) == 2:
+            raise OSError(faults.pop(0))
+        write_log_anew(path)
+
+    def open_store(store: ShardStore) -> ShardStore:
+        if faults:
+            store.close()
+            raise OSError(faults.pop())
+        return open_again(store)
+
+    monkeypatch.setattr(store_queue, "write_log_anew", write_log)
+    monkeypatch.setattr(store_queue, "open_again", open_store)
+    monkeypatch.setattr(store_queue, "RENEW_S", 0.05)
+    monkeypatch.setattr(core, "TRY_S", 0.1)
+    await hosting.put("a")
+    assert hosting.shard._queue is not None
+    store = hosting.shard._queue.store
+    error = sqlite3.OperationalError("disk I/O error")
+    error.sqlite_errorcode = sqlite3.SQLITE_IOERR_FSYNC
+    with pytest.raises(SyncFailed), store._writer.transaction(is_durable=True):
+        raise error
+    with pytest.raises(OutcomeUnknown, match="failed a sync"):
+        await hosting.put("b")
+    assert "failed a sync" in hosting.shard.problem
+    async with asyncio.timeout(10):
+        while hosting.shard.problem:  # noqa: ASYNC110 - nobody tells of it
+            await asyncio.sleep(0.01)
+    await hosting.put("c")
+    assert not faults
+    assert hosting.shard.reader is not None
+    assert [item.key for item in hosting.shard.reader.scan("ann", "", "", 9)] == ["a", "c"]
+
+
+async def test_what_follows_from_the_first_half_of_a_batch_is_dropped_with_the_second(tmp_path: Path) -> None:
+    """An operation that fails takes along what was asked for when the one before it ended: the replica forgot both."""
+    told: asyncio.Queue[StoreDone | StoreFailed] = asyncio.Queue()
+
+    def take(event: StoreDone | StoreFailed) -> None:
+        told.put_nowait(event)
+        if event.operation == SeeEpoch(1):
+            queue.put(SeeEpoch(2))
+            queue.start()
+
+    with ThreadPoolExecutor(1) as pool:
+        queue = StoreQueue(create_store(tmp_path / "1.sqlite", 1, 0, HASH_SPACE), pool, pool, take)
+        queue.put(SeeEpoch(1))
+        queue.put(ReadLog("w2", 0))
+        queue.start()
+        async with asyncio.timeout(10):
+            assert [type(await told.get()) for _ in range(2)] == [StoreDone, StoreFailed]
+        await queue.close()
+        assert queue.store.position().epoch_seen == 1
+
+
+async def test_the_last_copy_stays_in_service(hosting: Hosting, caplog: pytest.LogCaptureFixture) -> None:
+    """Damage in the only copy is told in the log, and the shard goes on: what is sound in it is all that there is."""
+    await hosting.put("a")
+    await hosting.scrub()
+    assert not caplog.records, "a sound store is no news"
+    hosting.damage()
+    await hosting.scrub()
+    assert "its last copy is damaged, and stays in service" in caplog.text
+    assert hosting.shard.is_serving
+    await hosting.put("b")
+    assert "does not match" in await hosting.damage_told()
+    assert (hosting.tally.found, hosting.tally.mended) == (1, 0)
+
+
+async def test_a_damaged_row_that_is_written_again_is_forgiven(hosting: Hosting) -> None:
+    """A clean round of the scrub ends what the leader is told, and the copy counts as mended."""
+    await hosting.put("a")
+    hosting.flip()
+    await hosting.scrub()
+    assert await hosting.damage_told()
+    assert hosting.tally.bytes == 0, "what is damaged does not count as checked"
+    await hosting.put("a")
+    await hosting.scrub()
+    assert await hosting.damage_told() == ""
+    assert (hosting.tally.found, hosting.tally.mended) == (1, 1)
+    assert hosting.tally.bytes > len("annavalue")
+
+
+async def test_damage_behind_the_scrub_is_not_forgiven_by_it(hosting: Hosting) -> None:
+    """A row is found damaged in a round that has passed it: only the next round can say that no damage is left."""
+    await hosting.put("a")
+    cursor = await hosting.shard.care.scrub(b"")
+    assert not hosting.shard.note_damage(Damaged("key 'a' does not match"))
+    while cursor:
+        cursor = await hosting.shard.care.scrub(cursor)
+    assert await hosting.damage_told()
+    await hosting.scrub()
+    assert await hosting.damage_told() == ""
+
+
+async def test_a_damaged_last_copy_goes_when_there_is_another(hosting: Hosting) -> None:
+    """As soon as another worker is in sync the damaged copy is given up, and the files of it are not to be used."""
+    await hosting.put("a")
+    hosting.damage()
+    await hosting.scrub()
+    hosting.shard.assign(replace(ALONE, is_formed=True, epoch=2, in_sync=("w1", "w2")))
+    assert hosting.shard.state == "lost"
+    assert hosting.shard.care.is_given_up
+    assert hosting.reports[-1].progress == session_pb2.REPLICA_PROGRESS_LOST
+
+
+async def test_a_copy_of_a_damaged_last_copy_fails_and_harms_nothing(hosting: Hosting) -> None:
+    """All rows are read before the first is sent, for which its receiver would forget an older copy."""
+    for key in ("a", "b"):
+        await hosting.put(key)
+    hosting.damage()
+    hosting.shard.assign(replace(ALONE, is_formed=True, epoch=2, joining=("w2",)))
+    hosting.shard.feed(PeerConnected("w2"))
+    standing = replication_pb2.ShardMessage(shard_id=1, epoch=2, standing=replication_pb2.Standing())
+    await hosting.until(lambda: any(message.HasField("probe") for message in hosting.sent))
+    hosting.shard.feed(PeerSaid("w2", standing, True))
+    await hosting.until(lambda: bool(hosting.reports[-1].lagging))
+    assert list(hosting.reports[-1].lagging) == ["w1", "w2"]
+    assert "w1 cannot read its rows: " in hosting.reports[-1].reason
+    assert "w2 cannot be given a copy" in hosting.reports[-1].reason
+    assert "copied anew" not in hosting.reports[-1].reason, "there is no other one"
+    assert not any(message.HasField("copy_chunk") for message in hosting.sent)
+    assert "does not match" in await hosting.damage_told()
+    assert hosting.shard.is_serving
+    await hosting.put("b")
+
+
+async def test_a_damaged_record_costs_a_last_copy_nothing(hosting: Hosting, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Who comes back and needs the record is given rows instead, and the shard goes on being served."""
+    monkeypatch.setattr(follower, "TAIL_RECORDS_MAX", 0)
+    for key in ("a", "b", "c", "d"):
+        await hosting.put(key)
+    with closing(sqlite3.connect(hosting.path)) as connection, connection:
+        connection.execute("UPDATE log SET payload = x'00' WHERE sequence = 2")
+    hosting.shard.assign(replace(ALONE, is_formed=True, epoch=2, joining=("w2",)))
+    hosting.shard.feed(PeerConnected("w2"))
+    stands = replication_pb2.Standing(last_sequence=1, last_epoch=1, applied_sequence=1, is_complete=True)
+    for _ in range(2):
+        await hosting.until(lambda: any(message.HasField("probe") for message in hosting.sent))
+        hosting.sent.clear()
+        hosting.shard.feed(PeerSaid("w2", replication_pb2.ShardMessage(shard_id=1, epoch=2, standing=stands), True))
+    await hosting.until(lambda: any(message.HasField("copy_chunk") for message in hosting.sent))
+    assert hosting.shard.is_serving
+    assert "log record 2 does not match" in await hosting.damage_told()
+
+
+async def test_a_disk_that_hangs_is_told(hosting: Hosting, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No write fails, and none ends: after a while the shard counts as one that takes none, until that write ends."""
+    begun, goes_on = asyncio.Event(), threading.Event()
+    loop, append = asyncio.get_running_loop(), ShardStore.append
+
+    def hang(store: ShardStore, records: Sequence[LogRecord]) -> None:
+        loop.call_soon_threadsafe(begun.set)
+        goes_on.wait(10)
+        append(store, records)
+
+    monkeypatch.setattr(ShardStore, "append", hang)
+    writing = asyncio.create_task(hosting.put("a"))
+    await begun.wait()
+    assert not hosting.shard.problem, "it may only be slow"
+    monkeypatch.setattr(shard_module, "HANG_PATIENCE", 0.0)
+    assert "hangs" in hosting.shard.problem
+    assert hosting.shard.is_serving, "its reads go on"
+    goes_on.set()
+    await writing
+    assert not hosting.shard.problem
+
+
+async def test_a_damaged_last_copy_is_not_cut(hosting: Hosting) -> None:
+    """It does not stop for a cut that could not be made of it; a sound one does."""
+    await hosting.put("a")
+    assert not hosting.shard.note_damage(Damaged("a row"))
+    hosting.shard.assign(replace(ALONE, is_formed=True, is_sealed=True))
+    assert hosting.shard.is_serving
+    hosting.shard.care.damage = ""
+    hosting.flip()
+    hosting.shard.assign(replace(ALONE, is_formed=True))
+    hosting.shard.assign(replace(ALONE, is_formed=True, is_sealed=True))
+    async with asyncio.timeout(10):
+        while not hosting.shard.care.unfit:  # noqa: ASYNC110 - nobody tells of it
+            await asyncio.sleep(0.01)
+    assert hosting.shard.is_serving, "also where nobody has read the damaged row before"
+    hosting.shard.care.begin_anew()
+    await hosting.put("a")
+    hosting.shard.assign(replace(ALONE, is_formed=True))
+    hosting.shard.assign(replace(ALONE, is_formed=True, is_sealed=True))
+    await hosting.until(lambda: hosting.reports[-1].progress == session_pb2.REPLICA_PROGRESS_CEDED)
+
+
+async def test_a_write_that_fails_says_nothing_of_the_rows(hosting: Hosting) -> None:
+    """It takes along what waits behind it, also the look at a last copy that is to be copied: that is gone on with."""
+    await hosting.put("a")
+    queue, looked = hosting.shard._queue, asyncio.Event()
+    assert queue is not None
+    hosting.shard.care.make_sure(looked.set)
+    await asyncio.sleep(0)
+    queue._drop()
+    async with asyncio.timeout(10):
+        await looked.wait()
+    assert (hosting.shard.care.is_sure, hosting.shard.care.unfit) == (True, "")
+
+
+async def test_a_read_that_finds_damage_gives_the_copy_up(hosting: Hosting) -> None:
+    """Beside another copy the replica goes at once, not at the next scrub; a last copy stays and tells."""
+    await hosting.put("a")
+    assert not hosting.shard.note_damage(Damaged("a row"))
+    assert (hosting.shard.is_serving, await hosting.damage_told()) == (True, "a row")
+    hosting.shard.care.damage = ""
+    hosting.shard.assign(replace(ALONE, is_formed=True, epoch=2, in_sync=("w1", "w2")))
+    assert hosting.shard.note_damage(Damaged("a row"))
+    assert hosting.shard.note_damage(Damaged("another row"))
+    assert hosting.shard.state == "lost"
+    assert (hosting.tally.found, hosting.serving) == (1, [True, False])
+
+
+async def test_a_damaged_copy_beside_others_is_lost(hosting: Hosting) -> None:
+    """Where there is another copy, a damaged one stops at once, says LOST, and is not checked any more."""
+    await hosting.put("a")
+    hosting.shard.assign(replace(ALONE, is_formed=True, epoch=2, in_sync=("w1", "w2")))
+    hosting.damage()
+    await hosting.scrub()
+    assert hosting.shard.state == "lost"
+    assert hosting.serving == [True, False]
+    assert hosting.reports[-1].progress == session_pb2.REPLICA_PROGRESS_LOST
+    assert "does not match" in hosting.reports[-1].reason
+    assert await hosting.shard.care.rows() == 0
+
+
+class Peers:
+    """The streams of a host: keeps what goes down."""
+
+    def __init__(self) -> None:
+        self.told: list[replication_pb2.ShardMessage] = []
+        self._answered = asyncio.Event()
+        self.reported = asyncio.Event()
+        """The leader was told something."""
+
+    def send(self, node_id: str, message: replication_pb2.ShardMessage, *, is_answer: bool) -> None:
+        """Another message."""
+        self.told.append(message)
+        self._answered.set()
+
+    def follow(self, peers: object) -> None:
+        """Nobody is connected."""
+
+    def open_peers(self) -> tuple[str, ...]:
+        """Nobody."""
+        return ()
+
+    async def answer(self, shards: Shards, probe: replication_pb2.ShardMessage) -> replication_pb2.ShardMessage:
+        """What a primary hears that asks this."""
+        self._answered.clear()
+        shards.on_message("w2", probe, False)
+        async with asyncio.timeout(10):
+            await self._answered.wait()
+        return self.told[-1]
+
+
+@pytest.fixture
+async def host(tmp_path: Path) -> AsyncIterator[tuple[Shards, Peers]]:
+    """A worker's shards, none yet."""
+    shards, peers = (
+        Shards(
+            "w1", tmp_path, SystemClock(), StateSettings(), ReplicaTimes(), lambda now: True,
+            lambda report: peers.reported.set(),
+        ),
+        Peers(),
+    )  # fmt: skip
+    shards.attach(peers)  # type: ignore[arg-type]
+    yield shards, peers
+    await shards.close()
+
+
+FOLLOWING = replace(ALONE, role=ReplicaRole.IN_SYNC, primary="w2", in_sync=("w1", "w2"))
+
+
+async def until_open(shards: Shards) -> None:
+    """Returns once every replica has its store."""
+    async with asyncio.timeout(10):
+        while not all(shard.is_open for shard in shards.shards):
+            await shards.changed()
+
+
+async def test_who_opens_a_store_says_so(host: tuple[Shards, Peers]) -> None:
+    """A primary that asks hears that the store is about to be open, or that there is none; and then where it stands."""
+    shards, peers = host
+    shards.follow([FOLLOWING], {}, 0)
+    probe = replication_pb2.ShardMessage(shard_id=1, epoch=1, probe=replication_pb2.Probe(sent_at_us=1))
+    shards.on_message("w2", probe, False)
+    shards.on_message("w2", replication_pb2.ShardMessage(shard_id=9, epoch=1), False)
+    assert [(message.shard_id, message.refuse.is_opening) for message in peers.told] == [(1, True), (9, False)]
+    await until_open(shards)
+    assert (await peers.answer(shards, probe)).WhichOneof("message") == "standing"
+
+
+async def test_a_shard_is_known_as_it_was_handed_over(host: tuple[Shards, Peers]) -> None:
+    """The primary by its predecessor's word is so in the kept epoch, for the application and for a clean stop, too."""
+    shards, peers = host
+    shards.follow([replace(FOLLOWING, is_formed=False)], {}, 0)
+    await until_open(shards)
+    probe = replication_pb2.ShardMessage(shard_id=1, epoch=1, probe=replication_pb2.Probe(sent_at_us=1))
+    assert (await peers.answer(shards, probe)).WhichOneof("message") == "standing"
+    word = replication_pb2.Ceded(successor="w1", holders=["w1", "w2"])
+    shards.on_message("w2", replication_pb2.ShardMessage(shard_id=1, epoch=1, ceded=word), False)
+    shard = shards.shards[0]
+    assert (shard.view.epoch, shard.view.role, shard.view.primary) == (2, ReplicaRole.PRIMARY, "w1")
+    shards.follow([replace(FOLLOWING, is_formed=True)], {}, 0)
+    assert shard.view.epoch == 2, "an assignment from before the cutover is late"
+
+
+async def test_damage_that_is_found_at_the_start_is_a_loss(host: tuple[Shards, Peers], tmp_path: Path) -> None:
+    """A store that cannot be opened is reported and never served; it is made anew once others may copy to it."""
+    shards, peers = host
+    shards.follow([FOLLOWING], {}, 0)
+    await until_open(shards)
+    shards.follow([], {}, 0)
+    path = tmp_path / "1.sqlite"
+    await asyncio.gather(*shards._closing.values())
+    path.write_bytes(b"rubbish!" * 512 + path.read_bytes()[4_096:])
+    peers.reported.clear()
+    shards.follow([FOLLOWING], {}, 0)
+    shard = shards.shards[0]
+    async with asyncio.timeout(10):
+        await peers.reported.wait()
+    assert shard.last_report is not None
+    assert shard.last_report.progress == session_pb2.REPLICA_PROGRESS_LOST
+    assert not shard.is_serving
+    shards.follow([replace(FOLLOWING, role=ReplicaRole.JOINING, epoch=2, in_sync=("w2",), joining=("w1",))], {}, 0)
+    await until_open(shards)
+    assert shard.state == "joining"
+
+
+async def test_an_open_store_does_not_wait_for_those_that_open(
+    host: tuple[Shards, Peers], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Hundreds are opened when a worker starts; its primaries need not take it for one that does not answer."""
+    shards, peers = host
+    shards.follow([FOLLOWING], {}, 0)
+    await until_open(shards)
+    may_open = threading.Event()
+
+    def find_late(*arguments: Any, **options: Any) -> Any:
+        may_open.wait(10)
+        return find_store(*arguments, **options)
+
+    monkeypatch.setattr("worker_agent.shards.shard.find_store", find_late)
+    width = HASH_SPACE // 100
+    others = [replace(FOLLOWING, shard_id=id, lo=id * width, hi=(id + 1) * width) for id in range(2, 50)]
+    shards.follow([FOLLOWING, *others], {}, 0)
+    await asyncio.sleep(0)  # Their openings begin.
+    try:
+        probe = replication_pb2.ShardMessage(shard_id=1, epoch=2, probe=replication_pb2.Probe(sent_at_us=1))
+        assert (await peers.answer(shards, probe)).WhichOneof("message") == "standing"
+        assert not may_open.is_set()
+    finally:
+        may_open.set()
+    await until_open(shards)
+
+
+def test_the_rate_of_copies_counts_for_what_waits_already() -> None:
+    """A second's worth leaves at once, the rest in line at the rate; a new rate holds for those in line too."""
+    rate = CopyRate()
+    rate.set(0.0, 0)
+    assert rate.delay_s(0.0, rate.book(0.0, 10_000_000)) == 0.0
+    rate.set(10.0, 1_000)
+    first, second, third = (rate.book(10.0, 600) for _ in range(3))
+
+    def left_at(place: int, now_s: float) -> float:
+        while delay_s := rate.delay_s(now_s, place):
+            assert delay_s <= CopyRate.LOOK_S
+            now_s += delay_s
+        return now_s
+
+    assert left_at(first, 10.0) == 10.0
+    assert left_at(second, 10.0) == pytest.approx(10.6), "it was not idle at this rate before"
+    assert left_at(third, 10.6) == pytest.approx(11.2)
+    rate.set(11.2, 100)
+    last = rate.book(11.2, 1_000_000)
+    assert rate.delay_s(11.2, last) == CopyRate.LOOK_S
+    assert left_at(last, 11.2) == pytest.approx(17.2)
+    slow = rate.book(20.0, 1)
+    rate.set(20.0, 1)
+    assert rate.delay_s(30.0, slow) == CopyRate.LOOK_S
+    rate.set(30.0, 0)
+    assert rate.delay_s(30.0, slow) == 0.0
+    rate.set(40.0, 1_000)
+    assert [left_at(rate.book(41.0, 900), 41.0) for _ in range(2)] == [41.0, 41.0], "a second's worth is free"
+    assert left_at(rate.book(41.0, 900), 41.0) == pytest.approx(41.8)
+
+
+def test_small_copies_count_as_what_they_weigh() -> None:
+    """What is booked is the most that a chunk may have; what it has not is given back, however low the rate is."""
+    rate, now_s = CopyRate(), 10.0
+    rate.set(now_s, 1_000)
+    for _ in range(100):
+        place = rate.book(now_s, 500_000)
+        while delay_s := rate.delay_s(now_s, place):
+            now_s += delay_s
+        rate.give_back(500_000 - 100)
+    assert now_s == pytest.approx(10.0 + 99 * 100 / 1_000, abs=1.0)

@@ -1,0 +1,271 @@
+"""The host of a worker's shards: questions that come before a store is open, and where to ask once a shard has gone."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from coordinator.api.v1 import replication_pb2, session_pb2
+from coordinator.config.settings import StateSettings
+from coordinator.model import HASH_SPACE, SystemClock, WallMs
+from worker_agent.replication.interface import ReplicaRole, ReplicaTimes, ShardView
+from worker_agent.shards import opening
+from worker_agent.shards import shard as shard_module
+from worker_agent.shards.host import Shards
+from worker_agent.shards.opening import find_store
+from worker_agent.state.interface import Elsewhere, Place
+from worker_agent.storage.files import find_aside
+from worker_agent.storage.interface import LogRecord
+from worker_agent.storage.store import create_store, open_store
+
+JOINING = ShardView(1, 0, HASH_SPACE, 2, ReplicaRole.JOINING, "w1", ("w1",), ("w2",))
+IN_SYNC = ShardView(1, 0, HASH_SPACE, 3, ReplicaRole.IN_SYNC, "w1", ("w1", "w2"), ())
+
+
+class Peers:
+    """The streams to other workers: what was said over them."""
+
+    def __init__(self) -> None:
+        self.said: asyncio.Queue[replication_pb2.ShardMessage] = asyncio.Queue()
+
+    def follow(self, peers: dict[str, str]) -> None:
+        """Nothing to do: nobody is there."""
+
+    def open_peers(self) -> tuple[str, ...]:
+        return ()
+
+    def send(self, node_id: str, message: replication_pb2.ShardMessage, *, is_answer: bool) -> None:
+        if is_answer:
+            self.said.put_nowait(message)
+
+
+def make(path: Path, restored_cluster_id: str = "", **settings: Any) -> tuple[Shards, Peers]:
+    """A host without peers."""
+    shards = Shards(
+        "w2",
+        path,
+        SystemClock(),
+        StateSettings(scrub_s=0, **settings),
+        ReplicaTimes(),
+        lambda now: True,
+        lambda report: None,
+        restored_cluster_id=restored_cluster_id,
+    )
+    peers = Peers()
+    shards.attach(peers)  # type: ignore[arg-type]
+    return shards, peers
+
+
+async def test_a_question_that_comes_too_early_is_answered_as_soon_as_the_store_is_open(tmp_path: Path) -> None:
+    """A primary that hears of a new replica first is told that there is no store, and where it stands once there is."""
+    shards, peers = make(tmp_path)
+    try:
+        probe = replication_pb2.ShardMessage(shard_id=1, epoch=2, probe=replication_pb2.Probe(sent_at_us=5))
+        shards.on_message("w1", probe, False)
+        assert (await peers.said.get()).WhichOneof("message") == "refuse"
+        shards.follow([JOINING], {"w1": "here:1"}, 0)
+        async with asyncio.timeout(10):
+            answer = await peers.said.get()
+        assert answer.standing.sent_at_us == 5
+    finally:
+        await shards.close()
+
+
+async def test_both_halves_of_a_cut_are_made_at_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """They are made of the same files, one right after the other: neither finds them in use and waits to try again."""
+    shards, _ = make(tmp_path)
+    whole = ShardView(1, 0, HASH_SPACE, 1, ReplicaRole.PRIMARY, "w2", ("w2",), (), is_formed=False)
+    middle = HASH_SPACE // 2
+    halves = [
+        ShardView(shard_id, lo, hi, 3, ReplicaRole.PRIMARY, "w2", ("w2",), (), parents=(1,))
+        for shard_id, lo, hi in ((2, 0, middle), (3, middle, HASH_SPACE))
+    ]
+
+    async def are_open(count: int) -> None:
+        async with asyncio.timeout(10):
+            while [shard.is_open for shard in shards.shards] != [True] * count:
+                await shards.changed()
+
+    try:
+        shards.follow([whole], {}, 0)
+        await are_open(1)
+        shards.follow(halves, {}, 0)
+        await are_open(2)
+        assert not caplog.records, caplog.text
+        async with asyncio.timeout(10):
+            while (tmp_path / "1.sqlite").exists():  # noqa: ASYNC110 - nobody tells of it
+                await asyncio.sleep(0.01)
+    finally:
+        await shards.close()
+
+
+async def test_a_store_that_is_given_up_is_not_written_once_more(tmp_path: Path) -> None:
+    """Its database stays as it is, and whoever comes back to the shard finds the rest in the write-ahead log."""
+    path = tmp_path / "1.sqlite"
+    store = create_store(path, 1, 0, HASH_SPACE)
+    empty = path.read_bytes()
+    store.append([LogRecord(1, 1, WallMs(0), replication_pb2.Effects(user="ann").SerializeToString())])
+    store.close(checkpoints=False)
+    shards, _ = make(tmp_path)
+    try:
+        shards.follow([JOINING], {}, 0)
+        async with asyncio.timeout(10):
+            while not shards.shards[0].is_open:
+                await shards.changed()
+        shards.follow([], {}, 0)
+    finally:
+        await shards.close()
+    assert path.read_bytes() == empty
+    with closing(open_store(path, 1, 0, HASH_SPACE)) as kept:
+        assert kept.position().last == 1
+
+
+async def test_who_has_a_shard_that_has_gone_is_known_although_nothing_is_shared_with_him(tmp_path: Path) -> None:
+    """The assignment that takes the last shard away names no peers; requests are passed on all the same."""
+    shards, _ = make(tmp_path)
+    try:
+        shards.follow([IN_SYNC], {"w1": "here:1"}, 0)
+        shards.follow([], {}, 0)
+        found = shards.locate(7)
+        assert isinstance(found, Elsewhere)
+        assert found.primary == Place("w1", "here:1")
+    finally:
+        await shards.close()
+
+
+async def test_after_a_cut_a_half_that_moved_on_is_asked_for_where_it_went(tmp_path: Path) -> None:
+    """A worker that gave a half up names who has it, and not itself, which had the whole before."""
+    shards, _ = make(tmp_path)
+    whole = ShardView(1, 0, HASH_SPACE, 1, ReplicaRole.PRIMARY, "w2", ("w2",), (), is_formed=False)
+    middle = HASH_SPACE // 2
+    first, second = (
+        ShardView(shard_id, lo, hi, 3, ReplicaRole.PRIMARY, "w2", ("w2",), (), parents=(1,))
+        for shard_id, lo, hi in ((2, 0, middle), (3, middle, HASH_SPACE))
+    )
+    try:
+        shards.follow([whole], {}, 0)
+        shards.follow([first, second], {}, 0)
+        shards.follow([replace(first, epoch=5, role=ReplicaRole.IN_SYNC, primary="w3"), second], {"w3": "there:3"}, 0)
+        shards.follow([second], {}, 0)
+        assert shards.locate(7) == Elsewhere(2, 5, Place("w3", "there:3"))
+        assert not isinstance(shards.locate(middle), Elsewhere)
+    finally:
+        await shards.close()
+
+
+async def test_what_a_shard_is_to_be_made_of_is_not_forgotten_before_that(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A disk that is full for long costs no data: nobody hears of a loss, and the half is made once there is room."""
+    shards, _ = make(tmp_path)
+    whole = ShardView(1, 0, HASH_SPACE, 1, ReplicaRole.PRIMARY, "w2", ("w2",), (), is_formed=False)
+    half = ShardView(2, 0, HASH_SPACE // 2, 3, ReplicaRole.PRIMARY, "w2", ("w2",), (), parents=(1,))
+    has_room, tried = asyncio.Event(), asyncio.Event()
+    loop, attempts = asyncio.get_running_loop(), itertools.count(1)
+
+    def find_room(path: Path, view: ShardView, *rest: Any, is_anew: bool) -> Any:
+        if view.shard_id == 2 and not has_room.is_set():
+            if next(attempts) == 10:
+                loop.call_soon_threadsafe(tried.set)
+            raise OSError("no space left on device")
+        return find_store(path, view, *rest, is_anew=is_anew)
+
+    monkeypatch.setattr(shard_module, "find_store", find_room)
+    monkeypatch.setattr(opening, "OPEN_AGAIN_S_MAX", 0.01)
+    try:
+        async with asyncio.timeout(20):
+            shards.follow([whole], {}, 0)
+            while not shards.shards[0].is_open:
+                await shards.changed()
+            shards.follow([half], {}, 0)
+            await tried.wait()
+            await shards._forget(1)
+            assert (tmp_path / "1.sqlite").exists()
+            assert "no space left" in shards.shards[0].problem
+            assert not shards.reports()
+            has_room.set()
+            while not shards.shards[0].is_open:
+                await shards.changed()
+            while (tmp_path / "1.sqlite").exists():  # noqa: ASYNC110 - nobody tells of it
+                await asyncio.sleep(0.01)
+    finally:
+        await shards.close()
+
+
+async def test_a_first_store_that_cannot_be_made_holds_nobody_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """While a shard has no data the replica is given up: the others begin without it."""
+
+    def fail(*arguments: Any, is_anew: bool) -> Any:
+        raise OSError("no space left on device")
+
+    monkeypatch.setattr(shard_module, "find_store", fail)
+    monkeypatch.setattr(opening, "OPEN_AGAIN_S_MAX", 0.01)
+    shards, _ = make(tmp_path)
+    try:
+        shards.follow([replace(IN_SYNC, is_formed=False)], {"w1": "here:1"}, 0)
+        async with asyncio.timeout(20):
+            while not (reports := shards.reports()):  # noqa: ASYNC110 - nobody tells of it
+                await asyncio.sleep(0.01)
+        assert [report.progress for report in reports] == [session_pb2.REPLICA_PROGRESS_LOST]
+        assert "no space left" in reports[0].reason
+    finally:
+        await shards.close()
+
+
+async def test_a_removal_that_a_crash_cut_short_is_ended(tmp_path: Path) -> None:
+    """The next process removes what is left, with a database or without; a log that stands alone may be somebody's."""
+    left = [tmp_path / f"7.sqlite{ending}" for ending in ("-old", "-wal", "-mark")] + [tmp_path / "8.sqlite-new"]
+    alone = tmp_path / "9.sqlite-wal"
+    for path in (*left, alone):
+        path.write_bytes(b"")
+    shards, _ = make(tmp_path, forget_s=0.0)
+    shards.follow([], {}, 0)
+    async with asyncio.timeout(10):
+        while any(path.exists() for path in left):  # noqa: ASYNC110 - nobody tells of it
+            await asyncio.sleep(0.01)
+    await shards.close()
+    assert alone.exists()
+
+
+async def test_what_a_restored_cluster_does_not_know_is_kept(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """Its masters know nothing of a cut after their backup; the files stay, also after a restart, and are whole."""
+    path = tmp_path / "300.sqlite"
+    store = create_store(path, 300, 0, HASH_SPACE)
+    store.append([LogRecord(1, 1, WallMs(0), replication_pb2.Effects(user="ann").SerializeToString())])
+    store.close()
+    aside = tmp_path / "before-new"
+    for restored_cluster_id in ("new", ""):
+        shards, _ = make(tmp_path, restored_cluster_id, forget_s=0.0)
+        shards.follow([], {}, 0)
+        async with asyncio.timeout(10):
+            while path.exists() or shards._closing:  # noqa: ASYNC110 - nobody tells of it
+                await asyncio.sleep(0.01)
+        await shards.close()
+    assert f"300.sqlite is not this worker's in the restored cluster; kept in {aside}" in caplog.text
+    with closing(open_store(aside / path.name, 300, 0, HASH_SPACE)) as kept:
+        assert kept.position().last == 1
+
+
+async def test_a_crash_while_stores_are_set_aside_deletes_none(tmp_path: Path) -> None:
+    """The next process, which is told of no restore, goes on with it: also between the two files of one store."""
+    aside = find_aside(tmp_path, "new")
+    assert aside is not None
+    create_store(tmp_path / "300.sqlite", 300, 0, HASH_SPACE).close()
+    (aside / "301.sqlite").write_bytes(b"")
+    (tmp_path / "301.sqlite-wal").write_bytes(b"")
+    shards, _ = make(tmp_path, forget_s=0.0)
+    shards.follow([], {}, 0)
+    async with asyncio.timeout(10):
+        while (aside / "unfinished").exists():  # noqa: ASYNC110 - nobody tells of it
+            await asyncio.sleep(0.01)
+    await shards.close()
+    assert {path.name for path in aside.iterdir()} >= {"300.sqlite", "301.sqlite", "301.sqlite-wal"}
+    assert find_aside(tmp_path, "") is None

@@ -1,0 +1,123 @@
+"""The store that a shard begins with: what is there, or a new one where that may be made. In a thread, for it blocks.
+
+A store that is missing, or damaged, is made anew only for a replica that is joining, for a shard that was never formed,
+or from the whole stores of the shards that this one was cut or joined from (order rule 3 of shards.py).
+
+What cannot be opened or made for another reason than damage (a full disk, too many open files) may still be there, and
+may be the last copy: `Opening` tries until it can. Only damage, or nothing where something should be, is a loss.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from pathlib import Path
+
+from coordinator.model.errors import CoordinatorError, Damaged
+from worker_agent.replication.interface import ReplicaRole, ShardView
+from worker_agent.storage.split_merge import merge_stores, split_store
+from worker_agent.storage.store import ShardStore, StoreSettings, create_store, delete_store, open_store
+
+OPEN_AGAIN_S = 1.0
+OPEN_AGAIN_S_MAX = 10.0
+"""Pauses between attempts double from the one to the other: an attempt may write most of a shard before it fails."""
+QUIET_ATTEMPTS = 3
+"""What fails so often is told as a problem; by then 3 s have passed."""
+FIRST_ATTEMPTS_MAX = 4
+"""What fails so often is given up while there is nothing to lose; by then 7 s have passed."""
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class FoundStore:
+    """A store, open."""
+
+    store: ShardStore
+    is_new: bool
+    """Where no file was, no replica of this shard gave a lease. (A parent's primary had stopped before it was cut.)"""
+
+
+def find_store(
+    path: Path, view: ShardView, parents: Sequence[Path], settings: StoreSettings, *, is_anew: bool = False
+) -> FoundStore | None:
+    """The store, or None where there is none and none may be made. Raises Damaged, CoordinatorError, OSError.
+
+    With `is_anew` what is there is not used, but deleted.
+    """
+    if is_anew:
+        delete_store(path)
+    place = (path, view.shard_id, view.lo, view.hi)
+    may_begin = view.role is ReplicaRole.JOINING
+    if path.exists():
+        try:
+            return FoundStore(open_store(*place, settings), is_new=False)
+        except Damaged as error:
+            if not may_begin:
+                raise
+            _log.warning("shard %d is copied anew: %s", view.shard_id, error)
+            delete_store(path)
+    if not may_begin and parents and all(parent.exists() for parent in parents):
+        if len(parents) == 1:
+            split_store(parents[0], [place], settings)
+        else:
+            merge_stores(parents, place, settings)
+        return FoundStore(open_store(*place, settings), is_new=True)
+    if may_begin or not view.is_formed:
+        return FoundStore(create_store(*place, settings), is_new=True)
+    return None
+
+
+def open_again_s(attempt: int) -> float:
+    """How long to wait after an attempt that failed; the first one is 1."""
+    return float(min(OPEN_AGAIN_S * 2 ** min(attempt - 1, 10), OPEN_AGAIN_S_MAX))
+
+
+class Opening:
+    """The attempts to open or make the store of one shard."""
+
+    def __init__(self, shard_id: int) -> None:
+        self._shard_id = shard_id
+        self.problem = ""
+        """Why that has not been possible for a while; empty when nothing is wrong."""
+
+    async def run(
+        self,
+        find: Callable[[], FoundStore | None],
+        pool: ThreadPoolExecutor,
+        turns: Sequence[asyncio.Lock],
+        is_wanted: Callable[[], bool],
+        has_data: Callable[[], bool],
+    ) -> FoundStore | None:
+        """What `find` brings the first time that it does not fail; None also once no store is wanted. Raises Damaged.
+
+        Where no replica has data yet it is not tried for ever: the others begin without this one.
+        `turns` are held during an attempt, and not between two: others may have the room that this one lacks.
+        """
+        for number in itertools.count(1):
+            try:
+                async with AsyncExitStack() as held:
+                    for turn in turns:
+                        await held.enter_async_context(turn)
+                    found = await asyncio.get_running_loop().run_in_executor(pool, find)
+                break
+            except Damaged:
+                self.problem = ""
+                raise
+            except (OSError, CoordinatorError) as error:
+                again_s = open_again_s(number)
+                if number >= FIRST_ATTEMPTS_MAX and not has_data():
+                    raise Damaged(f"its first store cannot be made: {error}") from None
+                if number >= QUIET_ATTEMPTS:
+                    self.problem = f"it cannot be opened ({error}); mend that, and it opens by itself"
+                _log.warning("shard %d cannot be opened, next try in %g s: %s", self._shard_id, again_s, error)
+            await asyncio.sleep(again_s)
+            if not is_wanted():
+                return None
+        self.problem = ""
+        return found
