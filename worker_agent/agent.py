@@ -39,9 +39,8 @@ from coordinator.runtime.lock import DirectoryLock
 from coordinator.runtime.threads import in_thread
 from coordinator.security import certificates
 from coordinator.security.credentials import Credentials, of_daemon
-from worker_agent.cron.launcher import Launcher
+from worker_agent.cron.launcher import Launcher, LaunchTally
 from worker_agent.cron.service import LaunchService
-from worker_agent.cron.tally import LaunchTally
 from worker_agent.replication.interface import ReplicaRole
 from worker_agent.replication.transport import Replication
 from worker_agent.server import WorkerServer

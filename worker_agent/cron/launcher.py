@@ -30,9 +30,15 @@ another one is idle, and priorities count over all workers.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
+import math
+import uuid
+from collections import Counter
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.config.settings import WorkerSettings
@@ -40,17 +46,98 @@ from coordinator.model import Clock, Monotonic
 from coordinator.runtime.threads import in_thread
 from worker_agent.cron.command import arguments_of, environment_of, failure_of, key_of, refusal_of, token_of
 from worker_agent.cron.journal import Begin, CommitQueue, LaunchJournal
-from worker_agent.cron.output import LaunchKey, LaunchOutputs
+from worker_agent.cron.output import LaunchKey, LaunchOutputs, RunOutput
 from worker_agent.cron.results import NEVER_RAN, LaunchEnds
-from worker_agent.cron.run import Run, report_of
 from worker_agent.process.child import NoProcess, RunProcess
 from worker_agent.process.exec_limited import NOT_STARTED_STATUS
 from worker_agent.process.finder import Leftovers, RunFinder, kill_runs
-from worker_agent.process.program_check import Programs
+from worker_agent.process.program_check import Program, Programs
 from worker_agent.process.watchdog import Watchdog
-from worker_agent.session.lease import NO_LEASE
+from worker_agent.session.machine import NO_LEASE
 
 _log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class Run:
+    """One order that was taken: it has a slot, and a process once it is due."""
+
+    order: session_pb2.LaunchOrder
+    key: LaunchKey
+    output: RunOutput
+    program: Program
+    start_at: Monotonic
+    """When its process is to start; orders come a little before that."""
+    stop: asyncio.Event = field(default_factory=asyncio.Event)
+    run_id: str = field(default_factory=lambda: uuid.uuid4().hex)
+    process: RunProcess | None = None
+    running: session_pb2.LaunchReport | None = None
+    """What is reported of it while it runs."""
+    cancelled: str = ""
+    """Why the leader wants it stopped."""
+    abandoned: str = ""
+    """Why this agent ended it; then it has no result."""
+    is_void: bool = False
+    """True when it has no result even if it comes to its own end first."""
+    grace_s: float = math.inf
+    """What it has to end by itself once it is told to; only ever shortened."""
+
+    @property
+    def token(self) -> str:
+        return self.key.token
+
+    async def wait_until_due(self, clock: Clock) -> None:
+        """Returns when its process is to start, never before, or once it is told to end; abandons what would hang."""
+        while not self.stop.is_set() and (left_s := self.start_at - clock.monotonic()) > 0:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(left_s):
+                    await self.stop.wait()
+        if problem := await self.program.problem():
+            self.abandoned = self.abandoned or problem
+
+    def end_within(self, grace_s: float) -> None:
+        """Tells it to end; a stop that goes on already takes no longer than this either."""
+        self.grace_s = min(self.grace_s, grace_s)
+        if self.process is not None:
+            self.process.hasten(grace_s)
+        self.stop.set()
+
+
+def report_of(
+    key: LaunchKey, state: types_pb2.LaunchState.ValueType = types_pb2.LAUNCH_STATE_UNSPECIFIED, **fields: Any
+) -> session_pb2.LaunchReport:
+    """A report of an attempt."""
+    return session_pb2.LaunchReport(
+        job_id=key.job_id, scheduled_at_unix_ms=key.scheduled_at_ms, attempt=key.attempt, state=state, **fields
+    )
+
+
+@dataclass(slots=True)
+class LaunchTally:
+    """What became of the launches of this process."""
+
+    by_end: Counter[str] = field(default_factory=Counter)
+    failing: set[str] = field(default_factory=set)
+    _last: dict[str, tuple[int, int]] = field(default_factory=dict)
+    """Scheduled time and attempt of the latest launch that ended, by job: an end is reported again when asked for."""
+
+    def count(self, report: session_pb2.LaunchReport) -> None:
+        """Takes a report in; a run that goes on, or was counted, changes nothing."""
+        token = (report.scheduled_at_unix_ms, report.attempt)
+        if report.state == types_pb2.LAUNCH_STATE_RUNNING or self._last.get(report.job_id) == token:
+            return
+        self._last[report.job_id] = token
+        if report.decline:
+            self.by_end["declined"] += 1
+            return  # Another worker has it.
+        name = types_pb2.LaunchState.Name(report.state).removeprefix("LAUNCH_STATE_").lower()
+        self.by_end[name] += 1
+        if report.state == types_pb2.LAUNCH_STATE_CANCELLED:
+            return  # It was told to stop: that says nothing of the job's health.
+        if report.state == types_pb2.LAUNCH_STATE_SUCCEEDED:
+            self.failing.discard(report.job_id)
+        else:
+            self.failing.add(report.job_id)
 
 
 class Launcher:

@@ -17,7 +17,7 @@ from typing import Any
 
 from coordinator.model import Monotonic
 from worker_agent.process import watchdog_main
-from worker_agent.session.lease import NO_LEASE
+from worker_agent.session.machine import NO_LEASE
 
 RESTART_S = 0.5
 """Pause before a watchdog that has ended is replaced, so that one that cannot live costs little."""

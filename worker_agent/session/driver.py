@@ -25,8 +25,7 @@ from worker_agent.replication.interface import ShardView
 from worker_agent.session import interface
 from worker_agent.session.assignments import Hosting, Persist
 from worker_agent.session.interface import Phase
-from worker_agent.session.lease import NO_LEASE
-from worker_agent.session.machine import WorkerSession
+from worker_agent.session.machine import NO_LEASE, WorkerSession
 from worker_agent.session.stream import MasterStream
 
 START_TOLD_S = 0.05

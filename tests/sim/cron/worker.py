@@ -18,8 +18,7 @@ from coordinator.api.v1 import session_pb2, types_pb2
 from tests.sim.cron.time import Alarm
 from worker_agent.session import interface
 from worker_agent.session.driver import START_TOLD_S
-from worker_agent.session.lease import NO_LEASE
-from worker_agent.session.machine import WorkerSession
+from worker_agent.session.machine import NO_LEASE, WorkerSession
 
 if TYPE_CHECKING:
     from tests.sim.cron.net import Stream

@@ -23,7 +23,7 @@ from worker_agent.process.child import RunProcess
 from worker_agent.process.finder import lives, until_ended
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.process.watchdog_main import Told
-from worker_agent.session.lease import NO_LEASE
+from worker_agent.session.machine import NO_LEASE
 
 WAIT_S = 20.0
 LEASE_S = 3.0

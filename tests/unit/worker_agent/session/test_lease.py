@@ -6,7 +6,7 @@ from coordinator.api.v1 import session_pb2
 from coordinator.model import Monotonic
 from tests.unit.worker_agent.session.test_machine import LEASE_ENDED, LEASE_S, Driver, order
 from worker_agent.session.interface import Action, EndRuns, Launch, StopLaunch, StreamOpened
-from worker_agent.session.lease import SessionLease
+from worker_agent.session.machine import SessionLease
 
 
 def wake_until(driver: Driver, end: Monotonic) -> list[tuple[float, Action]]:
