@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tools.dev.consul_agent import ConsulAgent
+from coordinator.dev.consul_agent import ConsulAgent
 from tools.dev.consul_binary import ConsulInstallError, install_consul
 from tools.dev.run_tests import SERVERS_REQUIRED
 

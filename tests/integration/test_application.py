@@ -10,7 +10,7 @@ import pytest
 
 from coordinator.client import StateClient
 from coordinator.config.settings import ClusterConfig
-from tools.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster, wait_until
 
 README = Path(__file__).resolve().parents[2] / "worker_agent" / "README.md"
 USER = "ann"

@@ -15,10 +15,10 @@ from coordinator.cli import main as cli_main
 from coordinator.cli.backup import read_backup
 from coordinator.client import ClusterClient
 from coordinator.config.settings import ClusterConfig, PlacementSettings
+from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.machine.backup import INDEX_LEAP, Backup
 from coordinator.model.errors import InvalidRequest
 from coordinator.raft.storage.identity import Identity
-from tools.dev.local_cluster import LocalCluster, wait_until
 
 SHARDS = PlacementSettings().shards
 

@@ -19,11 +19,11 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.dev.local_cluster import LocalCluster
 from coordinator.model.errors import CoordinatorError
 from tests.support.chaos import Clients, shown_by
 from tests.support.disk_faults import damage_a_log, fill_until_it_ends, start_damaged
 from tests.support.small_disk import small_disk_or_none
-from tools.dev.local_cluster import LocalCluster
 
 SUITE_S = 60.0
 CAMPAIGN_S = float(os.environ.get("CHAOS_SECONDS", "600"))

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.config.settings import RaftSettings
+from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.model import SystemClock, WallMs
 from coordinator.model.errors import Refused
 from coordinator.raft import RaftNode
@@ -18,7 +19,6 @@ from tests.integration.test_raft_metrics import figures_of
 from tests.support.raft_cluster import IDS, Cluster, until
 from tests.support.raft_machine import MACHINE, command, times
 from tools.dev.debian_package import Package, PackageError, install
-from tools.dev.local_cluster import LocalCluster, wait_until
 from tools.dev.run_tests import SERVERS_REQUIRED
 
 FAKETIME = Package(

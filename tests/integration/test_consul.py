@@ -12,6 +12,8 @@ from pathlib import Path
 import pytest
 
 from coordinator.config.settings import ConsulSettings
+from coordinator.dev.consul_agent import ConsulAgent
+from coordinator.dev.ports import free_ports
 from coordinator.discovery.consul import ConsulDiscovery
 from coordinator.discovery.interface import MasterAddress
 from tests.support.consul import (
@@ -24,8 +26,6 @@ from tests.support.consul import (
     master,
     worker,
 )
-from tools.dev.consul_agent import ConsulAgent
-from tools.dev.ports import free_ports
 
 
 async def test_registration_shows_with_metadata_and_check(agent: ConsulAgent) -> None:

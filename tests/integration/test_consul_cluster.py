@@ -14,13 +14,13 @@ from coordinator.api.v1 import types_pb2
 from coordinator.client import ClusterClient
 from coordinator.config.loader import render
 from coordinator.config.settings import ClusterConfig, ConsulSettings, DiscoverySettings
+from coordinator.dev.consul_agent import ConsulAgent
+from coordinator.dev.daemons import Daemon
+from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.ports import free_ports
 from coordinator.model import CronJobSpec, OverlapPolicy
 from coordinator.security.certificates import Role
 from coordinator.security.provision import ensure
-from tools.dev.consul_agent import ConsulAgent
-from tools.dev.daemons import Daemon
-from tools.dev.local_cluster import LocalCluster, wait_until
-from tools.dev.ports import free_ports
 
 AWAY_LAUNCHES = 6
 """Consul stays away for as many launches of a job that is due every second: four times the time of a suspicion."""

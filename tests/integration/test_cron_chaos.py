@@ -22,9 +22,9 @@ import pytest
 from coordinator.api.v1 import types_pb2
 from coordinator.client import AsyncClusterClient
 from coordinator.config.settings import ClusterConfig
+from coordinator.dev.local_cluster import LocalCluster
 from coordinator.model.errors import CoordinatorError
 from tests.support.cron_chaos import Expected, check, command, figures, read_sink
-from tools.dev.local_cluster import LocalCluster
 
 SUITE_S = 45.0
 ISSUE_S = 120.0

@@ -13,8 +13,8 @@ import pytest
 from coordinator.api.v1 import types_pb2
 from coordinator.client import AsyncClusterClient
 from coordinator.config.settings import ClusterConfig
+from coordinator.dev.local_cluster import LocalCluster
 from tests.support.cron_chaos import command, read_sink
-from tools.dev.local_cluster import LocalCluster
 
 JOBS = 40
 LOAD_S = 12.0

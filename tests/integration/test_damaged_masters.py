@@ -11,11 +11,11 @@ from pathlib import Path
 
 from coordinator.client import STALE
 from coordinator.config.settings import ClusterConfig
+from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.raft.storage.files import ADVICE
 from tests.support.chaos import job
 from tests.support.disk_faults import flip, start, wait_end
 from tests.support.small_disk import fill, small_disk
-from tools.dev.local_cluster import LocalCluster, wait_until
 
 SNAPSHOT_ENTRIES = 100
 

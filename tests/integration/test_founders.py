@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from coordinator.config.settings import ClusterConfig, SecuritySettings
+from coordinator.dev.local_cluster import make_config
 from coordinator.model.errors import NoLeader
 from coordinator.raft.protocol.consensus import Consensus
 from coordinator.raft.protocol.voter_identity import Seat
 from coordinator.server.daemon import Master
-from tools.dev.local_cluster import make_config
 
 DEADLINE_S = 20.0
 

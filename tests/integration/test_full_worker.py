@@ -9,9 +9,9 @@ from pathlib import Path
 
 from coordinator.client.state import AsyncStateClient
 from coordinator.config.settings import ClusterConfig
+from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.model.errors import CoordinatorError
 from tests.support.small_disk import fill, small_disk
-from tools.dev.local_cluster import LocalCluster, wait_until
 
 WORKER_DISK_BYTES = 24 << 20
 USERS = [f"user-{number}" for number in range(24)]

@@ -28,6 +28,7 @@ from grpc import aio
 from coordinator.api.v1 import cluster_pb2, cron_pb2, peer_pb2, session_pb2
 from coordinator.client.channels import MESSAGE_BYTES_MAX, channel_options
 from coordinator.config.settings import ClusterConfig
+from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.raft.transport.frames import FRAME_BYTES_MAX
 from coordinator.raft.transport.link import HELLO_S_MAX
 from coordinator.raft.transport.peers import STRANGERS_MAX
@@ -35,7 +36,6 @@ from coordinator.security.certificates import Role, leaf_files
 from coordinator.security.credentials import load, open_channel
 from coordinator.security.provision import ensure
 from tests.support.peer_port import hello
-from tools.dev.local_cluster import LocalCluster, wait_until
 
 GROWTH_BYTES_MAX = 96 << 20
 """What a master's memory may grow by; one frame of a known peer and its parsed form are 32 MiB."""

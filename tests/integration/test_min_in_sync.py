@@ -10,8 +10,8 @@ import pytest
 
 from coordinator.client.state import AsyncStateClient
 from coordinator.config.settings import ClusterConfig
+from coordinator.dev.local_cluster import LocalCluster
 from coordinator.model.errors import CoordinatorError, TooFewReplicas
-from tools.dev.local_cluster import LocalCluster
 
 USERS = [f"user-{number}" for number in range(40)]
 

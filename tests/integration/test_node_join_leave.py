@@ -14,8 +14,8 @@ import pytest
 
 from coordinator.api.v1 import types_pb2
 from coordinator.config.settings import ClusterConfig, ConsulSettings, DiscoverySettings
-from tools.dev.consul_agent import ConsulAgent
-from tools.dev.local_cluster import LocalCluster
+from coordinator.dev.consul_agent import ConsulAgent
+from coordinator.dev.local_cluster import LocalCluster
 from tools.dev.node_place import Place, consul_has
 
 ROOT = Path(__file__).resolve().parents[2]

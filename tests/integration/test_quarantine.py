@@ -12,7 +12,7 @@ import pytest
 from coordinator.api.v1 import types_pb2
 from coordinator.client import StateClient
 from coordinator.config.settings import ClusterConfig
-from tools.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster, wait_until
 
 CLUSTERCTL = str(Path(sys.executable).with_name("clusterctl"))
 

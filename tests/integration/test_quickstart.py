@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tools.dev.daemons import running_with
+from coordinator.dev.daemons import running_with
 from tools.dev.quickstart_check import POINTS
 from tools.dev.quickstart_directory import (
     MARKER_NAME,

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.dev.ports import free_ports
 from tests.support.raft_cluster import IDS, until
-from tools.dev.ports import free_ports
 
 ROOT = Path(__file__).resolve().parents[2]
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tools.dev.local_cluster import LocalCluster
+from coordinator.dev.local_cluster import LocalCluster
 
 README = Path(__file__).resolve().parents[2] / "coordinator" / "client" / "README.md"
 MASTERS = '["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]'

@@ -14,9 +14,9 @@ from coordinator.api.v1 import cluster_pb2
 from coordinator.cli import main as cli_main
 from coordinator.client import STALE
 from coordinator.config.loader import render
+from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.ports import free_ports
 from coordinator.model.errors import IndefiniteError, NoLeader, Refused
-from tools.dev.local_cluster import LocalCluster, wait_until
-from tools.dev.ports import free_ports
 
 
 @contextmanager

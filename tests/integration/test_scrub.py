@@ -13,7 +13,7 @@ import pytest
 
 from coordinator.client import StateClient
 from coordinator.config.settings import ClusterConfig
-from tools.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import LocalCluster, wait_until
 from worker_agent.storage.interface import Digest
 from worker_agent.storage.store import ShardStore
 

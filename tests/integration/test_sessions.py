@@ -16,9 +16,9 @@ from coordinator.api.v1 import session_pb2, session_pb2_grpc, types_pb2
 from coordinator.client import AsyncClusterClient
 from coordinator.client.channels import channel_options
 from coordinator.config.settings import ClusterConfig, SecuritySettings
+from coordinator.dev.local_cluster import make_config
 from coordinator.server.daemon import Master
 from coordinator.server.rpc.sessions import OUTGOING_MAX, Session
-from tools.dev.local_cluster import make_config
 
 Stream = Any
 DEADLINE_S = 15.0

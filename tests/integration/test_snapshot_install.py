@@ -11,8 +11,8 @@ from pathlib import Path
 
 from coordinator.client import STALE
 from coordinator.config.settings import ClusterConfig
+from coordinator.dev.local_cluster import LocalCluster, wait_until
 from tests.support.chaos import job
-from tools.dev.local_cluster import LocalCluster, wait_until
 
 JOBS = 200
 JOB_BYTES = 100_000

@@ -17,9 +17,9 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.dev.local_cluster import LocalCluster
 from tests.support.state_chaos import StateClients
 from tests.support.state_faults import Faults, Operator, small, wait_whole
-from tools.dev.local_cluster import LocalCluster
 
 SUITE_S = 60.0
 """Of faults."""

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.client import AsyncClusterClient
-from tools.dev.local_cluster import LocalCluster
+from coordinator.dev.local_cluster import LocalCluster
 
 SECONDS = float(os.environ.get("STEADY_SECONDS", "3600"))
 CLIENTS = int(os.environ.get("STEADY_CLIENTS", "8"))

@@ -19,6 +19,8 @@ from grpc import aio
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.client.channels import channel_options
 from coordinator.config.settings import ClusterConfig, SecuritySettings
+from coordinator.dev.daemons import program
+from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.security import tls
 from coordinator.security.authorization import ALLOWED, is_allowed
 from coordinator.security.certificates import (
@@ -33,8 +35,6 @@ from coordinator.security.certificates import (
 from coordinator.security.credentials import Credentials, open_channel
 from coordinator.security.provision import ensure
 from tests.support.peer_port import hello
-from tools.dev.daemons import program
-from tools.dev.local_cluster import LocalCluster, wait_until
 
 NOW = datetime.datetime.now(datetime.UTC)
 TIMEOUT_S = 10.0

@@ -17,8 +17,8 @@ from coordinator.api.v1 import types_pb2
 from coordinator.client.state import AsyncStateClient
 from coordinator.client.state_types import Delete, Put, Read, Request, Write
 from coordinator.config.settings import ClusterConfig
+from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.model.errors import CoordinatorError
-from tools.dev.local_cluster import LocalCluster, wait_until
 
 USERS_MAX = 1_200
 """Of the specification, and the default."""

@@ -25,11 +25,11 @@ from coordinator.api.v1 import session_pb2, session_pb2_grpc, types_pb2
 from coordinator.client import STALE, AsyncClusterClient
 from coordinator.client.channels import channel_options
 from coordinator.client.client import LINEARIZABLE, Consistency
+from coordinator.dev.local_cluster import LocalCluster
 from coordinator.model.errors import CoordinatorError, DefiniteError, Refused
 from coordinator.security.certificates import Identity, Role, issue
 from coordinator.security.credentials import Credentials, open_channel
 from tests.sim.linearizability import Operation, find_violation
-from tools.dev.local_cluster import LocalCluster
 
 WINDOW_S = 15.0
 NODES_PER_WINDOW = 2

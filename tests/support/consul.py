@@ -13,9 +13,9 @@ from typing import Any
 from aiohttp import web
 
 from coordinator.config.settings import ConsulSettings, MasterSettings
+from coordinator.dev.consul_agent import ConsulAgent
 from coordinator.discovery.consul import ConsulDiscovery
 from coordinator.discovery.interface import Registration
-from tools.dev.consul_agent import ConsulAgent
 
 DEADLINE_S = 20.0
 POLL_S = 0.05

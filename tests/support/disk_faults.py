@@ -11,9 +11,9 @@ import shutil
 from pathlib import Path
 
 from coordinator.client import ClusterClient
+from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.raft.storage.files import ADVICE
 from tests.support.small_disk import fill
-from tools.dev.local_cluster import LocalCluster, wait_until
 
 DISK_S_MAX = 30.0
 """For a process to start or to end, on a machine that may be busy."""

@@ -8,10 +8,10 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from coordinator.config.settings import MasterSettings, RaftSettings
+from coordinator.dev.ports import free_ports
 from coordinator.model import Clock, SystemClock
 from coordinator.raft import Machine, RaftNode
 from tests.support.raft_machine import MACHINE
-from tools.dev.ports import free_ports
 
 IDS = ("m1", "m2", "m3")
 CLUSTER_NAME = "test"

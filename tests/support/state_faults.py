@@ -16,8 +16,8 @@ from dataclasses import replace
 from coordinator.api.v1 import types_pb2
 from coordinator.client import AsyncClusterClient
 from coordinator.config.settings import ClusterConfig
+from coordinator.dev.local_cluster import LocalCluster, NotSoInTime, wait_until
 from coordinator.model.errors import CoordinatorError
-from tools.dev.local_cluster import LocalCluster, NotSoInTime, wait_until
 
 WHOLE_S_MAX = 45.0
 """From the end of the last fault until every shard has its replicas again."""

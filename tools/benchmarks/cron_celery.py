@@ -12,12 +12,12 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+from coordinator.dev.daemons import Daemon
+from coordinator.dev.local_cluster import wait_until
+from coordinator.dev.ports import free_ports
 from tools.benchmarks.cron_runs import Run, parse_relative
 from tools.benchmarks.redis_cluster import REDIS, RedisProcess
 from tools.dev import debian_package
-from tools.dev.daemons import Daemon
-from tools.dev.local_cluster import wait_until
-from tools.dev.ports import free_ports
 
 ROOT = Path(__file__).resolve().parents[2]
 APP = "tools.benchmarks.cron_celery_app"

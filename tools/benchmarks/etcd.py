@@ -15,11 +15,11 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from grpc import aio
 
 from coordinator.client.channels import channel_options
+from coordinator.dev.daemons import Daemon
+from coordinator.dev.ports import free_ports
 from tools.benchmarks.raft_load import Writer
 from tools.dev import debian_package
-from tools.dev.daemons import Daemon
 from tools.dev.debian_package import Package
-from tools.dev.ports import free_ports
 
 ETCD = Package("etcd", "etcd-server", "3.4.23", "bookworm", program="etcd", version_argument="--version")
 TXN_PUTS_MAX = 128

@@ -17,12 +17,12 @@ from typing import Any
 
 from coordinator.api.v1 import command_pb2
 from coordinator.config.settings import MasterSettings, RaftSettings
+from coordinator.dev.ports import free_ports
 from coordinator.model import SystemClock
 from coordinator.raft.node import RaftNode
 from coordinator.server.main import _loop_factory
 from tools.benchmarks.raft_ours import JOBS, job_id, job_spec
 from tools.benchmarks.result import OURS, Emit, Params, emit_quantiles
-from tools.dev.ports import free_ports
 
 ROOT = Path(__file__).resolve().parents[2]
 MASTERS = "masters.json"

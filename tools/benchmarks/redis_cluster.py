@@ -25,12 +25,12 @@ from redis.asyncio.cluster import RedisCluster as AsyncRedisCluster
 from redis.crc import key_slot
 from redis.exceptions import RedisClusterException, RedisError
 
+from coordinator.dev.daemons import Daemon
+from coordinator.dev.local_cluster import NotSoInTime, wait_until
+from coordinator.dev.ports import free_ports
 from tools.benchmarks.state_systems import ATTEMPT_EVERY_S, NotAcknowledged, Store, key_of, user_of
 from tools.dev import debian_package
-from tools.dev.daemons import Daemon
 from tools.dev.debian_package import Package
-from tools.dev.local_cluster import NotSoInTime, wait_until
-from tools.dev.ports import free_ports
 
 REDIS = Package(
     "Redis",

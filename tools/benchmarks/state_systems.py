@@ -14,9 +14,9 @@ from typing import Protocol
 from coordinator.client.state import AsyncStateClient
 from coordinator.client.state_types import Entries, Put, Read, Write, Written
 from coordinator.config.settings import ClusterConfig
+from coordinator.dev.local_cluster import LocalCluster
 from coordinator.model.errors import CoordinatorError
 from tools.benchmarks.result import OURS
-from tools.dev.local_cluster import LocalCluster
 
 KEYS_PER_USER = 10
 CALL_S = 10.0

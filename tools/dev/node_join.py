@@ -18,11 +18,11 @@ from coordinator.cli.progress import Progress, wait_until
 from coordinator.client import ClusterClient
 from coordinator.config.loader import is_loopback, load, render, validate, worker_settings
 from coordinator.config.settings import ClusterConfig, WorkerSettings
+from coordinator.dev.daemons import DaemonError
 from coordinator.model.errors import ConfigError, CoordinatorError, IndefiniteError
 from coordinator.security.certificates import Identity, Role, authority_files, issue, leaf_files
 from coordinator.security.credentials import PLAINTEXT
 from coordinator.security.provision import is_good
-from tools.dev.daemons import DaemonError
 from tools.dev.node_place import (
     NodeError,
     Place,

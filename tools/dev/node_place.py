@@ -19,9 +19,9 @@ from coordinator.cli.session import CERTIFICATES_VARIABLE, Session, quickstart_c
 from coordinator.client import ClusterClient
 from coordinator.config.loader import load
 from coordinator.config.settings import ClusterConfig, ConsulSettings
+from coordinator.dev.daemons import STOP_TIMEOUT_S, program, running_with
 from coordinator.model.errors import ConfigError
 from coordinator.security.credentials import of_client
-from tools.dev.daemons import STOP_TIMEOUT_S, program, running_with
 
 CONSUL_TIMEOUT_S = 3.0
 

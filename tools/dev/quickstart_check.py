@@ -17,10 +17,10 @@ from pathlib import Path
 
 from coordinator.cli.table import paragraph
 from coordinator.config.settings import ClusterConfig, PlacementSettings, SessionSettings
+from coordinator.dev.daemons import DaemonError
 from coordinator.model.errors import CoordinatorError
 from tools.dev import quickstart_check_cron as cron
 from tools.dev import quickstart_check_shards as shards
-from tools.dev.daemons import DaemonError
 from tools.dev.quickstart_cluster import QuickstartCluster
 from tools.dev.quickstart_directory import Ports, QuickstartError, cluster_config, prepare
 from tools.dev.quickstart_stage import CheckFailed, Stage

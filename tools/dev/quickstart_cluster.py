@@ -10,11 +10,11 @@ from types import TracebackType
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.client import ClusterClient
 from coordinator.config.settings import ClusterConfig
+from coordinator.dev.consul_agent import ConsulAgent
+from coordinator.dev.daemons import Daemon, running_with
 from coordinator.model.errors import CoordinatorError
 from coordinator.security.credentials import PLAINTEXT, of_client
 from coordinator.security.provision import OPERATOR, ensure_cluster
-from tools.dev.consul_agent import ConsulAgent
-from tools.dev.daemons import Daemon, running_with
 from tools.dev.quickstart_directory import QuickstartError, listeners, ports_in_use
 
 READY_TIMEOUT_S = 60.0

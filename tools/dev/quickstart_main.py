@@ -9,10 +9,10 @@ import sys
 from pathlib import Path
 from types import FrameType
 
+from coordinator.dev.consul_agent import ConsulAgent, ConsulAgentError
+from coordinator.dev.daemons import DaemonError, program
 from coordinator.model.errors import ConfigError, CoordinatorError
-from tools.dev.consul_agent import ConsulAgent, ConsulAgentError
 from tools.dev.consul_binary import ConsulInstallError
-from tools.dev.daemons import DaemonError, program
 from tools.dev.quickstart_check import run_check
 from tools.dev.quickstart_cluster import QuickstartCluster
 from tools.dev.quickstart_directory import (

@@ -33,9 +33,9 @@ from coordinator.config.settings import (
     MasterSettings,
     WorkerSettings,
 )
+from coordinator.dev.local_cluster import make_config
 from coordinator.model import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
 from coordinator.model.errors import ConfigError
-from tools.dev.local_cluster import make_config
 
 REFERENCE = Path(__file__).resolve().parents[3] / "cluster.toml"
 

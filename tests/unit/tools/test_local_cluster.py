@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from coordinator.dev.local_cluster import NotSoInTime, wait_until
 from coordinator.model.errors import Unreachable
-from tools.dev.local_cluster import NotSoInTime, wait_until
 
 
 @pytest.mark.parametrize(("answers", "said"), [((False, True), True), ((True, False), False)])

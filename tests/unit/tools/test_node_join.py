@@ -11,8 +11,8 @@ import pytest
 
 from coordinator.config.loader import load, render, worker_settings
 from coordinator.config.settings import ClusterConfig, MasterSettings, SecuritySettings
+from coordinator.dev.daemons import running_with
 from tools.dev import node_join
-from tools.dev.daemons import running_with
 from tools.dev.node_place import NodeError, Place
 
 MASTER = MasterSettings("m1", "127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103")

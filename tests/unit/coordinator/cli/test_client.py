@@ -12,6 +12,7 @@ import pytest
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.client import STALE, AsyncClusterClient, ClusterClient
 from coordinator.client.retry import BUDGET_TOKENS, WAIT_S_FIRST, WAIT_S_MAX, Backoff, RetryBudget, may_retry
+from coordinator.dev.ports import free_ports
 from coordinator.model import errors
 from coordinator.model.errors import (
     InvalidRequest,
@@ -25,7 +26,6 @@ from coordinator.model.errors import (
     Unreachable,
 )
 from tests.support.scripted_masters import always, in_turn, masters
-from tools.dev.ports import free_ports
 
 STATUS = cluster_pb2.GetStatusResponse(cluster_name="test", leader_id="m1")
 REMOVED = cluster_pb2.RemoveNodeResponse()

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 from pysyncobj.node import Node
 
+from coordinator.dev.ports import free_ports
 from coordinator.raft.transport import peers as transport_module
 from coordinator.raft.transport.address import PeerAddress
 from coordinator.raft.transport.frames import Message
@@ -21,7 +22,6 @@ from coordinator.raft.transport.link import SEND_BYTES_MAX
 from coordinator.raft.transport.peers import CONGESTED_BYTES, PeerTransport
 from coordinator.security.certificates import CertificateFiles, Identity, Role, create_authority, issue
 from coordinator.security.credentials import Credentials
-from tools.dev.ports import free_ports
 
 NOW = datetime.datetime.now(datetime.UTC)
 WAIT_S = 10.0

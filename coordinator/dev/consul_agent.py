@@ -16,8 +16,8 @@ import urllib.request
 from pathlib import Path
 from types import TracebackType
 
+from coordinator.dev.ports import free_ports
 from tools.dev.consul_binary import install_consul
-from tools.dev.ports import free_ports
 
 START_TIMEOUT_S = 30.0
 STOP_TIMEOUT_S = 10.0

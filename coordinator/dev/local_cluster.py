@@ -25,11 +25,11 @@ from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.client import ClusterClient
 from coordinator.config.loader import render
 from coordinator.config.settings import ClusterConfig, DiscoverySettings, MasterSettings, WorkerSettings
+from coordinator.dev.daemons import Daemon
+from coordinator.dev.ports import free_ports
 from coordinator.model.errors import CoordinatorError
 from coordinator.security.credentials import PLAINTEXT, Credentials, of_client
 from coordinator.security.provision import ensure_cluster
-from tools.dev.daemons import Daemon
-from tools.dev.ports import free_ports
 
 Ports = Literal["free", "quickstart"]
 QUICKSTART_GRPC, QUICKSTART_PEER, QUICKSTART_HTTP = 7101, 7151, 7201
