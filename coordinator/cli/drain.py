@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.cli.formatting import local_time
 from coordinator.client import ClusterClient
+from coordinator.cron.codec import job_spec_from_proto, launch_from_proto
 from coordinator.cron.launches.retries import may_follow_loss
-from coordinator.machine.codec import job_spec_from_proto, launch_from_proto
 from coordinator.model.errors import RefusalReason, Refused
 
 SETTLE_S = 1.5

@@ -8,8 +8,8 @@ from coordinator.config.diagnostics import Findings, dotted, show
 from coordinator.config.fields import PYTHON_PATTERN, check_fields, check_id
 from coordinator.config.settings import ClusterConfig
 from coordinator.config.toml_lines import Path
+from coordinator.cron.model import CronJobSpec
 from coordinator.cron.schedule.parser import schedule_fault, zone_fault
-from coordinator.model import CronJobSpec
 
 
 def check_job_spec(spec: CronJobSpec) -> list[str]:

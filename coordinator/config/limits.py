@@ -21,7 +21,7 @@ from coordinator.config.settings import (
     StateSettings,
     WorkerSettings,
 )
-from coordinator.model import CronJobSpec
+from coordinator.cron.model import CronJobSpec
 
 DAY_S = 86_400.0
 

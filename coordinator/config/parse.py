@@ -30,7 +30,7 @@ from coordinator.config.settings import (
     WorkerSettings,
 )
 from coordinator.config.toml_lines import Path
-from coordinator.model import CronJobSpec
+from coordinator.cron.model import CronJobSpec
 
 Table = Mapping[str, Any]
 

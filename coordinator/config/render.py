@@ -12,7 +12,7 @@ from coordinator.config.limits import PRIORITY_NAMES, key_of
 from coordinator.config.parse import CLUSTER_KEYS, SECTIONS
 from coordinator.config.settings import ClusterConfig
 from coordinator.config.toml_lines import Path
-from coordinator.model import CronJobSpec
+from coordinator.cron.model import CronJobSpec
 
 HIDDEN_FIELDS = ("id",)
 """Of masters and workers: the name of the table says it."""

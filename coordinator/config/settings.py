@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from coordinator.model import CronJobSpec
+from coordinator.cron.model import CronJobSpec
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from coordinator.api.v1 import session_pb2
+from coordinator.cron.model import CronJob
 from coordinator.machine.codec import shard_to_proto
 from coordinator.machine.state import (
     Change,
@@ -21,7 +22,7 @@ from coordinator.machine.state import (
     ShardChanged,
     State,
 )
-from coordinator.model import CronJob, Move, MoveKind, MovePhase, Shard
+from coordinator.model import Move, MoveKind, MovePhase, Shard
 
 
 class AssignmentIndex:

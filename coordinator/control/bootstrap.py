@@ -16,9 +16,11 @@ from coordinator.api.v1 import command_pb2
 from coordinator.config.settings import ClusterConfig
 from coordinator.control.interface import Action, Applied, Event, ProposalEnded, Step, Tokens
 from coordinator.control.proposals import Outcome, Proposals
-from coordinator.machine.codec import job_spec_from_proto, job_spec_to_proto, settings_to_proto
+from coordinator.cron.codec import job_spec_from_proto, job_spec_to_proto
+from coordinator.cron.model import CronJobSpec
+from coordinator.machine.codec import settings_to_proto
 from coordinator.machine.state import State
-from coordinator.model import ClusterSettings, CronJobSpec, Monotonic, WallMs
+from coordinator.model import ClusterSettings, Monotonic, WallMs
 
 CONFIG_SOURCE = "config"
 BOOTSTRAP = "cluster"

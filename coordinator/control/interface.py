@@ -14,8 +14,9 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from coordinator.api.v1 import command_pb2, session_pb2
+from coordinator.cron.model import CronJobSpec, Launch
 from coordinator.machine.state import Change, State
-from coordinator.model import CronJobSpec, Launch, Monotonic, WallMs
+from coordinator.model import Monotonic, WallMs
 from coordinator.model.errors import CoordinatorError
 
 # Events

@@ -27,8 +27,8 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
+from coordinator.cron.model import Launch, LaunchState, LaunchTrigger
 from coordinator.machine.state import LaunchChanged, State, Transition
-from coordinator.model import Launch, LaunchState, LaunchTrigger
 
 PREFIX = "coordinator_"
 LATENESS_SECONDS = (

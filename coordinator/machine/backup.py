@@ -32,11 +32,11 @@ from google.protobuf.message import DecodeError
 from immutables import Map
 
 from coordinator.api.v1 import command_pb2, snapshot_pb2
+from coordinator.cron.machine.launches import cancel_launch, lose_launch
+from coordinator.cron.model import LaunchState
 from coordinator.machine.draft import Draft
-from coordinator.machine.launches import cancel_launch, lose_launch
 from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.machine.state import State
-from coordinator.model import LaunchState
 from coordinator.model.errors import Damaged, InvalidRequest
 
 INDEX_LEAP = 10**12

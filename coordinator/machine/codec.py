@@ -10,14 +10,7 @@ from collections.abc import Mapping
 from coordinator.api.v1 import types_pb2
 from coordinator.model import (
     HASH_SPACE,
-    CatchUpPolicy,
     ClusterSettings,
-    CronJob,
-    CronJobSpec,
-    Launch,
-    LaunchAttempt,
-    LaunchState,
-    LaunchTrigger,
     LogRecord,
     LostPrimary,
     Move,
@@ -25,18 +18,14 @@ from coordinator.model import (
     MovePhase,
     Node,
     NodeState,
-    OverlapPolicy,
-    PassedTimes,
-    RetryPolicy,
     Shard,
     WallMs,
 )
 
-_DEFAULT_SPEC = CronJobSpec(id="", schedule="")
 
-
-def _pairs(table: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
-    # Most are empty, and the view of a protobuf map is dear.
+def sorted_pairs(table: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
+    """Convert a protobuf string map to sorted (key, value) pairs."""
+    # Most maps are empty, and creating a view of one is slow.
     return tuple(sorted(table.items())) if table else ()
 
 
@@ -75,7 +64,7 @@ def node_from_proto(message: types_pb2.Node) -> Node:
         suspect_since_ms=WallMs(message.suspect_since_unix_ms),
         state_since_ms=WallMs(message.state_since_unix_ms),
         registered_ms=WallMs(message.registered_unix_ms),
-        labels=_pairs(message.labels),
+        labels=sorted_pairs(message.labels),
         configured_weight=message.configured_weight,
     )
 
@@ -159,180 +148,6 @@ def move_from_proto(message: types_pb2.Move) -> Move:
         at=message.at,
         other_shard_id=message.other_shard_id,
         created_shard_ids=tuple(message.created_shard_ids),
-    )
-
-
-def job_spec_to_proto(spec: CronJobSpec) -> types_pb2.CronJobSpec:
-    """The definition as a message."""
-    return types_pb2.CronJobSpec(
-        id=spec.id,
-        schedule=spec.schedule,
-        time_zone=spec.time_zone,
-        priority_class=spec.priority_class,
-        command=spec.command,
-        python=spec.python,
-        environment=dict(spec.environment),
-        timeout_s=spec.timeout_s,
-        working_directory=spec.working_directory,
-        user=spec.user,
-        memory_bytes_max=spec.memory_bytes_max,
-        processor_s_max=spec.processor_s_max,
-        open_files_max=spec.open_files_max,
-        required_labels=dict(spec.required_labels),
-        jitter_s=spec.jitter_s,
-        overlap=types_pb2.OverlapPolicy.ValueType(spec.overlap.value),
-        overlap_limit=spec.overlap_limit,
-        catch_up=types_pb2.CatchUpPolicy.ValueType(spec.catch_up.value),
-        catch_up_window_s=spec.catch_up_window_s,
-        catch_up_limit=spec.catch_up_limit,
-        start_deadline_s=spec.start_deadline_s,
-        retry=types_pb2.RetryPolicy.ValueType(spec.retry.value),
-        attempts_max=spec.attempts_max,
-        retry_backoff_s=spec.retry_backoff_s,
-        retry_backoff_s_max=spec.retry_backoff_s_max,
-        description=spec.description,
-    )
-
-
-def job_spec_from_proto(message: types_pb2.CronJobSpec) -> CronJobSpec:
-    """The definition from a message; what is left out (zero, empty, unspecified) takes the default of CronJobSpec."""
-    return CronJobSpec(
-        id=message.id,
-        schedule=message.schedule,
-        time_zone=message.time_zone or _DEFAULT_SPEC.time_zone,
-        priority_class=message.priority_class,
-        command=tuple(message.command),
-        python=message.python,
-        environment=_pairs(message.environment),
-        timeout_s=message.timeout_s or _DEFAULT_SPEC.timeout_s,
-        working_directory=message.working_directory,
-        user=message.user,
-        memory_bytes_max=message.memory_bytes_max,
-        processor_s_max=message.processor_s_max,
-        open_files_max=message.open_files_max,
-        required_labels=_pairs(message.required_labels),
-        jitter_s=message.jitter_s,
-        overlap=OverlapPolicy(message.overlap) if message.overlap else _DEFAULT_SPEC.overlap,
-        overlap_limit=message.overlap_limit or _DEFAULT_SPEC.overlap_limit,
-        catch_up=CatchUpPolicy(message.catch_up) if message.catch_up else _DEFAULT_SPEC.catch_up,
-        catch_up_window_s=message.catch_up_window_s or _DEFAULT_SPEC.catch_up_window_s,
-        catch_up_limit=message.catch_up_limit or _DEFAULT_SPEC.catch_up_limit,
-        start_deadline_s=message.start_deadline_s or _DEFAULT_SPEC.start_deadline_s,
-        retry=RetryPolicy(message.retry) if message.retry else _DEFAULT_SPEC.retry,
-        attempts_max=message.attempts_max or _DEFAULT_SPEC.attempts_max,
-        retry_backoff_s=message.retry_backoff_s or _DEFAULT_SPEC.retry_backoff_s,
-        retry_backoff_s_max=message.retry_backoff_s_max or _DEFAULT_SPEC.retry_backoff_s_max,
-        description=message.description,
-    )
-
-
-def job_to_proto(job: CronJob) -> types_pb2.CronJob:
-    """The job as a message."""
-    return types_pb2.CronJob(
-        spec=job_spec_to_proto(job.spec),
-        owner=job.owner,
-        backups=job.backups,
-        paused=job.paused,
-        source=job.source,
-        decided_until_unix_ms=job.decided_until_ms,
-        created_unix_ms=job.created_ms,
-        updated_unix_ms=job.updated_ms,
-        generation=job.generation,
-        passed=[
-            types_pb2.PassedTimes(
-                until_unix_ms=past.until_ms, schedule=past.schedule, time_zone=past.time_zone, reason=past.reason
-            )
-            for past in job.passed
-        ],
-    )
-
-
-def job_from_proto(message: types_pb2.CronJob) -> CronJob:
-    """The job from a message."""
-    return CronJob(
-        spec=job_spec_from_proto(message.spec),
-        owner=message.owner,
-        backups=tuple(message.backups),
-        paused=message.paused,
-        source=message.source,
-        decided_until_ms=WallMs(message.decided_until_unix_ms),
-        created_ms=WallMs(message.created_unix_ms),
-        updated_ms=WallMs(message.updated_unix_ms),
-        generation=message.generation,
-        passed=tuple(
-            PassedTimes(WallMs(past.until_unix_ms), past.schedule, past.time_zone, past.reason)
-            for past in message.passed
-        ),
-    )
-
-
-def launch_to_proto(launch: Launch) -> types_pb2.Launch:
-    """The launch as a message."""
-    return types_pb2.Launch(
-        job_id=launch.job_id,
-        scheduled_at_unix_ms=launch.scheduled_at_ms,
-        attempt=launch.attempt,
-        worker=launch.worker,
-        state=types_pb2.LaunchState.ValueType(launch.state.value),
-        trigger=types_pb2.LaunchTrigger.ValueType(launch.trigger.value),
-        reason=launch.reason,
-        committed_unix_ms=launch.committed_ms,
-        started_unix_ms=launch.started_ms,
-        finished_unix_ms=launch.finished_ms,
-        exit_status=launch.exit_status,
-        output=launch.output,
-        cause=launch.cause,
-        due_unix_ms=launch.due_ms,
-        not_before_unix_ms=launch.not_before_ms,
-        cancel_reason=launch.cancel_reason,
-        earlier_attempts=map(_attempt_to_proto, launch.earlier_attempts),
-    )
-
-
-def launch_from_proto(message: types_pb2.Launch) -> Launch:
-    """The launch from a message."""
-    return Launch(
-        job_id=message.job_id,
-        scheduled_at_ms=WallMs(message.scheduled_at_unix_ms),
-        attempt=message.attempt,
-        worker=message.worker,
-        state=LaunchState(message.state),
-        trigger=LaunchTrigger(message.trigger),
-        reason=message.reason,
-        committed_ms=WallMs(message.committed_unix_ms),
-        started_ms=WallMs(message.started_unix_ms),
-        finished_ms=WallMs(message.finished_unix_ms),
-        exit_status=message.exit_status,
-        output=message.output,
-        cause=message.cause,
-        due_ms=WallMs(message.due_unix_ms),
-        not_before_ms=WallMs(message.not_before_unix_ms),
-        cancel_reason=message.cancel_reason,
-        earlier_attempts=tuple(map(_attempt_from_proto, message.earlier_attempts)),
-    )
-
-
-def _attempt_to_proto(attempt: LaunchAttempt) -> types_pb2.LaunchAttempt:
-    return types_pb2.LaunchAttempt(
-        attempt=attempt.attempt,
-        worker=attempt.worker,
-        state=types_pb2.LaunchState.ValueType(attempt.state.value),
-        reason=attempt.reason,
-        started_unix_ms=attempt.started_ms,
-        finished_unix_ms=attempt.finished_ms,
-        exit_status=attempt.exit_status,
-    )
-
-
-def _attempt_from_proto(message: types_pb2.LaunchAttempt) -> LaunchAttempt:
-    return LaunchAttempt(
-        attempt=message.attempt,
-        worker=message.worker,
-        state=LaunchState(message.state),
-        reason=message.reason,
-        started_ms=WallMs(message.started_unix_ms),
-        finished_ms=WallMs(message.finished_unix_ms),
-        exit_status=message.exit_status,
     )
 
 

@@ -12,6 +12,7 @@ from bisect import bisect_left, insort
 from dataclasses import replace
 from typing import cast
 
+from coordinator.cron.model import CronJob, Launch
 from coordinator.machine.state import (
     Change,
     JobChanged,
@@ -22,17 +23,7 @@ from coordinator.machine.state import (
     ShardChanged,
     State,
 )
-from coordinator.model import (
-    ClusterSettings,
-    CronJob,
-    Launch,
-    LogRecord,
-    Move,
-    MovePhase,
-    Node,
-    Shard,
-    WallMs,
-)
+from coordinator.model import ClusterSettings, LogRecord, Move, MovePhase, Node, Shard, WallMs
 from coordinator.model.errors import RefusalReason, Refused
 
 EVENTS_KEPT = 10_000

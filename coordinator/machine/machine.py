@@ -25,7 +25,8 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from coordinator.api.v1 import command_pb2
-from coordinator.machine import cron, launches, losses, masters, moves, nodes, ranges, split_merge
+from coordinator.cron.machine import jobs, launches
+from coordinator.machine import losses, masters, moves, nodes, ranges, split_merge
 from coordinator.machine.draft import Draft
 from coordinator.machine.state import Change, RememberedResult, State, Transition
 from coordinator.model import LogRecord, WallMs
@@ -74,10 +75,10 @@ HANDLERS: dict[str, Callable[[Draft, Any], None]] = {
     "form_shards": moves.form_shards,
     "drop_replica": losses.drop_replica,
     "release_shard": losses.release_shard,
-    "apply_job": cron.apply_job,
-    "delete_job": cron.delete_job,
-    "set_job_paused": cron.set_job_paused,
-    "assign_jobs": cron.assign_jobs,
+    "apply_job": jobs.apply_job,
+    "delete_job": jobs.delete_job,
+    "set_job_paused": jobs.set_job_paused,
+    "assign_jobs": jobs.assign_jobs,
     "commit_launch": launches.commit_launch,
     "record_no_launch": launches.record_no_launch,
     "start_launch": launches.start_launch,

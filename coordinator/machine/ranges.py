@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from coordinator.api.v1 import command_pb2
+from coordinator.cron.machine.launches import drop_unbegun
+from coordinator.cron.machine.passed import ALL_PAUSED, pass_over
 from coordinator.machine.codec import settings_from_proto, settings_to_proto
 from coordinator.machine.draft import Draft
-from coordinator.machine.launches import drop_unbegun
-from coordinator.machine.passed import ALL_PAUSED, pass_over
 from coordinator.model import HASH_SPACE, ClusterSettings, Shard
 from coordinator.model.errors import RefusalReason, Refused
 

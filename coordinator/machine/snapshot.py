@@ -14,13 +14,11 @@ from google.protobuf.message import DecodeError
 from immutables import Map
 
 from coordinator.api.v1 import snapshot_pb2
+from coordinator.cron.codec import job_from_proto, job_to_proto, launch_from_proto, launch_to_proto
+from coordinator.cron.model import Launch, LaunchState
 from coordinator.machine.codec import (
     event_from_proto,
     event_to_proto,
-    job_from_proto,
-    job_to_proto,
-    launch_from_proto,
-    launch_to_proto,
     move_from_proto,
     move_to_proto,
     node_from_proto,
@@ -31,7 +29,7 @@ from coordinator.machine.codec import (
     shard_to_proto,
 )
 from coordinator.machine.state import LaunchKey, RememberedResult, State
-from coordinator.model import AdmittedMaster, Launch, LaunchState, WallMs
+from coordinator.model import AdmittedMaster, WallMs
 from coordinator.model.errors import Damaged
 
 FORMAT_VERSION = 1

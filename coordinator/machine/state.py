@@ -16,19 +16,8 @@ from dataclasses import dataclass, field
 from immutables import Map
 
 from coordinator.api.v1 import command_pb2
-from coordinator.model import (
-    NEVER_MS,
-    AdmittedMaster,
-    ClusterSettings,
-    CronJob,
-    Launch,
-    LaunchState,
-    LogRecord,
-    Move,
-    Node,
-    Shard,
-    WallMs,
-)
+from coordinator.cron.model import CronJob, Launch, LaunchState
+from coordinator.model import NEVER_MS, AdmittedMaster, ClusterSettings, LogRecord, Move, Node, Shard, WallMs
 
 LaunchKey = tuple[str, WallMs]
 """(job id, scheduled time): the identity of a launch."""

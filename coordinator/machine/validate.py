@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from coordinator.machine.passed import PASSED_MAX
+from coordinator.cron.machine.passed import PASSED_MAX
+from coordinator.cron.model import LaunchState
 from coordinator.machine.snapshot import launch_counts, launch_times
 from coordinator.machine.state import State
-from coordinator.model import HASH_SPACE, LaunchState, Move, MoveKind, MovePhase, NodeState, Shard
+from coordinator.model import HASH_SPACE, Move, MoveKind, MovePhase, NodeState, Shard
 
 
 def validate(state: State) -> None:

@@ -2,18 +2,6 @@
 
 from coordinator.model.clock import NEVER_MS, Clock, ManualClock, Monotonic, SystemClock, WallMs
 from coordinator.model.cluster import ClusterSettings, LogRecord
-from coordinator.model.cron import (
-    CatchUpPolicy,
-    CronJob,
-    CronJobSpec,
-    Launch,
-    LaunchAttempt,
-    LaunchState,
-    LaunchTrigger,
-    OverlapPolicy,
-    PassedTimes,
-    RetryPolicy,
-)
 from coordinator.model.keys import HASH_SPACE, KEY_BYTES_MAX, check_key, key_hash
 from coordinator.model.master import AdmittedMaster
 from coordinator.model.move import Move, MoveKind, MovePhase
@@ -25,15 +13,8 @@ __all__ = [
     "KEY_BYTES_MAX",
     "NEVER_MS",
     "AdmittedMaster",
-    "CatchUpPolicy",
     "Clock",
     "ClusterSettings",
-    "CronJob",
-    "CronJobSpec",
-    "Launch",
-    "LaunchAttempt",
-    "LaunchState",
-    "LaunchTrigger",
     "LogRecord",
     "LostPrimary",
     "ManualClock",
@@ -43,9 +24,6 @@ __all__ = [
     "MovePhase",
     "Node",
     "NodeState",
-    "OverlapPolicy",
-    "PassedTimes",
-    "RetryPolicy",
     "Shard",
     "SystemClock",
     "WallMs",

@@ -27,12 +27,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 from coordinator.config.settings import PlacementSettings
+from coordinator.cron.placement import JobAssignment, JobPlacer
 from coordinator.machine.state import State
 from coordinator.model import MoveKind, NodeState, WallMs
 from coordinator.placement.balance import balance
 from coordinator.placement.board import Board, is_drained
 from coordinator.placement.initial import assign_fresh
-from coordinator.placement.jobs import JobAssignment, JobPlacer
 from coordinator.placement.plan import DrainCheck, LoadChange, Plan, Without, within_budgets
 from coordinator.placement.primaries import transfer
 from coordinator.placement.ring import Ring, RingMember

@@ -23,10 +23,10 @@ from typing import Any, assert_never
 
 from coordinator.api.v1 import command_pb2, session_pb2
 from coordinator.control import interface
+from coordinator.control.batches import batches, results_of
 from coordinator.control.leader import LeaderControl
-from coordinator.cron.batches import batches, results_of
+from coordinator.cron.codec import job_spec_to_proto, launch_to_proto
 from coordinator.discovery.interface import Discovery
-from coordinator.machine.codec import job_spec_to_proto, launch_to_proto
 from coordinator.machine.state import Transition
 from coordinator.model import Monotonic
 from coordinator.model.errors import CoordinatorError

@@ -14,11 +14,11 @@ from coordinator.api.v1 import types_pb2
 from coordinator.client import ClusterClient
 from coordinator.config.loader import render
 from coordinator.config.settings import ClusterConfig, ConsulSettings, DiscoverySettings
+from coordinator.cron.model import CronJobSpec, OverlapPolicy
 from coordinator.dev.consul_agent import ConsulAgent
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.dev.ports import free_ports
-from coordinator.model import CronJobSpec, OverlapPolicy
 from coordinator.security.certificates import Role
 from coordinator.security.provision import ensure
 

@@ -14,9 +14,9 @@ import pytest
 from coordinator.api.v1 import types_pb2
 from coordinator.cli.formatting import local_time
 from coordinator.config.settings import ClusterConfig
+from coordinator.cron.codec import job_spec_to_proto
+from coordinator.cron.model import CronJobSpec, OverlapPolicy, RetryPolicy
 from coordinator.dev.local_cluster import LocalCluster, wait_until
-from coordinator.machine.codec import job_spec_to_proto
-from coordinator.model import CronJobSpec, OverlapPolicy, RetryPolicy
 from coordinator.model.errors import Refused
 
 CLUSTERCTL = str(Path(sys.executable).with_name("clusterctl"))

@@ -10,9 +10,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordinator.api.v1 import command_pb2
-from coordinator.machine.codec import job_spec_to_proto, settings_to_proto
+from coordinator.cron.codec import job_spec_to_proto
+from coordinator.cron.model import CatchUpPolicy, CronJobSpec, Launch, LaunchState, OverlapPolicy, RetryPolicy
+from coordinator.machine.codec import settings_to_proto
 from coordinator.machine.state import Change, LaunchChanged
-from coordinator.model import CatchUpPolicy, CronJobSpec, Launch, LaunchState, OverlapPolicy, RetryPolicy, WallMs
+from coordinator.model import WallMs
 from tests.support.cron_harness import START_MS, CronHarness, every_second, report_of
 
 SCHEDULES = ("* * * * * *", "*/1 * * * * *", "0-59 * * * * *", "@every 1s")

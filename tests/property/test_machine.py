@@ -8,11 +8,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordinator.api.v1 import command_pb2, types_pb2
+from coordinator.cron.model import LaunchState
 from coordinator.machine.machine import apply
 from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.machine.state import LaunchChanged, State
 from coordinator.machine.validate import validate, validate_step
-from coordinator.model import LaunchState, WallMs
+from coordinator.model import WallMs
 from tests.support.machine_driver import START_MS
 
 NAMES = ["a", "b", "c", "d"]

@@ -11,7 +11,8 @@ import pytest
 
 from coordinator.api.v1 import command_pb2
 from coordinator.config.settings import ClusterConfig, CronSettings, MoveSettings, PlacementSettings, SessionSettings
-from coordinator.model import CronJobSpec, LaunchState, NodeState
+from coordinator.cron.model import CronJobSpec, LaunchState
+from coordinator.model import NodeState
 from tests.sim.control.world import Faults, World
 
 CONFIG = ClusterConfig(

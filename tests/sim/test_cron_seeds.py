@@ -20,10 +20,10 @@ import pytest
 from coordinator.control import interface
 from coordinator.cron.launches import tracker
 from coordinator.cron.launches import watch as launch_watch
-from coordinator.machine import cron as machine_cron
+from coordinator.cron.machine import jobs as machine_cron
+from coordinator.cron.model import CatchUpPolicy, CronJob, CronJobSpec, Launch, LaunchState, OverlapPolicy, RetryPolicy
 from coordinator.machine import ranges
 from coordinator.machine.draft import Draft
-from coordinator.model import CatchUpPolicy, CronJob, CronJobSpec, Launch, LaunchState, OverlapPolicy, RetryPolicy
 from tests.sim.cron import worker
 from tests.sim.cron.faults import LEADER_MOMENTS, WORKER_MOMENTS, Plan, run_seed
 from tests.sim.cron.leader import Leader

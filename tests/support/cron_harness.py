@@ -24,12 +24,13 @@ from coordinator.control.interface import (
     Tokens,
 )
 from coordinator.control.timers import Gathered
+from coordinator.cron.codec import job_spec_to_proto
+from coordinator.cron.model import CronJobSpec, Launch, LaunchState
 from coordinator.cron.scheduler.controller import CronControl
-from coordinator.machine.codec import job_spec_to_proto
 from coordinator.machine.machine import apply
 from coordinator.machine.state import Change, State
 from coordinator.machine.validate import validate, validate_step
-from coordinator.model import CronJobSpec, Launch, LaunchState, ManualClock, Monotonic, WallMs
+from coordinator.model import ManualClock, Monotonic, WallMs
 from coordinator.model.errors import OutcomeUnknown
 
 START_MS = 1_767_268_800_000

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from coordinator.api.v1 import command_pb2, types_pb2
-from coordinator.machine.launches import AHEAD_MS_MAX
+from coordinator.cron.machine.launches import AHEAD_MS_MAX
 from coordinator.machine.machine import apply
 from coordinator.machine.state import State, Transition
 from coordinator.machine.validate import validate, validate_step

@@ -9,20 +9,9 @@ from dataclasses import replace
 from immutables import Map
 
 from coordinator.config.settings import PlacementSettings
+from coordinator.cron.model import CronJob, CronJobSpec
 from coordinator.machine.state import State
-from coordinator.model import (
-    HASH_SPACE,
-    ClusterSettings,
-    CronJob,
-    CronJobSpec,
-    Move,
-    MoveKind,
-    MovePhase,
-    Node,
-    NodeState,
-    Shard,
-    WallMs,
-)
+from coordinator.model import HASH_SPACE, ClusterSettings, Move, MoveKind, MovePhase, Node, NodeState, Shard, WallMs
 from coordinator.placement import Plan, PlannedMove, Planner
 
 NOW_MS = WallMs(1_700_000_000_000)

@@ -14,10 +14,10 @@ from pathlib import Path
 
 from coordinator.api.v1 import cluster_pb2, cron_pb2, types_pb2
 from coordinator.client.masters import Link, Masters
+from coordinator.cron.codec import job_spec_to_proto
+from coordinator.cron.model import CronJobSpec
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.local_cluster import LocalCluster
-from coordinator.machine.codec import job_spec_to_proto
-from coordinator.model import CronJobSpec
 from coordinator.model.errors import Unreachable
 from tools.benchmarks.raft_load import POLL_S, READY_TIMEOUT_S, Writer
 from tools.benchmarks.result import OURS

@@ -11,8 +11,8 @@ from collections import Counter
 from pathlib import Path
 
 from coordinator.api.v1 import types_pb2
-from coordinator.machine.codec import job_spec_to_proto
-from coordinator.model import CatchUpPolicy, CronJobSpec, OverlapPolicy
+from coordinator.cron.codec import job_spec_to_proto
+from coordinator.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy
 from tools.dev.quickstart_stage import Stage
 
 JOB = "tick"

@@ -29,6 +29,7 @@ from coordinator.control.proposals import Outcome, Proposals
 from coordinator.control.shards.stalls import Stalls
 from coordinator.control.shards.throttle import LOOK_S, Pace
 from coordinator.control.timers import earliest
+from coordinator.cron.model import CronJob
 from coordinator.machine.state import (
     JobChanged,
     MoveChanged,
@@ -37,7 +38,7 @@ from coordinator.machine.state import (
     ShardChanged,
     State,
 )
-from coordinator.model import CronJob, Monotonic, MovePhase, Node, WallMs
+from coordinator.model import Monotonic, MovePhase, Node, WallMs
 from coordinator.placement.plan import Plan, PlannedMove, Without, within_budgets
 from coordinator.placement.planner import Planner
 

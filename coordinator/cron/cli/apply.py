@@ -11,7 +11,7 @@ from coordinator.cli.formatting import names
 from coordinator.cli.session import Command, Session, pass_session
 from coordinator.cli.table import paragraph
 from coordinator.cron.cli.job_file import load_jobs
-from coordinator.machine.codec import job_spec_to_proto
+from coordinator.cron.codec import job_spec_to_proto
 
 INDENT = "    "
 ABSENT = "(none)"

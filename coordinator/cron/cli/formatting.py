@@ -10,9 +10,9 @@ from coordinator.api.v1 import cron_pb2, types_pb2
 from coordinator.cli.formatting import NOTHING, age, ahead, duration, local_time, names, size, word
 from coordinator.cli.session import now_unix_ms
 from coordinator.cli.table import Column, facts, paragraph, table
+from coordinator.cron.codec import job_spec_from_proto
 from coordinator.cron.schedule.daylight_saving import DAY_S, clock_note, next_clock_note
 from coordinator.cron.schedule.parser import Schedule, compile_schedule, zone_of
-from coordinator.machine.codec import job_spec_from_proto
 from coordinator.model import WallMs
 from coordinator.model.errors import InvalidRequest
 

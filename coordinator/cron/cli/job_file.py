@@ -20,7 +20,7 @@ from coordinator.config.job_rules import check_job_list
 from coordinator.config.parse import parse_settings
 from coordinator.config.settings import CronSettings
 from coordinator.config.toml_lines import key_lines
-from coordinator.model import CronJobSpec
+from coordinator.cron.model import CronJobSpec
 from coordinator.model.errors import ConfigError
 
 FORM = "write a list called `jobs`, each with `id`, `schedule`, and `command` or `python`"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from coordinator.api.v1 import command_pb2
 from coordinator.cron.launches.reports import Report
-from coordinator.model import Launch
+from coordinator.cron.model import Launch
 
 
 def report(report: Report, retry_at_ms: int) -> command_pb2.Command:

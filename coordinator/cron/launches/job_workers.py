@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from types import MappingProxyType
 
+from coordinator.cron.model import CatchUpPolicy, CronJob
 from coordinator.machine.state import State
-from coordinator.model import CatchUpPolicy, CronJob, NodeState
+from coordinator.model import NodeState
 
 
 def serving_workers(state: State, job: CronJob) -> list[str]:

@@ -9,8 +9,9 @@ from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator
 from typing import TypeAlias, TypeVar
 
+from coordinator.cron.model import Launch, LaunchState, LaunchTrigger
 from coordinator.machine.state import LaunchKey, State
-from coordinator.model import Launch, LaunchState, LaunchTrigger, WallMs
+from coordinator.model import WallMs
 
 Member = TypeVar("Member")
 _Urgency: TypeAlias = tuple[int, WallMs, LaunchKey]

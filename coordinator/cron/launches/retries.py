@@ -15,7 +15,8 @@ to 1.1 by a hash of the token: jobs that failed together do not come back togeth
 
 from __future__ import annotations
 
-from coordinator.model import HASH_SPACE, CronJob, CronJobSpec, Launch, LaunchState, RetryPolicy, WallMs, key_hash
+from coordinator.cron.model import CronJob, CronJobSpec, Launch, LaunchState, RetryPolicy
+from coordinator.model import HASH_SPACE, WallMs, key_hash
 
 SPREAD = 0.1
 """A pause is so much longer or shorter at most, as a part of it."""

@@ -38,10 +38,11 @@ from coordinator.cron.launches.reports import Report, judge, never_starts, recei
 from coordinator.cron.launches.retries import is_last, may_follow_end, may_follow_loss, retry_at_ms, wait_left_ms
 from coordinator.cron.launches.watch import Watch, answer_all, lost_reason, step_of
 from coordinator.cron.launches.worker_slots import WorkerSlots
+from coordinator.cron.model import CronJob, Launch, LaunchState, LaunchTrigger
 from coordinator.cron.scheduler.commit_ahead import is_ahead, start_in_ms
 from coordinator.cron.scheduler.overlap import may_begin, superseded
 from coordinator.machine.state import LaunchChanged, LaunchKey, State
-from coordinator.model import CronJob, Launch, LaunchState, LaunchTrigger, Monotonic, WallMs
+from coordinator.model import Monotonic, WallMs
 
 RETRY_S = 0.5
 """How long a launch or a job waits after a proposal that failed or was refused before it is decided again."""

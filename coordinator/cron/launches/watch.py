@@ -10,7 +10,8 @@ from dataclasses import dataclass, field
 
 from coordinator.control.interface import Action
 from coordinator.cron.launches.reports import Report, judge, receipt
-from coordinator.model import Launch, LaunchState, Monotonic, Node, NodeState
+from coordinator.cron.model import Launch, LaunchState
+from coordinator.model import Monotonic, Node, NodeState
 
 
 @dataclass(slots=True)

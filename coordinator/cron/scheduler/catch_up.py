@@ -22,8 +22,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from coordinator.cron.model import CatchUpPolicy, CronJobSpec
 from coordinator.cron.schedule.parser import Schedule, format_wall
-from coordinator.model import CatchUpPolicy, CronJobSpec, WallMs
+from coordinator.model import WallMs
 
 MISSED_RECORDS_MAX = 100
 MISSED_COUNT_MAX = 1_000

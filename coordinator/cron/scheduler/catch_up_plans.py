@@ -14,9 +14,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from coordinator.control.timers import Moment
+from coordinator.cron.model import CronJob
 from coordinator.cron.schedule.parser import Schedule
 from coordinator.cron.scheduler.catch_up import CatchUpPlan, Counts, make_plan
-from coordinator.model import CronJob, Monotonic
+from coordinator.model import Monotonic
 
 TIMES_PER_TURN = 1_000
 TURN_S = 0.05

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from coordinator.control.timers import Moment
-from coordinator.model import CronJob, Monotonic, WallMs
+from coordinator.cron.model import CronJob
+from coordinator.model import Monotonic, WallMs
 
 STEP_MS_MIN = 1_000
 """The wall clock counts as stepped when it gained so much on the monotonic clock between two looks."""

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from coordinator.api.v1 import command_pb2, types_pb2
-from coordinator.model import CronJob, LaunchState, WallMs
+from coordinator.cron.model import CronJob, LaunchState
+from coordinator.model import WallMs
 
 
 def commit(job: CronJob, scheduled_at_ms: WallMs, worker: str) -> command_pb2.Command:

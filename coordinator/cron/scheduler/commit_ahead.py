@@ -25,7 +25,8 @@ decided ahead.
 
 from __future__ import annotations
 
-from coordinator.model import Launch, LaunchState, WallMs
+from coordinator.cron.model import Launch, LaunchState
+from coordinator.model import WallMs
 
 TOGETHER_MS = 100
 

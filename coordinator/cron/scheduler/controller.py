@@ -49,6 +49,7 @@ from coordinator.cron.launches.job_workers import has_moved_on, serving_workers,
 from coordinator.cron.launches.reports import Report
 from coordinator.cron.launches.retries import survives_loss
 from coordinator.cron.launches.tracker import RETRY_S, LaunchTracker
+from coordinator.cron.model import CronJob, LaunchState
 from coordinator.cron.schedule.parser import Schedule, compile_schedule
 from coordinator.cron.scheduler import commands
 from coordinator.cron.scheduler.catch_up import CatchUpPlan
@@ -60,7 +61,7 @@ from coordinator.cron.scheduler.missed import TURN_S, PassedRecorder
 from coordinator.cron.scheduler.overlap import Verdict, judge
 from coordinator.cron.scheduler.slots import ON_TIME_MS, Slots, split_late
 from coordinator.machine.state import JobChanged, LaunchChanged, LaunchKey, NodeChanged, SettingsChanged, State
-from coordinator.model import CronJob, LaunchState, Monotonic, WallMs
+from coordinator.model import Monotonic, WallMs
 from coordinator.model.errors import InvalidRequest
 
 REPORT_GATHER_S = 0.1

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from coordinator.cron.model import CronJobSpec
 from coordinator.cron.schedule.parser import Schedule
 from coordinator.cron.scheduler.catch_up import CatchUpPlan
-from coordinator.model import CronJobSpec, Monotonic, WallMs
+from coordinator.model import Monotonic, WallMs
 
 
 @dataclass(slots=True)

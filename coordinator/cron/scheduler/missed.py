@@ -18,9 +18,10 @@ from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from coordinator.cron.model import CronJob, PassedTimes
 from coordinator.cron.schedule.parser import compile_schedule
 from coordinator.cron.scheduler.catch_up import Counts, share_one_record
-from coordinator.model import CronJob, PassedTimes, WallMs
+from coordinator.model import WallMs
 from coordinator.model.errors import InvalidRequest
 
 PASSED_RECORDS_MAX = 20

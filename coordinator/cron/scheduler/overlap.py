@@ -31,8 +31,8 @@ import enum
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from coordinator.cron.model import CronJobSpec, Launch, LaunchState, OverlapPolicy
 from coordinator.cron.schedule.parser import format_wall
-from coordinator.model import CronJobSpec, Launch, LaunchState, OverlapPolicy
 
 
 class Verdict(enum.Enum):

@@ -11,9 +11,10 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
+from coordinator.cron.model import Launch
 from coordinator.cron.scheduler.overlap import is_only_late, is_paced
 from coordinator.machine.state import State
-from coordinator.model import Launch, Monotonic, WallMs
+from coordinator.model import Monotonic, WallMs
 
 ON_TIME_MS = 5_000
 """What is not later starts at once. A failover takes one to two seconds, with an election that fails three: that is no

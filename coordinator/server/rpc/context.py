@@ -16,7 +16,7 @@ from grpc import aio
 
 from coordinator.api.v1 import cluster_pb2, command_pb2
 from coordinator.config.settings import ClusterConfig, MasterSettings
-from coordinator.cron.batches import batches, results_of
+from coordinator.control.batches import batches, results_of
 from coordinator.machine.state import State
 from coordinator.model import NEVER_MS, Clock, WallMs
 from coordinator.model.errors import (

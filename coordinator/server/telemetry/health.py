@@ -16,8 +16,9 @@ from typing import Any
 import psutil
 
 from coordinator import __version__
+from coordinator.cron.model import LaunchState
 from coordinator.machine.state import State
-from coordinator.model import LaunchState, WallMs
+from coordinator.model import WallMs
 from coordinator.raft import RaftStatus
 
 _BAD_ENDS = (LaunchState.FAILED, LaunchState.TIMED_OUT, LaunchState.LOST, LaunchState.MISSED)

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, assert_never
 
 from coordinator.api.v1 import command_pb2, session_pb2
 from coordinator.control import interface
+from coordinator.control.batches import batches, results_of
 from coordinator.control.leader import LeaderControl
-from coordinator.cron.batches import batches, results_of
 from coordinator.machine.state import Transition
 from coordinator.model import Monotonic
 from coordinator.model.errors import CoordinatorError

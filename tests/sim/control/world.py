@@ -18,7 +18,7 @@ from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.config.settings import ClusterConfig
 from coordinator.control import interface
 from coordinator.control.leader import LeaderControl
-from coordinator.machine.codec import job_spec_to_proto, launch_to_proto
+from coordinator.cron.codec import job_spec_to_proto, launch_to_proto
 from coordinator.machine.machine import apply
 from coordinator.machine.state import State
 from coordinator.machine.validate import validate, validate_step

@@ -8,9 +8,11 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from coordinator.api.v1 import command_pb2, types_pb2
+from coordinator.cron.codec import job_spec_to_proto
 from coordinator.cron.launches.job_workers import serving_workers
-from coordinator.machine.codec import job_spec_to_proto, settings_to_proto
-from coordinator.model import CronJobSpec, NodeState
+from coordinator.cron.model import CronJobSpec
+from coordinator.machine.codec import settings_to_proto
+from coordinator.model import NodeState
 from tests.sim.cron.jobs import EDITS, SLICE_S, draw_policies
 from tests.sim.cron.net import DOWN, UP
 from tests.sim.cron.worker import Promises, Worker

@@ -18,10 +18,11 @@ from coordinator.control.assignment import AssignmentIndex, build_assignment
 from coordinator.control.membership import Membership
 from coordinator.control.proposals import Proposals
 from coordinator.control.shards.reports import LossWishes, Reports
+from coordinator.cron.codec import job_spec_to_proto
+from coordinator.cron.model import CronJobSpec
 from coordinator.cron.scheduler.controller import CronControl
-from coordinator.machine.codec import job_spec_to_proto
 from coordinator.machine.state import JobChanged, NodeChanged, SettingsChanged, State
-from coordinator.model import CronJobSpec, Monotonic, WallMs
+from coordinator.model import Monotonic, WallMs
 from coordinator.model.errors import NoLeader, OutcomeUnknown
 from coordinator.placement.planner import Planner
 from tests.sim.cron.time import Alarm

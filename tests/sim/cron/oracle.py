@@ -38,9 +38,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from coordinator.api.v1 import command_pb2
-from coordinator.cron.scheduler.commit_ahead import TOGETHER_MS
-from coordinator.machine.state import LaunchChanged, NodeChanged, State, Transition
-from coordinator.model import (
+from coordinator.cron.model import (
     CatchUpPolicy,
     CronJobSpec,
     Launch,
@@ -48,8 +46,10 @@ from coordinator.model import (
     LaunchTrigger,
     OverlapPolicy,
     RetryPolicy,
-    WallMs,
 )
+from coordinator.cron.scheduler.commit_ahead import TOGETHER_MS
+from coordinator.machine.state import LaunchChanged, NodeChanged, State, Transition
+from coordinator.model import WallMs
 from tests.sim.cron.calendar import Calendar
 from tests.sim.cron.jobs import SLICE_S
 

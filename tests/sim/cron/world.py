@@ -20,12 +20,13 @@ from dataclasses import dataclass
 from functools import partial
 
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
+from coordinator.cron.codec import job_spec_to_proto
+from coordinator.cron.model import CronJobSpec
 from coordinator.cron.scheduler import controller as cron_control
-from coordinator.machine.codec import job_spec_to_proto
 from coordinator.machine.machine import apply
 from coordinator.machine.state import State, Transition
 from coordinator.machine.validate import validate
-from coordinator.model import CronJobSpec, NodeState, WallMs
+from coordinator.model import NodeState, WallMs
 from tests.sim.cron.jobs import SLICE_S, SLICES, YEAR_FROM_MS, jobs_of, load_config
 from tests.sim.cron.leader import Flight, Leader
 from tests.sim.cron.net import Network

@@ -33,8 +33,8 @@ from coordinator.config.settings import (
     MasterSettings,
     WorkerSettings,
 )
+from coordinator.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
 from coordinator.dev.local_cluster import make_config
-from coordinator.model import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
 from coordinator.model.errors import ConfigError
 
 REFERENCE = Path(__file__).resolve().parents[3] / "cluster.toml"

@@ -36,8 +36,8 @@ from coordinator.config.loader import render
 from coordinator.config.settings import ClusterConfig, CronSettings
 from coordinator.cron.cli.formatting import jobs_text, launches_table
 from coordinator.cron.cli.job_file import jobs_of, load_jobs
-from coordinator.machine.codec import job_spec_to_proto
-from coordinator.model import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
+from coordinator.cron.codec import job_spec_to_proto
+from coordinator.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
 from coordinator.model.errors import ConfigError
 from coordinator.security.certificates import Role
 from coordinator.security.provision import ensure

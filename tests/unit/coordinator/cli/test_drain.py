@@ -13,8 +13,8 @@ from coordinator.cli.drain import LOOK_EVERY_S, SETTLE_S, Emptying
 from coordinator.cli.formatting import local_time
 from coordinator.cli.nodes import nodes_table
 from coordinator.cli.session import Session
-from coordinator.machine.codec import job_spec_to_proto
-from coordinator.model import CronJobSpec, RetryPolicy
+from coordinator.cron.codec import job_spec_to_proto
+from coordinator.cron.model import CronJobSpec, RetryPolicy
 from tools.dev import node_leave
 from tools.dev.node_place import NodeError
 

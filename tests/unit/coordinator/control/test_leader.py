@@ -26,9 +26,10 @@ from coordinator.control.interface import (
     queue,
 )
 from coordinator.control.leader import MOVES_PAUSE_S_MIN, PAUSE_S_MIN, LeaderControl
+from coordinator.cron.model import CronJobSpec
 from coordinator.cron.scheduler.controller import REPORT_GATHER_S
 from coordinator.machine.state import NodeChanged, State
-from coordinator.model import CronJobSpec, Node, NodeState
+from coordinator.model import Node, NodeState
 from coordinator.model.errors import NoLeader
 from tests.support.control_driver import ControlDriver, heartbeat, hello, only, operations, welcomes
 from tests.support.machine_driver import MachineDriver

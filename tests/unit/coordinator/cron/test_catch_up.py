@@ -11,13 +11,14 @@ import pytest
 
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.control.timers import Moment
+from coordinator.cron.codec import job_spec_to_proto
+from coordinator.cron.model import CatchUpPolicy, CronJobSpec, Launch, LaunchState, OverlapPolicy
 from coordinator.cron.schedule.calendar import CronCalendar
 from coordinator.cron.schedule.parser import Every, compile_schedule
 from coordinator.cron.scheduler.catch_up import Counts, make_plan
 from coordinator.cron.scheduler.catch_up_plans import TIMES_PER_TURN
 from coordinator.cron.scheduler.slots import Slots
-from coordinator.machine.codec import job_spec_to_proto
-from coordinator.model import CatchUpPolicy, CronJobSpec, Launch, LaunchState, Monotonic, OverlapPolicy, WallMs
+from coordinator.model import Monotonic, WallMs
 from tests.support.cron_harness import START_MS, CronHarness
 
 ONE_AT_A_TIME = (OverlapPolicy.SKIP, OverlapPolicy.QUEUE, OverlapPolicy.CANCEL_PREVIOUS)

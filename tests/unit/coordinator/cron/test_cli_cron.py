@@ -15,8 +15,8 @@ from coordinator.cli.times import MOMENT
 from coordinator.cron.cli import formatting
 from coordinator.cron.cli.apply import applied_text
 from coordinator.cron.cli.formatting import job_text, jobs_text, launches_table, next_times_text
-from coordinator.machine.codec import job_spec_to_proto
-from coordinator.model import CronJobSpec
+from coordinator.cron.codec import job_spec_to_proto
+from coordinator.cron.model import CronJobSpec
 
 NOW_MS = 1_711_825_200_000
 """2024-03-30T19:00:00Z: the night before clocks go forward in Europe."""

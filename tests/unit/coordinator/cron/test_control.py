@@ -9,7 +9,7 @@ import pytest
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.control.interface import ProposalEnded, SendLaunch
 from coordinator.cron.launches.tracker import RETRY_S
-from coordinator.model import CatchUpPolicy, CronJobSpec, LaunchState, OverlapPolicy, RetryPolicy
+from coordinator.cron.model import CatchUpPolicy, CronJobSpec, LaunchState, OverlapPolicy, RetryPolicy
 from tests.support.cron_harness import START_MS, CronHarness, every_second, report_of
 
 MINUTELY = CronJobSpec(id="minutely", schedule="* * * * *", command=("true",))

@@ -7,10 +7,11 @@ from dataclasses import replace
 import pytest
 
 from coordinator.api.v1 import command_pb2
+from coordinator.cron.codec import job_spec_to_proto
 from coordinator.cron.launches.open_launches import StarvedLaunches, most_urgent_first
 from coordinator.cron.launches.worker_slots import SLOTS_ASSUMED, WorkerSlots
-from coordinator.machine.codec import job_spec_to_proto
-from coordinator.model import CronJobSpec, LaunchState, OverlapPolicy, RetryPolicy, WallMs
+from coordinator.cron.model import CronJobSpec, LaunchState, OverlapPolicy, RetryPolicy
+from coordinator.model import WallMs
 from tests.support.cron_harness import CronHarness, report_of
 from tests.unit.coordinator.cron.test_retries import attempts, minutely, ordered
 

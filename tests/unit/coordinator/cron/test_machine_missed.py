@@ -7,11 +7,12 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1 import command_pb2, types_pb2
-from coordinator.machine.codec import job_spec_from_proto, job_to_proto
-from coordinator.machine.launches import RECORDS_MAX
-from coordinator.machine.passed import PASSED_MAX
+from coordinator.cron.codec import job_spec_from_proto, job_to_proto
+from coordinator.cron.machine.launches import RECORDS_MAX
+from coordinator.cron.machine.passed import PASSED_MAX
+from coordinator.cron.model import CronJob, LaunchState, PassedTimes
 from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
-from coordinator.model import CronJob, LaunchState, PassedTimes, WallMs
+from coordinator.model import WallMs
 from tests.support.machine_driver import MachineDriver
 
 MINUTELY, OTHER = "* * * * *", "*/2 * * * *"

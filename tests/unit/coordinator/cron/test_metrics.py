@@ -8,9 +8,10 @@ from prometheus_client import CollectorRegistry
 
 from coordinator.api.v1 import command_pb2
 from coordinator.cron.metrics import CronMetrics
+from coordinator.cron.model import Launch, LaunchAttempt, LaunchState, LaunchTrigger
 from coordinator.machine.snapshot import launch_counts
 from coordinator.machine.state import LaunchChanged, State, Transition
-from coordinator.model import Launch, LaunchAttempt, LaunchState, LaunchTrigger, WallMs
+from coordinator.model import WallMs
 
 DUE_MS = WallMs(1_700_000_000_000)
 

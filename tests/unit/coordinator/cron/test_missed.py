@@ -7,10 +7,11 @@ from dataclasses import replace
 import pytest
 
 from coordinator.api.v1 import command_pb2, types_pb2
+from coordinator.cron.codec import job_spec_to_proto
+from coordinator.cron.model import CatchUpPolicy, CronJob, CronJobSpec, LaunchState, OverlapPolicy, PassedTimes
 from coordinator.cron.scheduler.catch_up import MISSED_COUNT_MAX
 from coordinator.cron.scheduler.missed import JOBS_AT_ONCE, PASSED_RECORDS_MAX, TIMES_PER_STEP, records_of
-from coordinator.machine.codec import job_spec_to_proto
-from coordinator.model import CatchUpPolicy, CronJob, CronJobSpec, LaunchState, OverlapPolicy, PassedTimes, WallMs
+from coordinator.model import WallMs
 from tests.support.cron_harness import START_MS, CronHarness, every_second
 
 WEEK_S = 7 * 86_400

@@ -7,7 +7,8 @@ import pytest
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.control.interface import StopLaunch
 from coordinator.cron.launches.retries import pause_ms
-from coordinator.model import CronJobSpec, Launch, LaunchState, OverlapPolicy, RetryPolicy, WallMs
+from coordinator.cron.model import CronJobSpec, Launch, LaunchState, OverlapPolicy, RetryPolicy
+from coordinator.model import WallMs
 from tests.support.cron_harness import START_MS, CronHarness, report_of
 
 

@@ -11,10 +11,11 @@ import pytest
 from coordinator.api.v1 import cluster_pb2, command_pb2, cron_pb2, types_pb2
 from coordinator.config.settings import ClusterConfig, CronSettings
 from coordinator.cron import service as cron
+from coordinator.cron.model import CronJobSpec
 from coordinator.cron.service import CronService
 from coordinator.machine.machine import apply
 from coordinator.machine.state import State
-from coordinator.model import CronJobSpec, ManualClock, WallMs
+from coordinator.model import ManualClock, WallMs
 from coordinator.model.errors import InvalidRequest, OutcomeUnknown, RefusalReason, Refused
 from coordinator.server.rpc.context import Call
 from tests.support.cron_harness import START_MS, CronHarness

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordinator.api.v1 import command_pb2, types_pb2
-from coordinator.cron.batches import ENTRY_COMMANDS_MAX, batches, results_of
+from coordinator.control.batches import ENTRY_COMMANDS_MAX, batches, results_of
 from coordinator.machine.machine import BATCH_COMMANDS_MAX, apply
 from coordinator.machine.snapshot import encode_snapshot
 from coordinator.machine.state import Change, State

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1 import command_pb2, types_pb2
+from coordinator.cron.model import LaunchState
 from coordinator.machine.draft import LAUNCHES_FORGOTTEN_AT_ONCE_MAX, Draft
 from coordinator.machine.machine import (
     FORGOTTEN_AT_ONCE_MAX,
@@ -20,7 +21,7 @@ from coordinator.machine.machine import (
 )
 from coordinator.machine.state import State
 from coordinator.machine.validate import validate
-from coordinator.model import LaunchState, MovePhase, NodeState, WallMs
+from coordinator.model import MovePhase, NodeState, WallMs
 from tests.support.machine_driver import START_MS, MachineDriver
 
 BALANCE = types_pb2.MOVE_KIND_BALANCE

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.v1 import command_pb2, snapshot_pb2
+from coordinator.cron.model import LaunchState
 from coordinator.machine import snapshot
 from coordinator.machine.snapshot import FORMAT_VERSION, PIECE_ITEMS, _pieces, decode_snapshot, encode_snapshot
 from coordinator.machine.validate import validate
-from coordinator.model import LaunchState
 from coordinator.model.errors import Damaged
 from tests.unit.coordinator.machine.test_machine import BALANCE, cluster, commit, job
 

@@ -6,7 +6,8 @@ from collections import Counter
 from dataclasses import replace
 
 from coordinator.config.settings import PlacementSettings
-from coordinator.model import CronJob, CronJobSpec, Node, NodeState
+from coordinator.cron.model import CronJob, CronJobSpec
+from coordinator.model import Node, NodeState
 from coordinator.placement import Planner
 from tests.support.placement_cluster import NOW_MS, cluster, named, with_job_decisions, with_jobs, with_node, worker
 

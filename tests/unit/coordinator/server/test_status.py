@@ -9,8 +9,9 @@ from immutables import Map
 from coordinator.api.v1 import cluster_pb2, session_pb2
 from coordinator.control.shards.replicas import LostCopy
 from coordinator.control.shards.stats import DamagedCopy
+from coordinator.cron.model import CronJob, CronJobSpec
 from coordinator.machine.state import State
-from coordinator.model import ClusterSettings, CronJob, CronJobSpec, Node, NodeState, Shard, WallMs
+from coordinator.model import ClusterSettings, Node, NodeState, Shard, WallMs
 from coordinator.server.telemetry.status import Surroundings, fill_status, problems
 
 NOW = WallMs(1_700_000_060_000)

@@ -16,8 +16,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from coordinator.cron.model import CronJob, PassedTimes
 from coordinator.machine.draft import Draft
-from coordinator.model import CronJob, PassedTimes, WallMs
+from coordinator.model import WallMs
 
 JOB_PAUSED = "the job was paused"
 ALL_PAUSED = "all jobs were paused"

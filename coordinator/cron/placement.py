@@ -19,8 +19,9 @@ from collections import Counter
 from collections.abc import Callable
 
 from coordinator.config.settings import PlacementSettings
+from coordinator.cron.model import CronJob
 from coordinator.machine.state import State
-from coordinator.model import CronJob, Node, NodeState
+from coordinator.model import Node, NodeState
 from coordinator.placement.board import RingOf, is_drained, member_of
 from coordinator.placement.ring import Ring, name_position
 from coordinator.placement.shares import band_around, fill

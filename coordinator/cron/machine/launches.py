@@ -34,9 +34,10 @@ from dataclasses import replace
 from itertools import pairwise
 
 from coordinator.api.v1 import command_pb2
+from coordinator.cron.machine.passed import move_watermark, why_paused
+from coordinator.cron.model import CronJob, Launch, LaunchAttempt, LaunchState, LaunchTrigger
 from coordinator.machine.draft import Draft
-from coordinator.machine.passed import move_watermark, why_paused
-from coordinator.model import CronJob, Launch, LaunchAttempt, LaunchState, LaunchTrigger, WallMs
+from coordinator.model import WallMs
 from coordinator.model.errors import RefusalReason, Refused
 
 OUTPUT_BYTES_MAX = 64 * 1024

@@ -11,12 +11,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 from coordinator.api.v1 import command_pb2
-from coordinator.machine.codec import job_spec_from_proto
+from coordinator.cron.codec import job_spec_from_proto
+from coordinator.cron.machine.launches import drop_unbegun
+from coordinator.cron.machine.passed import JOB_PAUSED, pass_over, why_not_launched
+from coordinator.cron.model import CronJob, CronJobSpec
 from coordinator.machine.draft import Draft
-from coordinator.machine.launches import drop_unbegun
 from coordinator.machine.nodes import check_name
-from coordinator.machine.passed import JOB_PAUSED, pass_over, why_not_launched
-from coordinator.model import CronJob, CronJobSpec
 from coordinator.model.errors import RefusalReason, Refused
 
 

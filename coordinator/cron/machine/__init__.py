@@ -1,0 +1,1 @@
+"""Cron's part of the replicated state machine: tables, command handlers and invariants. Pure."""
