@@ -82,7 +82,8 @@ class Findings:
 
     def named(self, path: Path, value: object) -> str:
         """`key = value`, the value hidden where it is a secret, with a remark where the file does not say it."""
-        text = f"{dotted(path)} = {'(hidden)' if path in SECRETS else show(value)}"
+        is_secret = path in SECRETS or "environment" in path
+        text = f"{dotted(path)} = {'(hidden)' if is_secret else show(value)}"
         return text if path in self._lines or not self._source else f"{text} (the default)"
 
     def named_at(self, path: Path, value: object) -> str:

@@ -8,7 +8,7 @@ from coordinator.config.diagnostics import Findings, dotted, show
 from coordinator.config.fields import PYTHON_PATTERN, check_fields, check_id
 from coordinator.config.settings import ClusterConfig
 from coordinator.config.toml_lines import Path
-from coordinator.cron.model import CronJobSpec
+from coordinator.cron.model import REDACTED, CronJobSpec
 from coordinator.cron.schedule.parser import schedule_fault, zone_fault
 
 
@@ -22,6 +22,11 @@ def check_job_spec(spec: CronJobSpec) -> list[str]:
 def check_jobs(findings: Findings, config: ClusterConfig) -> None:
     """The jobs of the configuration; faults go to `findings`."""
     check_job_list(findings, ("cron", "jobs"), config.cron.jobs)
+    for index, job in enumerate(config.cron.jobs):
+        for name, value in job.environment:
+            if value == REDACTED:
+                place = ("cron", "jobs", index, "environment", name)
+                findings.refuse(place, f"{dotted(place)} is the marker {REDACTED}; set the real value")
 
 
 def check_job_list(findings: Findings, path: Path, jobs: Sequence[CronJobSpec]) -> None:
@@ -51,7 +56,7 @@ def _check_job(findings: Findings, base: Path, job: CronJobSpec) -> None:
     place = (*base, "time_zone")
     if findings.is_sound(place) and (fault := zone_fault(job.time_zone)):
         findings.refuse(place, f"{findings.named(place, job.time_zone)} {fault}")
-    command, python, environment = (*base, "command"), (*base, "python"), (*base, "environment")
+    command, python = (*base, "command"), (*base, "python")
     if findings.is_sound(command, python):
         if bool(job.command) == bool(job.python):
             fault = "both command and python" if job.command else "neither command nor python"
@@ -77,9 +82,19 @@ def _check_job(findings: Findings, base: Path, job: CronJobSpec) -> None:
     for name in ("working_directory", "user"):
         if findings.is_sound((*base, name)) and "\0" in (value := getattr(job, name)):
             findings.refuse((*base, name), f"{findings.named((*base, name), value)} has a NUL; leave it out")
-    if findings.is_sound(environment):
-        for name, value in job.environment:
+    _check_variables(findings, base, job)
+
+
+def _check_variables(findings: Findings, base: Path, job: CronJobSpec) -> None:
+    """Check that each environment variable has a valid name and one source. Messages never include values."""
+    sources: dict[str, str] = {}
+    for key in ("environment", "secret_files", "secret_variables"):
+        place = (*base, key)
+        for name, value in getattr(job, key):
+            variable = dotted((*place, name))
             if not name or "=" in name or "\0" in name + value:
-                findings.refuse(
-                    environment, f"{dotted((*environment, name))} cannot be a variable; use a name without = and NUL"
-                )
+                findings.refuse(place, f"{variable} cannot be a variable; use a name without = and NUL")
+            elif sources.setdefault(name, key) != key:
+                findings.refuse(place, f"{variable} is also set in {sources[name]}; remove one of them")
+            elif not value and key != "environment":
+                findings.refuse(place, f"{variable} is empty; name the file or variable on the worker")

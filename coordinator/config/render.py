@@ -16,7 +16,7 @@ from coordinator.cron.model import CronJobSpec
 
 HIDDEN_FIELDS = ("id",)
 """Of masters and workers: the name of the table says it."""
-TABLE_FIELDS = ("labels", "environment", "required_labels")
+TABLE_FIELDS = ("labels", "environment", "secret_files", "secret_variables", "required_labels")
 """Pairs of name and value, which the file holds as a table."""
 _JOB_FIELDS = tuple(field.name for field in dataclasses.fields(CronJobSpec))
 PRIORITY_OF_CLASS = {number: name for name, number in reversed(PRIORITY_NAMES.items())}

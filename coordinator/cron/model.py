@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from coordinator.model.clock import NEVER_MS, WallMs
 from coordinator.model.keys import key_hash
+
+REDACTED = "<redacted>"
+"""Replaces the values of a job's environment in API responses. Invariant: never stored as a value."""
 
 
 class OverlapPolicy(enum.Enum):
@@ -75,7 +78,9 @@ class CronJobSpec:
     priority_class: int = 5
     command: tuple[str, ...] = ()
     python: str = ""
-    environment: tuple[tuple[str, str], ...] = ()
+    environment: tuple[tuple[str, str], ...] = field(default=(), repr=False)
+    secret_files: tuple[tuple[str, str], ...] = ()
+    secret_variables: tuple[tuple[str, str], ...] = ()
     timeout_s: float = 300.0
     working_directory: str = ""
     user: str = ""
@@ -168,7 +173,7 @@ class Launch:
     started_ms: WallMs = NEVER_MS
     finished_ms: WallMs = NEVER_MS
     exit_status: int = 0
-    output: bytes = b""
+    output: bytes = field(default=b"", repr=False)
     cause: str = ""
     due_ms: WallMs = NEVER_MS
     not_before_ms: WallMs = NEVER_MS

@@ -517,8 +517,11 @@ class ListLaunchesResponse(_message.Message):
 
     LAUNCHES_FIELD_NUMBER: _builtins.int
     WITHOUT_OUTPUT_FIELD_NUMBER: _builtins.int
+    OUTPUT_REDACTED_FIELD_NUMBER: _builtins.int
     without_output: _builtins.int
     """So many of them, the last ones, come without their outputs: those before them have about 8 MiB, and no more fits."""
+    output_redacted: _builtins.bool
+    """True if all output was omitted because the caller's role may not read it."""
     @_builtins.property
     def launches(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Launch]:
         """The latest scheduled time first."""
@@ -528,10 +531,11 @@ class ListLaunchesResponse(_message.Message):
         *,
         launches: _abc.Iterable[_types_pb2.Launch] | None = ...,
         without_output: _builtins.int = ...,
+        output_redacted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["launches", b"launches", "without_output", b"without_output"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["launches", b"launches", "output_redacted", b"output_redacted", "without_output", b"without_output"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

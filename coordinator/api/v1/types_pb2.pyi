@@ -643,6 +643,46 @@ class CronJobSpec(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class SecretFilesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class SecretVariablesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     SCHEDULE_FIELD_NUMBER: _builtins.int
     TIME_ZONE_FIELD_NUMBER: _builtins.int
@@ -669,6 +709,8 @@ class CronJobSpec(_message.Message):
     MEMORY_BYTES_MAX_FIELD_NUMBER: _builtins.int
     PROCESSOR_S_MAX_FIELD_NUMBER: _builtins.int
     OPEN_FILES_MAX_FIELD_NUMBER: _builtins.int
+    SECRET_FILES_FIELD_NUMBER: _builtins.int
+    SECRET_VARIABLES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique name, for example "loop_01"."""
     schedule: _builtins.str
@@ -728,11 +770,19 @@ class CronJobSpec(_message.Message):
 
     @_builtins.property
     def environment(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """Extra environment of the run."""
+        """Extra environment variables. CronService returns every value as "<redacted>"; applying that marker keeps the stored value."""
 
     @_builtins.property
     def required_labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Labels that a worker must have to own, back up or run the job."""
+
+    @_builtins.property
+    def secret_files(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Environment variables read from files on the worker when a run starts: variable name to path."""
+
+    @_builtins.property
+    def secret_variables(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Environment variables copied from the worker's environment: variable name to the name of the worker's variable."""
 
     def __init__(
         self,
@@ -763,10 +813,12 @@ class CronJobSpec(_message.Message):
         memory_bytes_max: _builtins.int = ...,
         processor_s_max: _builtins.float = ...,
         open_files_max: _builtins.int = ...,
+        secret_files: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        secret_variables: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts_max", b"attempts_max", "catch_up", b"catch_up", "catch_up_limit", b"catch_up_limit", "catch_up_window_s", b"catch_up_window_s", "command", b"command", "description", b"description", "environment", b"environment", "id", b"id", "jitter_s", b"jitter_s", "memory_bytes_max", b"memory_bytes_max", "open_files_max", b"open_files_max", "overlap", b"overlap", "overlap_limit", b"overlap_limit", "priority_class", b"priority_class", "processor_s_max", b"processor_s_max", "python", b"python", "required_labels", b"required_labels", "retry", b"retry", "retry_backoff_s", b"retry_backoff_s", "retry_backoff_s_max", b"retry_backoff_s_max", "schedule", b"schedule", "start_deadline_s", b"start_deadline_s", "time_zone", b"time_zone", "timeout_s", b"timeout_s", "user", b"user", "working_directory", b"working_directory"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts_max", b"attempts_max", "catch_up", b"catch_up", "catch_up_limit", b"catch_up_limit", "catch_up_window_s", b"catch_up_window_s", "command", b"command", "description", b"description", "environment", b"environment", "id", b"id", "jitter_s", b"jitter_s", "memory_bytes_max", b"memory_bytes_max", "open_files_max", b"open_files_max", "overlap", b"overlap", "overlap_limit", b"overlap_limit", "priority_class", b"priority_class", "processor_s_max", b"processor_s_max", "python", b"python", "required_labels", b"required_labels", "retry", b"retry", "retry_backoff_s", b"retry_backoff_s", "retry_backoff_s_max", b"retry_backoff_s_max", "schedule", b"schedule", "secret_files", b"secret_files", "secret_variables", b"secret_variables", "start_deadline_s", b"start_deadline_s", "time_zone", b"time_zone", "timeout_s", b"timeout_s", "user", b"user", "working_directory", b"working_directory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
