@@ -12,11 +12,13 @@ from coordinator.cli.formatting import local_time
 from coordinator.cli.session import Command, Session, pass_session
 from coordinator.cli.structure import to_plain
 from coordinator.cli.table import WIDTH, paragraph
+from coordinator.features import FEATURES
 
 INDENT = "    "
 HEAD_MAX = 60
 LATEST = 50
-KINDS = ("cluster", "cron", "launch", "master", "move", "node", "settings", "shard")
+_CORE_KINDS = ("cluster", "master", "move", "node", "settings", "shard")
+KINDS = sorted({*_CORE_KINDS, *(kind for feature in FEATURES for kind in feature.event_kinds)})
 
 
 def event_text(event: types_pb2.Event) -> str:

@@ -1,0 +1,58 @@
+"""The static list of features. See "How to add a feature" in README.md.
+
+A feature is one package that contributes a part to each layer it needs. Parts are named as "module:attribute" and
+imported on first use. Core packages therefore have no import of a feature, and a process loads only the layers that it
+runs. Keep this module free of project imports: `clusterctl --help` reads it.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import Any, Literal, NamedTuple
+
+
+class CliCommand(NamedTuple):
+    """A top-level `clusterctl` command or group."""
+
+    name: str
+    target: str
+    """The click command, as "module:attribute"."""
+    summary: str
+    """Its line in `clusterctl --help`."""
+
+
+class Feature(NamedTuple):
+    """Where the parts of one feature are. Every part is optional."""
+
+    name: str
+    machine: str = ""
+    """A `MachinePart`: replicated tables and command handlers."""
+    control: str = ""
+    """A `ControlPart`: controllers that run on the leader."""
+    server: str = ""
+    """A `ServerPart`: gRPC services, metrics and status."""
+    roles: str = ""
+    """A mapping from full gRPC method name to the roles that may call it."""
+    commands: tuple[CliCommand, ...] = ()
+    event_kinds: tuple[str, ...] = ()
+    """The kinds that the feature writes to the event log."""
+
+
+FEATURES: tuple[Feature, ...] = (
+    Feature(
+        "cron",
+        commands=(CliCommand("cron", "coordinator.cron.cli.commands:cron", "Manage cron jobs and their launches."),),
+        event_kinds=("cron", "launch"),
+    ),
+)
+
+
+def resolve(target: str) -> Any:
+    """Import and return the object named by "module:attribute"."""
+    module, _, attribute = target.partition(":")
+    return getattr(import_module(module), attribute)
+
+
+def load_parts(layer: Literal["machine", "control", "server", "roles"]) -> tuple[Any, ...]:
+    """Import every feature's part for one layer, in list order."""
+    return tuple(resolve(target) for feature in FEATURES if (target := getattr(feature, layer)))
