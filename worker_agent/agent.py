@@ -33,7 +33,7 @@ from coordinator.config.settings import ClusterConfig, WorkerSettings
 from coordinator.discovery import make_discovery
 from coordinator.discovery.interface import Discovery, Registration
 from coordinator.model import NEVER_MS, Clock, SystemClock
-from coordinator.runtime.files import read_if_there
+from coordinator.runtime.files import read_if_exists
 from coordinator.runtime.http import HttpServer, join_address, split_address
 from coordinator.runtime.lock import DirectoryLock
 from coordinator.runtime.threads import in_thread
@@ -173,7 +173,7 @@ class WorkerAgent:
         stack.push_async_callback(self._driver.close)
 
     def _read_assignment(self) -> Stored | None:
-        content = read_if_there(self._assignment_path)
+        content = read_if_exists(self._assignment_path)
         return None if content is None else decode(content, str(self._assignment_path))
 
     def _join(self, discovery: Discovery, stored: Stored | None, credentials: Credentials | None) -> types_pb2.Node:

@@ -94,7 +94,7 @@ def take_backup(client: ClusterClient, path: Path) -> Backup:
 def make_backup(directory: Path, path: Path) -> Backup:
     """Makes a backup of what a stopped master has on disk, which stays as it is. Raises as `take_backup`."""
     from coordinator.raft.storage.files import ADVICE
-    from coordinator.raft.storage.recovery import read_survivor
+    from coordinator.raft.storage.recovery import recover_state
     from coordinator.raft.storage.vote import VOTE_NAME
     from coordinator.runtime.lock import DirectoryLocked
 
@@ -105,7 +105,7 @@ def make_backup(directory: Path, path: Path) -> Backup:
         with tempfile.TemporaryDirectory(prefix=f".{path.name}.", dir=path.parent) as scratch:
             _copy_stopped(directory, copy := Path(scratch) / directory.name)
             try:
-                found = read_survivor(copy)
+                found = recover_state(copy)
             except Damaged as error:
                 what = str(error).removesuffix(f"; {ADVICE}").replace(str(copy), str(directory))
                 raise Damaged(f"{what}; take another master's disk, or an earlier backup") from None
@@ -143,7 +143,7 @@ def _copy_stopped(directory: Path, copy: Path) -> None:
 
 
 def _write_backup(parts: Iterable[bytes], check: Callable[[Backup], None], path: Path) -> Backup:
-    from coordinator.raft.storage.files import sync_directory
+    from coordinator.runtime.files import sync_directory
 
     temporary = path.with_name(f".{path.name}.{os.getpid()}.tmp")
     try:
@@ -246,7 +246,7 @@ def restore(
       clusterctl restore state.backup --config cluster.toml --id m1
       clusterctl restore state.backup --config cluster.toml --id m2 --cluster-id ID
     """
-    from coordinator.raft.storage.restore import require_empty, write_master
+    from coordinator.raft.storage.restore import require_empty, restore_data_directory
 
     path = config_path or session.found_config()
     if path is None:
@@ -268,7 +268,7 @@ def restore(
         for directory in directories.values():
             require_empty(directory)
         for master_id, directory in directories.items():
-            write_master(directory, f"{config.name}/{master_id}", masters, state, restored_term(made))
+            restore_data_directory(directory, f"{config.name}/{master_id}", masters, state, restored_term(made))
     except OSError as error:
         raise CoordinatorError(f"{error.filename or directory} cannot be written: {error.strerror or error}") from None
     left = [master_id for master_id in masters if master_id not in directories]

@@ -16,16 +16,16 @@ from coordinator.raft.protocol.consensus import Apply
 
 log = logging.getLogger(__name__)
 
-REST_S = 0.002
+ENCODE_PAUSE_S = 0.002
 
 
-def encode_gently(state: State) -> bytes:
+def encode_throttled(state: State) -> bytes:
     """The state's bytes, made in a thread beside the event loop, with a rest after every millisecond of work.
 
     uvloop takes the interpreter anew for every callback. A thread that computes lets go of it only when asked for 5 ms,
     or later on a busy machine, so a leader stood still for 0.2 to 0.5 s with hardly anything to compute itself.
     """
-    return encode_snapshot(state, pause=lambda: time.sleep(REST_S))
+    return encode_snapshot(state, pause=lambda: time.sleep(ENCODE_PAUSE_S))
 
 
 def _cluster_id(state: State) -> str:
@@ -41,7 +41,7 @@ class Machine:
     """The state machine that is replicated; tests bring their own. Of `State` this package reads only `index`."""
 
     apply: Apply = apply_bytes
-    encode: Callable[[State], bytes] = encode_gently
+    encode: Callable[[State], bytes] = encode_throttled
     decode: Callable[[bytes], State] = decode_snapshot
     cluster_id: Callable[[State], str] = _cluster_id
     """The cluster's identity in a state; empty before there is one."""
@@ -68,14 +68,14 @@ class RaftStatus:
 
 
 @dataclass(frozen=True, slots=True)
-class PeerStanding:
+class PeerProgress:
     """Another master, as this one sees it over their connection."""
 
     disk_id: str
     """Random name of its data directory."""
     is_learner: bool
     """True while that disk does not vote."""
-    is_founder: bool
+    is_initial_member: bool
     """True when it is the disk that this master saw, empty, when its own was founded, in the life of this process."""
     matched_index: int
     """At the leader: index up to which its log is known to be the leader's."""
@@ -92,7 +92,7 @@ class Listeners:
         """Tells of a transition."""
         _call(self.transition, transition)
 
-    def led(self, is_leader: bool, term: int) -> None:
+    def leadership_changed(self, is_leader: bool, term: int) -> None:
         """Tells that this master leads now, or no longer."""
         _call(self.leadership, is_leader, term)
 

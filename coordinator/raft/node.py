@@ -1,11 +1,11 @@
-"""RaftNode: what the rest of a master uses of the consensus. Runs on one event loop, without threads of its own.
+"""RaftNode: the interface between Raft and the rest of a master. Runs on one event loop.
 
     peers --frames--> PeerTransport --messages--> Consensus (PySyncObj) --entries--> machine
     callers --propose--> Proposals --payload--> Consensus
-    RaftNode --step--> Consensus, after each of these and by timer
+    RaftNode --step--> Consensus, after each of these and on a timer
 
-A step is scheduled once per turn of the event loop, however many frames and proposals came in that turn, so
-that they share one append. Listeners are called after the step, on the loop, with everything up to date.
+At most one step is scheduled per loop iteration, so the frames and proposals of an iteration share one append.
+Listeners run on the loop after the step and see up-to-date state. Only snapshot I/O uses another thread.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ import logging
 import random
 import time
 from collections.abc import Callable
+from concurrent.futures import Executor, ThreadPoolExecutor
+from dataclasses import dataclass
 from pathlib import Path
 
 from coordinator.api.v1 import command_pb2
@@ -23,17 +25,20 @@ from coordinator.config.settings import MasterSettings, RaftSettings
 from coordinator.machine.state import State, Transition
 from coordinator.model import Clock
 from coordinator.model.errors import ConfigError, NotLeader
-from coordinator.raft.interface import Listeners, Machine, PeerStanding, RaftStatus
-from coordinator.raft.parts import Makers, Parts, Setting, open_parts
+from coordinator.raft.interface import Listeners, Machine, PeerProgress, RaftStatus
 from coordinator.raft.protocol.batching import LINGER_S
 from coordinator.raft.protocol.consensus import Consensus
 from coordinator.raft.protocol.engine import now_s
 from coordinator.raft.protocol.entry import COMMAND_BYTES_LIMIT
-from coordinator.raft.protocol.leader_transfer import hand_over
+from coordinator.raft.protocol.leader_transfer import transfer_leadership
 from coordinator.raft.protocol.proposals import Proposals
-from coordinator.raft.stalls import Stalls
-from coordinator.raft.stats import RaftFigures
+from coordinator.raft.protocol.voter_identity import VoterIdentity
+from coordinator.raft.stalls import StallDetector
+from coordinator.raft.stats import RaftStats
 from coordinator.raft.storage.files import DiskFailed
+from coordinator.raft.storage.identity import Identity
+from coordinator.raft.storage.journal import Journal
+from coordinator.raft.storage.snapshot import SnapshotStore
 from coordinator.raft.transport.address import parse_address
 from coordinator.raft.transport.peers import PeerTransport
 from coordinator.security.credentials import Credentials
@@ -41,11 +46,38 @@ from coordinator.security.credentials import Credentials
 log = logging.getLogger(__name__)
 
 
+@dataclass(frozen=True, slots=True)
+class Components:
+    """The parts of a running node. They stay open until the consensus is closed and the executor is shut down."""
+
+    executor: Executor
+    """Runs snapshot I/O, one operation at a time."""
+    journal: Journal
+    voter_identity: VoterIdentity
+    consensus: Consensus
+
+
+def _executor(name: str) -> Executor:
+    return ThreadPoolExecutor(1, thread_name_prefix=name)
+
+
+@dataclass(frozen=True, slots=True)
+class Factories:
+    """Constructors of a node's components. The simulator substitutes its own disks, threads and faulty variants."""
+
+    executor: Callable[[str], Executor] = _executor
+    """Takes the thread name."""
+    identity: Callable[[Path], Identity] = Identity
+    snapshots: Callable[..., SnapshotStore] = SnapshotStore
+    journal: Callable[[Path, str], Journal] = Journal
+    consensus: Callable[..., Consensus] = Consensus
+
+
 class RaftNode:
     """One master's replica of the state machine.
 
-    After `start`, watch `fatal`: when it gets an exception (Damaged, ApplyFailed, DiskFailed), this master has
-    already stopped taking part, and the daemon must end with the exception's message.
+    After `start`, watch `fatal`. If it fails (Damaged, ApplyFailed, DiskFailed), the node has already stopped and the
+    daemon must exit with the exception's message.
     """
 
     def __init__(
@@ -60,18 +92,18 @@ class RaftNode:
         machine: Machine | None = None,
         rng: random.Random | None = None,
         credentials: Credentials | None = None,
-        makers: Makers | None = None,
+        factories: Factories | None = None,
     ) -> None:
-        """Raises ConfigError for what cannot work; reads its certificate, and touches neither log nor network.
+        """Validate the settings and load the certificate, without opening the log or any socket.
 
-        Without credentials it speaks plain text to its peers.
+        Without `credentials`, peer traffic is plaintext. Raises ConfigError for invalid settings.
         """
         addresses = {master.id: parse_address(master.id, master.peer_address) for master in masters}
         if self_id not in addresses:
             raise ConfigError([f"master {self_id!r} is not among the masters {', '.join(sorted(addresses))}"])
         if settings.command_bytes_max > COMMAND_BYTES_LIMIT:
             found = settings.command_bytes_max
-            raise ConfigError([f"raft.command_bytes_max is {found}, at most {COMMAND_BYTES_LIMIT} is possible"])
+            raise ConfigError([f"raft.command_bytes_max is {found}; the maximum is {COMMAND_BYTES_LIMIT}"])
         own = addresses.pop(self_id)
         self.self_id = self_id
         self._cluster_name = cluster_name
@@ -80,8 +112,8 @@ class RaftNode:
         self._clock = clock
         self._machine = machine or Machine()
         self._rng = rng or random.Random()
-        self._makers = makers or Makers()
-        # Silence for two election timeouts: by then an election has long begun where it was the leader.
+        self._factories = factories or Factories()
+        # Links time out after two election timeouts. If the silent peer was the leader, an election has begun by then.
         self._transport = PeerTransport(
             own,
             tuple(addresses.values()),
@@ -91,32 +123,34 @@ class RaftNode:
         )
         self._consensus: Consensus | None = None
         self._last_state = State()
-        self._parts: Parts | None = None
+        self._components: Components | None = None
         self._loop: asyncio.AbstractEventLoop
         self._fatal: asyncio.Future[None]
         self._timer: asyncio.TimerHandle | None = None
         self._closing: asyncio.Task[None] | None = None
         self._is_step_scheduled = False
-        self._is_gathering = False
-        self._stalls = Stalls(settings.append_period_s / 2, settings.election_timeout_s_min)
+        self._is_batching = False
+        self._stalls = StallDetector(settings.append_period_s / 2, settings.election_timeout_s_min)
         self._proposals = Proposals(self_id, settings, self._proposed)
         self._leadership_lost = asyncio.Event()
-        self._told_term: int | None = None
+        self._leader_term: int | None = None
         self._listeners = Listeners()
 
-    # Life
+    # Lifecycle
 
     async def start(self) -> None:
-        """Takes the peer port, loads what is on disk, joins the others.
+        """Bind the peer port, load the data directory and connect to the peers.
 
-        Raises ConfigError (the port cannot be had, or the disk is of a cluster of other masters), Damaged (what is on
-        disk cannot be trusted), DiskFailed.
+        Raises:
+            ConfigError: The port is unavailable, or the directory belongs to a different set of masters.
+            Damaged: The stored data is corrupt.
+            DiskFailed: The directory cannot be read or written.
         """
         self._loop = asyncio.get_running_loop()
         self._fatal = self._loop.create_future()
-        # Whoever does not watch it shall not be told at exit that nobody did.
+        # Suppress asyncio's "exception was never retrieved" warning.
         self._fatal.add_done_callback(lambda fatal: fatal.cancelled() or fatal.exception())
-        # The port comes first: a second daemon on the same directory fails before it touches a file.
+        # Bind first, so that a second daemon on the same directory fails before it touches a file.
         await self._transport.bind()
         try:
             self._load()
@@ -132,37 +166,52 @@ class RaftNode:
         self._tick()
 
     def _load(self) -> None:
-        setting = Setting(
-            transport=self._transport,
-            directory=self._directory,
-            name=f"{self._cluster_name}/{self.self_id}",
-            machine=self._machine,
-            settings=self._settings,
-            wall_ms=self._clock.wall_ms,
-            rng=self._rng,
-            on_snapshot=self._wake_from_thread,
-        )
-        self._parts = open_parts(setting, self._makers)
-        self._consensus = self._proposals.consensus = self._parts.consensus
+        """Open the data directory and build the components."""
+        directory, machine = self._directory, self._machine
+        directory.mkdir(parents=True, exist_ok=True)
+        identity = self._factories.identity(directory)
+        identity.set_masters([self.self_id, *self._transport.nodes])
+        executor = self._factories.executor(f"snapshot-{self.self_id}")
+        snapshots = self._factories.snapshots(directory, executor, machine.encode, machine.decode)
+        snapshots.on_written = self._wake_from_thread
+        voter_identity = VoterIdentity(self._transport, identity, machine, self._settings)
+        journal = self._factories.journal(directory, f"{self._cluster_name}/{self.self_id}")
+        try:
+            consensus = self._factories.consensus(
+                transport=self._transport,
+                journal=journal,
+                snapshots=snapshots,
+                apply=machine.apply,
+                settings=self._settings,
+                wall_ms=self._clock.wall_ms,
+                rng=self._rng,
+                membership=voter_identity.membership,
+            )
+            voter_identity.attach(consensus)
+        except BaseException:
+            journal.close()
+            raise
+        self._components = Components(executor, journal, voter_identity, consensus)
+        self._consensus = self._proposals.consensus = consensus
 
     async def stop(self) -> None:
-        """Leaves without a goodbye and closes everything; safe to call twice. What is in flight gets OutcomeUnknown."""
-        parts = self._parts
-        if self._consensus and parts:
-            # So that the next start notices when the disk loses anything meanwhile; without it the stop is as good.
+        """Shut down without notifying peers. Pending proposals fail with OutcomeUnknown. Idempotent."""
+        components = self._components
+        if self._consensus and components:
+            # Best effort: the mark lets the next start detect data lost while the master was down.
             with contextlib.suppress(OSError):
-                parts.journal.mark()
+                components.journal.mark()
         self._halt()
         await self._transport.close()
         if self._closing:
             await self._closing
         await self._proposals.close()
-        if parts:
-            # A snapshot that is being written ends first: the next process on this directory may write the same name.
-            await asyncio.to_thread(parts.executor.shutdown, cancel_futures=True)
+        if components:
+            # Wait for a snapshot in progress, because the next process may write to the same file.
+            await asyncio.to_thread(components.executor.shutdown, cancel_futures=True)
 
     def _halt(self) -> None:
-        """Stops taking part, at once."""
+        """Stop participating in Raft immediately."""
         consensus, self._consensus = self._consensus, None
         if self._timer:
             self._timer.cancel()
@@ -175,7 +224,7 @@ class RaftNode:
         if isinstance(error, OSError):
             error = DiskFailed(self._directory, error)
         if not self._fatal.done():
-            log.critical("%s: stopped taking part in the consensus: %s", self.self_id, error)
+            log.critical("%s: Raft node stopped: %s", self.self_id, error)
             self._fatal.set_exception(error)
             self._halt()
             self._closing = self._loop.create_task(self._transport.close())
@@ -184,22 +233,22 @@ class RaftNode:
 
     @property
     def state(self) -> State:
-        """The state after everything that this master has applied; the empty state before `start`."""
+        """The locally applied state. Empty before `start`."""
         return self._consensus.state if self._consensus else self._last_state
 
     @property
     def is_leader(self) -> bool:
-        """True while this master leads, by what it knows, and has applied all that was committed before its term."""
-        return self._told_term is not None
+        """Whether this master believes it is the leader and has applied all entries from earlier terms."""
+        return self._leader_term is not None
 
     @property
     def has_lease(self) -> bool:
-        """True while this master is certain that nobody else leads."""
+        """Whether this master holds the leader lease, which guarantees that there is no other leader."""
         return self._consensus is not None and self._consensus.has_lease
 
     @property
     def leader_id(self) -> str | None:
-        """Who leads, as far as this master knows; None while it is cut off from that one."""
+        """The current leader, or None if it is unknown or unreachable."""
         return self._consensus.leader_id if self._consensus else None
 
     @property
@@ -209,39 +258,39 @@ class RaftNode:
 
     @property
     def is_ready(self) -> bool:
-        """True when it knows a leader and once had applied all that a leader called committed."""
+        """Whether a leader is known and this master has caught up with a leader's commit index at least once."""
         consensus = self._consensus
         return consensus is not None and consensus.leader_id is not None and consensus.has_caught_up
 
     @property
-    def missing_founders(self) -> list[str]:
-        """Masters without whom a new cluster cannot begin: all have to be connected once. Empty when it has begun."""
-        if self._parts is None or self._consensus is None or self._consensus.has_history:
+    def missing_initial_peers(self) -> list[str]:
+        """Masters that must still connect before a new cluster can bootstrap. Empty after bootstrap."""
+        if self._components is None or self._consensus is None or self._consensus.has_history:
             return []
         return sorted(set(self._transport.nodes) - set(self._transport.connected_ids))
 
     @property
     def fatal(self) -> asyncio.Future[None]:
-        """Gets an exception when this master must end; exists after `start`, never gets a result."""
+        """A future that fails when this master must exit. Created by `start`; never succeeds."""
         return self._fatal
 
     @property
     def cluster_id(self) -> str:
-        """The identity of the cluster that this master's disk belongs to; empty while it has not learned it."""
-        return self._parts.seat.identity.cluster_id if self._parts else ""
+        """The id of the cluster that owns the data directory, or "" if not yet known."""
+        return self._components.voter_identity.identity.cluster_id if self._components else ""
 
-    def standing(self, id: str) -> PeerStanding | None:
-        """At the leader: another master as it sees it; None while that is not connected."""
-        return self._parts.seat.standing(id) if self._parts else None
+    def peer_progress(self, id: str) -> PeerProgress | None:
+        """Return the leader's view of a peer, or None if the peer is disconnected."""
+        return self._components.voter_identity.peer_progress(id) if self._components else None
 
     def move_peer(self, id: str, address: str) -> None:
-        """Looks for another master at "host:port" until the state says otherwise. Raises ConfigError for no address."""
+        """Dial a peer at "host:port" until the replicated state overrides it. Raises ConfigError if malformed."""
         self._transport.move(id, address)
 
     def status(self) -> RaftStatus:
-        """How this master stands now."""
-        consensus, parts = self._consensus, self._parts
-        if consensus is None or parts is None:
+        """Return the current Raft status."""
+        consensus, components = self._consensus, self._components
+        if consensus is None or components is None:
             return RaftStatus("stopped", None, 0, 0, 0, 0, 0, ())
         return RaftStatus(
             role=consensus.role,
@@ -249,26 +298,26 @@ class RaftNode:
             term=consensus.term,
             commit_index=consensus.commit_index,
             applied_index=consensus.applied_index,
-            log_entries=len(parts.journal),
-            log_bytes=parts.journal.size_bytes,
+            log_entries=len(components.journal),
+            log_bytes=components.journal.size_bytes,
             connected_peers=self._transport.connected_ids,
         )
 
-    def figures(self) -> RaftFigures | None:
-        """Figures for those who watch; None while it does not run."""
+    def stats(self) -> RaftStats | None:
+        """Return monitoring statistics, or None if the node is stopped."""
         consensus, transport, waiting = self._consensus, self._transport, self._proposals.in_flight
-        return consensus.figures(transport.traffic, transport.queued_bytes, waiting) if consensus else None
+        return consensus.stats(transport.traffic, transport.queued_bytes, waiting) if consensus else None
 
     def on_transition(self, callback: Callable[[Transition], None]) -> None:
-        """Calls back for every applied log entry, in order, once `state` includes it.
+        """Register a callback that runs for each applied entry, in order, once `state` includes it.
 
-        A follower that was far behind gets a whole state from the leader: then there is one Transition with that state
-        and without changes, in the place of all that it missed. A listener's exception is logged and dropped.
+        Installing a leader's snapshot produces one Transition with the new state and no changes, in place of the
+        skipped entries. Exceptions from the callback are logged and ignored.
         """
         self._listeners.transition.append(callback)
 
     def on_leadership(self, callback: Callable[[bool, int], None]) -> None:
-        """Calls back with (is_leader, term) when that changes; True only as `is_leader` says."""
+        """Register a callback that receives `(is_leader, term)` whenever `is_leader` changes."""
         self._listeners.leadership.append(callback)
 
     # Writing
@@ -276,42 +325,46 @@ class RaftNode:
     async def propose(
         self, command: command_pb2.Command, timeout_s: float | None = None, *, is_urgent: bool = False
     ) -> command_pb2.CommandResult:
-        """Replicates a command through the leader, whoever it is, and returns what applying it here answered.
+        """Replicate a command through the current leader and return the result of applying it locally.
 
-        Definitely not applied: InvalidRequest (too large), Overloaded, NoLeader (none until the deadline).
-        May be applied: OutcomeUnknown, TimedOut. The deadline is `timeout_s`, by default settings.propose_timeout_s.
-        An urgent one does not wait for others to share its commit with.
+        Args:
+            timeout_s: Defaults to `settings.propose_timeout_s`.
+            is_urgent: Skip the batching delay.
+
+        Raises:
+            InvalidRequest, Overloaded, NoLeader: The command was definitely not applied.
+            OutcomeUnknown, TimedOut: The command may be applied.
         """
         return await self._proposals.propose(command, timeout_s, is_urgent=is_urgent)
 
     async def barrier(self, timeout_s: float | None = None) -> None:
-        """Returns once `state` includes everything that was acknowledged anywhere before the call.
+        """Wait until `state` includes every write that any master acknowledged before this call.
 
-        Costs one commit, shared by all who call while an earlier barrier is on its way. Raises what `propose`
-        raises; as a barrier changes nothing, calling again is always safe.
+        Costs one commit, shared by all callers that arrive while an earlier barrier is in flight. Raises the same
+        errors as `propose`, but is always safe to retry.
         """
         await self._proposals.barrier(timeout_s)
 
     async def read_barrier(self, timeout_s: float | None = None) -> None:
-        """Afterwards `state`, read before the next `await`, shows everything that was acknowledged before the call.
+        """Prepare a linearizable read. The caller must read `state` before its next `await`.
 
-        Free on a leader with a lease, else as dear as `barrier`, and raising the same.
+        Returns immediately on a leader that holds the lease; otherwise calls `barrier`.
         """
         if self._consensus is None or not self._consensus.may_read:
             await self.barrier(timeout_s)
 
     async def transfer_leadership(self, target_id: str | None) -> None:
-        """Hands the leadership to a follower that has the whole log, or to the best one; returns when it is gone.
+        """Transfer leadership to `target_id`, or to the best follower, and wait until this master steps down.
 
-        Raises NotLeader, Refused (unknown target, or it lacks entries), TimedOut (it did not take over).
+        Raises NotLeader, Refused (the target is unknown or behind) or TimedOut (it did not take over).
         """
         consensus = self._consensus
         if consensus is None or not self.is_leader:
-            raise NotLeader(f"master {self.self_id} does not lead", leader_id=self.leader_id or "")
-        await hand_over(consensus, self._transport, target_id, self._settings, self._leadership_lost)
+            raise NotLeader(f"master {self.self_id} is not the leader", leader_id=self.leader_id or "")
+        await transfer_leadership(consensus, self._transport, target_id, self._settings, self._leadership_lost)
 
     def write_snapshot(self) -> None:
-        """Has a snapshot written and the log cut soon, in the background."""
+        """Request a background snapshot, followed by log compaction."""
         if self._consensus:
             self._consensus.write_snapshot()
             self._schedule_step()
@@ -324,15 +377,15 @@ class RaftNode:
             self._loop.call_soon_threadsafe(self._schedule_step)
 
     def _proposed(self) -> None:
-        """A step soon, or once the commit that the command has to wait for should be done; it is mostly done before."""
-        if self._consensus is None or self._consensus.may_take_commands():
+        """Schedule a step for a new proposal. If it is being batched, set a timer in case no commit comes first."""
+        if self._consensus is None or self._consensus.may_drain_queue():
             self._schedule_step()
-        elif not self._is_gathering:
-            self._is_gathering = True
-            self._loop.call_later(LINGER_S, self._gathered)
+        elif not self._is_batching:
+            self._is_batching = True
+            self._loop.call_later(LINGER_S, self._on_batch_timer)
 
-    def _gathered(self) -> None:
-        self._is_gathering = False
+    def _on_batch_timer(self) -> None:
+        self._is_batching = False
         self._proposed()
 
     def _schedule_step(self) -> None:
@@ -341,13 +394,13 @@ class RaftNode:
             self._loop.call_soon(self._step)
 
     def _tick(self) -> None:
-        """Twice per append period: elections and heartbeats are then late by half a period at most."""
+        """Run the timers twice per append period, so elections and heartbeats are at most half a period late."""
         if self._consensus is None:
             return
         self._timer = self._loop.call_later(self._settings.append_period_s / 2, self._tick)
-        synced_s = self._parts.journal.syncs.sum_s if self._parts else 0.0
-        stall = self._stalls.ticked(self._loop.time(), synced_s, time.process_time())
-        for line in filter(None, (stall, self._consensus.elections.duty.clocks.news(now_s()))):
+        synced_s = self._components.journal.syncs.sum_s if self._components else 0.0
+        stall = self._stalls.on_tick(self._loop.time(), synced_s, time.process_time())
+        for line in filter(None, (stall, self._consensus.elections.clock_guard.clocks.poll_status_change(now_s()))):
             log.warning("%s: %s", self.self_id, line)
         self._transport.check(self._loop.time())
         self._proposals.prune()
@@ -360,21 +413,21 @@ class RaftNode:
             return
         try:
             consensus.step()
-            if self._parts:
-                self._parts.seat.look()
+            if self._components:
+                self._components.voter_identity.update()
         except Exception as error:
-            # Half a step may have been done, and nothing that is known to fail does so harmlessly.
+            # The step may be partly done, so it is not safe to continue.
             self._fail(error)
             return
-        self._tell(consensus)
+        self._notify_listeners(consensus)
         if consensus.wants_step:
             self._schedule_step()
 
-    def _tell(self, consensus: Consensus) -> None:
+    def _notify_listeners(self, consensus: Consensus) -> None:
         self._last_state = consensus.state
-        term = consensus.term if consensus.leads_whole else None
-        if term != self._told_term:
-            # A deposed leader hears of that before it hears what its successor did.
+        term = consensus.term if consensus.is_ready_leader else None
+        if term != self._leader_term:
+            # Report the loss of leadership before any entries from the new leader.
             self._set_leadership(None)
         for transition in consensus.take_transitions():
             self._listeners.applied(transition)
@@ -385,13 +438,13 @@ class RaftNode:
         self._set_leadership(term)
 
     def _set_leadership(self, term: int | None) -> None:
-        before, self._told_term = self._told_term, term
+        before, self._leader_term = self._leader_term, term
         if before == term:
             return
         if before is not None:
             self._leadership_lost.set()
-            self._listeners.led(False, before)
+            self._listeners.leadership_changed(False, before)
         if term is not None:
             self._leadership_lost.clear()
-            log.info("%s: leads in term %d", self.self_id, term)
-            self._listeners.led(True, term)
+            log.info("%s: became leader in term %d", self.self_id, term)
+            self._listeners.leadership_changed(True, term)

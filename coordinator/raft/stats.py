@@ -6,14 +6,14 @@ from bisect import bisect_left
 from collections import Counter
 from dataclasses import dataclass, field
 
-from coordinator.raft.protocol.clocks import ClockFigures
+from coordinator.raft.protocol.clocks import ClockStats
 from coordinator.raft.transport.frames import Message
 
 SYNC_BOUNDS_S = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0)
 """Upper bounds of the histogram of syncs: 0.1 ms is a good NVMe disk, 10 ms a spinning one, 1 s a failing one."""
 
 
-class Durations:
+class DurationHistogram:
     """A histogram of durations in seconds. Invariant: `counts` has one place more than `bounds`, for what is longer."""
 
     def __init__(self, bounds: tuple[float, ...] = SYNC_BOUNDS_S) -> None:
@@ -36,7 +36,7 @@ class Durations:
         return found
 
 
-def kind_of(message: Message) -> str:
+def message_type(message: Message) -> str:
     """The name of a message's frame; PySyncObj calls two of them the same."""
     return "install_snapshot" if "serialized" in message else str(message["type"])
 
@@ -50,7 +50,7 @@ class Traffic:
 
 
 @dataclass(frozen=True, slots=True)
-class SnapshotFigures:
+class SnapshotStats:
     """The newest snapshot on disk."""
 
     index: int = 0
@@ -61,7 +61,7 @@ class SnapshotFigures:
 
 
 @dataclass(frozen=True, slots=True)
-class RaftFigures:
+class RaftStats:
     """What RaftStatus leaves to those who draw graphs."""
 
     last_index: int
@@ -73,14 +73,14 @@ class RaftFigures:
     """Elections that this master has held since it started."""
     pre_votes: int
     """Times that it has asked beforehand whether it would win one."""
-    syncs: Durations
+    syncs: DurationHistogram
     """How long the journal's syncs took."""
     traffic: Traffic
     proposals: int
     """Commands of this master's callers that wait for their outcome."""
     queued_bytes: dict[str, int]
     """What waits for each connected peer to read it, by its id."""
-    behind: dict[str, int]
+    peer_lag: dict[str, int]
     """At a leader: entries that each other master is not known to have, by its id; empty elsewhere."""
-    snapshot: SnapshotFigures
-    clocks: ClockFigures
+    snapshot: SnapshotStats
+    clocks: ClockStats

@@ -1,37 +1,48 @@
-"""Small files that survive a power cut. Blocking: call them in a thread."""
+"""Crash-safe file writes. All functions block on disk I/O."""
 
 from __future__ import annotations
 
 import os
 from pathlib import Path
 
+SYNC_BYTES = 1 << 20
+"""Large files are synced in pieces of this size, so that a log's fsync never queues behind many dirty pages."""
 
-def write_durably(path: Path, content: bytes) -> None:
-    """Replaces the file: afterwards it holds all of `content`, whenever the machine stops it holds the old or the new.
 
-    Raises OSError; the old file is then still whole.
-    """
-    new_path = path.with_name(path.name + ".new")
+def sync_directory(directory: Path) -> None:
+    """Make file creations, renames and removals in `directory` durable. Windows needs no such call."""
+    if os.name == "nt":
+        return
+    descriptor = os.open(directory, os.O_RDONLY)
     try:
-        with new_path.open("wb") as file:
-            file.write(content)
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def write_and_sync(path: Path, content: bytes) -> None:
+    """Write a file in place and fsync it. This is not atomic and does not sync the directory."""
+    with path.open("wb") as file:
+        for start in range(0, max(len(content), 1), SYNC_BYTES):
+            file.write(content[start : start + SYNC_BYTES])
             file.flush()
             os.fsync(file.fileno())
+
+
+def write_durably(path: Path, content: bytes) -> None:
+    """Replace a file atomically and durably. After a crash or an OSError it holds either the old or the new content."""
+    temporary = path.with_name(path.name + ".new")
+    try:
+        write_and_sync(temporary, content)
     except OSError:
-        new_path.unlink(missing_ok=True)  # On a full disk it has the last room that others need to open their files.
+        temporary.unlink(missing_ok=True)  # On a full disk, other files need the space.
         raise
-    os.replace(new_path, path)
-    # The new name is durable only once the directory is; Windows cannot open one, and orders the rename itself.
-    if hasattr(os, "O_DIRECTORY"):
-        directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+    temporary.replace(path)
+    sync_directory(path.parent)
 
 
-def read_if_there(path: Path) -> bytes | None:
-    """The file's content, None when there is no such file."""
+def read_if_exists(path: Path) -> bytes | None:
+    """Return the file's content, or None if it does not exist."""
     try:
         return path.read_bytes()
     except FileNotFoundError:

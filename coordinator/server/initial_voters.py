@@ -21,17 +21,17 @@ LOOK_S = 0.5
 _log = logging.getLogger(__name__)
 
 
-async def admit_founders(master: MasterContext) -> None:
+async def admit_initial_voters(master: MasterContext) -> None:
     """Looks for them as long as this master leads; whoever calls cancels it with that."""
     raft = master.raft
     while True:
         for other in master.config.masters:
-            standing = raft.standing(other.id) if other.id != master.self_id else None
-            if standing is None or not (standing.is_founder and standing.is_learner and standing.matched_index):
+            progress = raft.peer_progress(other.id) if other.id != master.self_id else None
+            if progress is None or not (progress.is_initial_member and progress.is_learner and progress.matched_index):
                 continue
             if other.id not in raft.state.masters:
                 _log.info("%s was there at the founding, but too late to vote: admitting it", other.id)
-                admit = command_pb2.AdmitMaster(master_id=other.id, disk_id=standing.disk_id)
+                admit = command_pb2.AdmitMaster(master_id=other.id, disk_id=progress.disk_id)
                 try:
                     await raft.propose(command_pb2.Command(cause="founding", admit_master=admit))
                 except CoordinatorError as error:

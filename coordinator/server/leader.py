@@ -30,7 +30,7 @@ from coordinator.discovery.interface import Discovery
 from coordinator.machine.state import Transition
 from coordinator.model import Monotonic
 from coordinator.model.errors import CoordinatorError
-from coordinator.server.initial_voters import admit_founders
+from coordinator.server.initial_voters import admit_initial_voters
 from coordinator.server.rpc.context import LEADER_POLL_S, MasterContext
 from coordinator.server.rpc.sessions import SessionHub
 
@@ -70,7 +70,7 @@ class LeaderDriver:
         self._has_stopped = False
         self._begin_task: asyncio.Task[None] | None = None
         self._discovery_task: asyncio.Task[None] | None = None
-        self._founders_task: asyncio.Task[None] | None = None
+        self._initial_voters_task: asyncio.Task[None] | None = None
         self._proposals: set[asyncio.Task[None]] = set()
         self._wanted: list[interface.Propose] = []
         """What to propose once this turn is over."""
@@ -147,17 +147,17 @@ class LeaderDriver:
         _log.info("leading term %d from index %d", term, self._raft.state.index)
         self._hub.attach(self.post, self._build_assignment)
         self._discovery_task = self._spawn(self._watch_discovery())
-        self._founders_task = self._spawn(admit_founders(self._master))
+        self._initial_voters_task = self._spawn(admit_initial_voters(self._master))
         self._is_advance_due = True
         self._schedule_drain()
 
     def _end(self, reason: str) -> None:
         was_running = self.control is not None
         self.control = None
-        for task in (self._begin_task, self._discovery_task, self._founders_task, *self._proposals):
+        for task in (self._begin_task, self._discovery_task, self._initial_voters_task, *self._proposals):
             if task is not None:
                 task.cancel()
-        self._begin_task = self._discovery_task = self._founders_task = None
+        self._begin_task = self._discovery_task = self._initial_voters_task = None
         self._events.clear()
         self._wanted.clear()
         if self._wake is not None:

@@ -87,7 +87,7 @@ def check_old_master_is_refused(cluster: LocalCluster, old: Path, old_id: str) -
     cluster.start(["m3"])
     refusals = [cluster.process(master_id).log for master_id in cluster.master_ids]
     wait_until(
-        lambda: any(f"its disk belongs to cluster id {old_id}" in log.read_text() for log in refusals[:2]),
+        lambda: any(f"disk belongs to cluster id {old_id}" in log.read_text() for log in refusals[:2]),
         20.0,
         "the old master is named in the log of the one that it dials",
     )

@@ -15,7 +15,7 @@ from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.model import SystemClock, WallMs
 from coordinator.model.errors import Refused
 from coordinator.raft import RaftNode
-from tests.integration.test_raft_metrics import figures_of
+from tests.integration.test_raft_metrics import metrics_of
 from tests.support.raft_cluster import IDS, Cluster, until
 from tests.support.raft_machine import MACHINE, command, times
 from tools.dev.debian_package import Package, PackageError, install
@@ -62,11 +62,11 @@ async def test_a_leader_whose_clock_steps_hands_over(tmp_path: Path, caplog: pyt
         assert new is not old
         await new.propose(command("after"))
         assert max(times(new.state)) <= time.time() * 1_000
-        await until(lambda: figures_of(old)["refuses_to_lead"] == 1)
-        assert figures_of(old)["clock_offset_seconds"] == pytest.approx(10.0, abs=0.2)
-        seen = figures_of(new)[f'peer_clock_offset_seconds{{peer="{old.self_id}"}}']
+        await until(lambda: metrics_of(old)["refuses_to_lead"] == 1)
+        assert metrics_of(old)["clock_offset_seconds"] == pytest.approx(10.0, abs=0.2)
+        seen = metrics_of(new)[f'peer_clock_offset_seconds{{peer="{old.self_id}"}}']
         assert seen == pytest.approx(10.0, abs=0.2)
-        assert figures_of(new)["refuses_to_lead"] == 0
+        assert metrics_of(new)["refuses_to_lead"] == 0
         with pytest.raises(Refused, match=f"the wall clock of master {old.self_id} {AHEAD}"):
             await new.transfer_leadership(old.self_id)
         # The log has it at the next look, which under load comes after the hand-over.
@@ -76,15 +76,15 @@ async def test_a_leader_whose_clock_steps_hands_over(tmp_path: Path, caplog: pyt
         told = [line for line in caplog.messages if "it refuses to lead" in line]
         assert len(told) == 1
         assert re.match(f"{old.self_id}: its wall clock {AHEAD} the other masters'", told[0])
-        await until(lambda: figures_of(new)[f'peer_clock_offset_seconds{{peer="{old.self_id}"}}'] < 1)
+        await until(lambda: metrics_of(new)[f'peer_clock_offset_seconds{{peer="{old.self_id}"}}'] < 1)
         await new.transfer_leadership(old.self_id)
     finally:
         await masters.stop()
 
 
 def _known(node: RaftNode) -> int:
-    figures = node.figures()
-    return figures.clocks.verdict.known if figures is not None else 0
+    stats = node.stats()
+    return stats.clocks.status.known if stats is not None else 0
 
 
 @pytest.fixture(scope="module")
@@ -131,4 +131,4 @@ def test_a_master_whose_clock_is_wrong_never_leads(shifted: LocalCluster) -> Non
     assert shifted.wait_leader(other_than=second) == first
     log = shifted.process("m3").log.read_text()
     assert log.count("it refuses to lead") == 1
-    assert "m3: leads in term" not in log
+    assert "m3: became leader in term" not in log

@@ -128,7 +128,7 @@ def test_a_full_disk_stops_one_master_and_loses_nothing(tmp_path: Path) -> None:
             said = wait_end(cluster, full)
             assert str(directory) in said
             assert "No space left on device" in said
-            assert "make room" in said
+            assert "free up space" in said
             with_one_away = [one for one in cluster.master_ids if one != full]
             made += write(cluster, 5)
             wait_until(lambda: all(holds(cluster, one, made) for one in with_one_away), 20.0, "the others have all")  # noqa: B023

@@ -31,7 +31,7 @@ from coordinator.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.raft.transport.frames import FRAME_BYTES_MAX
 from coordinator.raft.transport.link import HELLO_S_MAX
-from coordinator.raft.transport.peers import STRANGERS_MAX
+from coordinator.raft.transport.peers import UNIDENTIFIED_MAX
 from coordinator.security.certificates import Role, leaf_files
 from coordinator.security.credentials import load, open_channel
 from coordinator.security.provision import ensure
@@ -221,7 +221,9 @@ def test_thousands_of_connections_leave_room_for_masters(cluster: LocalCluster) 
             connection.connect_ex(where)
             held.append(connection)
         wait_until(
-            lambda: sum(one.laddr[1] == where[1] for one in process.net_connections() if one.raddr) < STRANGERS_MAX + 5,
+            lambda: (
+                sum(one.laddr[1] == where[1] for one in process.net_connections() if one.raddr) < UNIDENTIFIED_MAX + 5
+            ),
             10.0,
             "the others are closed",
         )

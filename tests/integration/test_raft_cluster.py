@@ -228,7 +228,7 @@ async def test_a_handover_waits_for_what_is_on_its_way(tmp_path: Path) -> None:
         leader = await masters.leader()
         await leader.barrier()
         proposal = asyncio.ensure_future(leader.propose(command("late")))
-        while (figures := leader.figures()) is not None and figures.last_index == figures.commit_index:  # noqa: ASYNC110
+        while (stats := leader.stats()) is not None and stats.last_index == stats.commit_index:  # noqa: ASYNC110
             await asyncio.sleep(0)
         await leader.transfer_leadership(None)
         with contextlib.suppress(OutcomeUnknown):
@@ -336,14 +336,14 @@ async def test_an_io_error_stops_one_master_and_loses_nothing(tmp_path: Path) ->
     async with cluster(tmp_path) as masters:
         leader = await masters.leader()
         await leader.propose(command("before"))
-        assert leader._parts is not None
+        assert leader._components is not None
         # Nothing is mapped at address 0, so the system answers a write there with EIO.
         failing = os.open("/proc/self/mem", os.O_RDWR)
-        os.dup2(failing, leader._parts.journal._descriptor)
+        os.dup2(failing, leader._components.journal._descriptor)
         os.close(failing)
         with pytest.raises(OutcomeUnknown):
             await leader.propose(command("doubtful"))
-        with pytest.raises(DiskFailed, match=r"Input/output error; what was acknowledged is safe; .* mend the disk"):
+        with pytest.raises(DiskFailed, match=r"Input/output error; acknowledged writes are safe; .* repair the disk"):
             await leader.fatal
         assert leader.status().role == "stopped"
         await masters.stop(leader.self_id)

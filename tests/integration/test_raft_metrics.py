@@ -10,14 +10,14 @@ from prometheus_client import CollectorRegistry, generate_latest
 
 from coordinator.config.settings import RaftSettings
 from coordinator.raft import RaftNode
-from coordinator.raft.stats import Durations, kind_of
+from coordinator.raft.stats import DurationHistogram, message_type
 from coordinator.server.telemetry import raft_metrics
 from coordinator.server.telemetry.raft_metrics import RaftMetrics
 from tests.support.raft_cluster import cluster, until
 from tests.support.raft_machine import command
 
 
-def figures_of(raft: RaftNode) -> dict[str, float]:
+def metrics_of(raft: RaftNode) -> dict[str, float]:
     """All samples by name and labels."""
     registry = CollectorRegistry()
     registry.register(RaftMetrics(raft))
@@ -33,8 +33,8 @@ async def test_figures_tell_what_happened(tmp_path: Path) -> None:
         for number in range(30):
             await leader.propose(command(f"c{number}"))
         await masters.agree()
-        await until(lambda: figures_of(leader)["snapshot_index"] > 0)
-        found = figures_of(leader)
+        await until(lambda: metrics_of(leader)["snapshot_index"] > 0)
+        found = metrics_of(leader)
         status = leader.status()
         assert found["last_index"] == status.commit_index == status.applied_index
         assert (found["commit_lag"], found["apply_lag"], found["has_lease"]) == (0, 0, 1)
@@ -48,21 +48,21 @@ async def test_figures_tell_what_happened(tmp_path: Path) -> None:
         assert 0 <= found["snapshot_age_seconds"] < 60
         waiting = [asyncio.create_task(leader.propose(command(f"w{number}"))) for number in range(7)]
         await asyncio.sleep(0)
-        assert figures_of(leader)["proposals_in_flight"] == len(waiting)
+        assert metrics_of(leader)["proposals_in_flight"] == len(waiting)
         await asyncio.gather(*waiting)
-        assert figures_of(leader)["proposals_in_flight"] == 0
+        assert metrics_of(leader)["proposals_in_flight"] == 0
         gone, stays = await masters.followers()
         queued = {name for name in found if name.startswith("peer_queued_bytes")}
         assert queued == {f'peer_queued_bytes{{peer="{one.self_id}"}}' for one in (gone, stays)}
-        assert not any(name.startswith("peer_lag") for name in figures_of(stays))
+        assert not any(name.startswith("peer_lag") for name in metrics_of(stays))
         await masters.stop(gone.self_id)
         for number in range(5):
             await leader.propose(command(f"d{number}"))
-        await until(lambda: figures_of(leader)[f'peer_lag{{peer="{stays.self_id}"}}'] == 0)
-        assert figures_of(leader)[f'peer_lag{{peer="{gone.self_id}"}}'] >= 5
+        await until(lambda: metrics_of(leader)[f'peer_lag{{peer="{stays.self_id}"}}'] == 0)
+        assert metrics_of(leader)[f'peer_lag{{peer="{gone.self_id}"}}'] >= 5
         await masters.start(gone.self_id)
         await masters.leader()
-    assert figures_of(leader) == {}
+    assert metrics_of(leader) == {}
 
 
 async def test_every_name_is_in_the_docstring(tmp_path: Path) -> None:
@@ -71,15 +71,15 @@ async def test_every_name_is_in_the_docstring(tmp_path: Path) -> None:
         leader = await masters.leader()
         await leader.propose(command("one"))
         await leader.propose(command("two"))
-        await until(lambda: figures_of(leader)["snapshot_index"] > 0)
-        told = {re.sub(r"(?<=seconds)_(bucket|count|sum)$", "", name.split("{")[0]) for name in figures_of(leader)}
+        await until(lambda: metrics_of(leader)["snapshot_index"] > 0)
+        told = {re.sub(r"(?<=seconds)_(bucket|count|sum)$", "", name.split("{")[0]) for name in metrics_of(leader)}
     documented = re.findall(r"^    (\w+) +(?:gauge|counter|histogram) ", raft_metrics.__doc__ or "", re.MULTILINE)
     assert sorted(documented) == sorted(told)
 
 
 def test_buckets_add_up() -> None:
     """Each bucket counts what took at most so long; what is longer than all is in the last one alone."""
-    durations = Durations((0.1, 1.0))
+    durations = DurationHistogram((0.1, 1.0))
     for seconds in (0.05, 0.1, 0.5, 7.0):
         durations.observe(seconds)
     assert durations.buckets() == [("0.1", 2), ("1.0", 3), ("+Inf", 4)]
@@ -88,5 +88,5 @@ def test_buckets_add_up() -> None:
 
 def test_chunks_are_told_from_appends() -> None:
     """PySyncObj gives both the same type; the figures do not."""
-    assert kind_of({"type": "append_entries", "entries": []}) == "append_entries"
-    assert kind_of({"type": "append_entries", "serialized": None}) == "install_snapshot"
+    assert message_type({"type": "append_entries", "entries": []}) == "append_entries"
+    assert message_type({"type": "append_entries", "serialized": None}) == "install_snapshot"

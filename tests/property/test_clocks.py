@@ -39,21 +39,23 @@ class Fleet:
     def now_s(self, number: int) -> float:
         return self._manual[number].monotonic()
 
-    def send(self, one: int, other: int, delay_s: float, *, tells_all: bool = True) -> None:
+    def send(self, one: int, other: int, delay_s: float, *, relay_all: bool = True) -> None:
         """One message, alone on the network; messages of a pair keep their order, so more of them show nothing else."""
-        reading = self.clocks[one].stamp(self.ids[other], self.now_s(one), tells_all=tells_all)
+        reading = self.clocks[one].stamp(self.ids[other], self.now_s(one), relay_all=relay_all)
         for clock in self._manual:
             clock.advance(delay_s)
         self.clocks[other].take(self.ids[one], reading, self.now_s(other))
 
     def play(self, story: list[tuple[int, int, float, bool]]) -> None:
         count = len(self.walls)
-        for one, other, delay_s, tells_all in story:
+        for one, other, delay_s, relay_all in story:
             if one % count != other % count:
-                self.send(one % count, other % count, delay_s, tells_all=tells_all)
+                self.send(one % count, other % count, delay_s, relay_all=relay_all)
 
     def refusing(self) -> list[int]:
-        return [number for number, clocks in enumerate(self.clocks) if clocks.verdict(self.now_s(number)).refuses]
+        return [
+            number for number, clocks in enumerate(self.clocks) if clocks.status(self.now_s(number)).refuses_to_lead
+        ]
 
 
 @settings(max_examples=300, deadline=None)
@@ -86,7 +88,7 @@ def test_somebody_may_lead(
             if other != number:
                 for one, two in ((number, other), (other, number), (number, other)):
                     played.send(one, two, next(rest, 0.0))
-    known = {clocks.verdict(played.now_s(number)).known for number, clocks in enumerate(played.clocks)}
+    known = {clocks.status(played.now_s(number)).known for number, clocks in enumerate(played.clocks)}
     assert known == {len(fleet)}
     assert len(played.refusing()) < len(fleet)
 

@@ -63,7 +63,7 @@ class CutOnOverlap(WatchedJournal):
 class TrustsTheCache(WatchedJournal):
     """Takes what the system shows at the start for what a sync makes durable."""
 
-    def _write_again(self, segment: Segment) -> None:
+    def _rewrite_unmarked(self, segment: Segment) -> None:
         pass
 
 
@@ -82,7 +82,7 @@ class StandsWhenDue(Consensus):
     def __init__(self, **parts: Any) -> None:
         super().__init__(**parts)
         tick = self._engine.tick
-        self._engine.tick = lambda *, may_stand: tick(may_stand=True)  # type: ignore[method-assign]
+        self._engine.tick = lambda *, may_campaign: tick(may_campaign=True)  # type: ignore[method-assign]
 
 
 async def share_any_barrier(self: Proposals, timeout_s: float | None = None) -> None:
@@ -113,7 +113,7 @@ WITHOUT = {
     "sync_of_the_snapshot": Row(Mutation(lies_about=("snapshot*",)), POWER, 20, "disk/snapshot"),
     "sync_of_the_names": Row(Mutation(lies_about=("/",)), POWER, 10, "durable and committed"),
     "sync_before_answering": Row(
-        Mutation(Protections(syncs_before_answering=False)), POWER, 20, "without the committed entry"
+        Mutation(Protections(sync_before_response=False)), POWER, 20, "without the committed entry"
     ),
     "second_write_after_a_failed_sync": Row(
         Mutation(journal_type=TrustsTheCache),
@@ -128,13 +128,13 @@ WITHOUT = {
         "another one",
     ),
     "steady_voters": Row(
-        Mutation(Protections(hears_leader=False)),
+        Mutation(Protections(leader_stickiness=False)),
         Plan(seconds=4.0, fault_every_s=0.3, kinds=("hole",), think_s=2.0),
         60,
         "hold the lease at the same time",
     ),
     "lease_from_sending": Row(
-        Mutation(Protections(lease_counts_from_sending=False)),
+        Mutation(Protections(lease_from_send_time=False)),
         Plan(seconds=4.0, fault_every_s=0.3, kinds=("pause", "slow_net"), think_s=0.02),
         60,
         "hold the lease at the same time",
@@ -216,7 +216,7 @@ def test_answers_of_another_term_count_for_nothing(tmp_path: Path, is_protected:
 
     In a simulated run it would have to outlive two elections on a connection that nobody gives up meanwhile.
     """
-    protections = Protections(checks_term_of_answers=is_protected)
+    protections = Protections(check_response_term=is_protected)
     with network(tmp_path, protections=protections) as net:
         leader = net.elect()
         master = net.masters[leader]
@@ -238,7 +238,7 @@ def test_a_refusal_names_the_place_to_resume(tmp_path: Path, is_protected: bool)
 
     A simulated run would only be slower, and its links are fast.
     """
-    with network(tmp_path, protections=Protections(resumes_at_commit=is_protected)) as net:
+    with network(tmp_path, protections=Protections(resume_at_commit=is_protected)) as net:
         old = net.elect()
         others = [id for id in net.ids if id != old]
         for id in others:

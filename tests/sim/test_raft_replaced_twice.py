@@ -77,7 +77,7 @@ def test_the_disk_before_is_refused_all_the_same() -> None:
         run(world, lambda: world.operator.replacing is None, "the operator puts the new one in again")
         assert replaced.identity is not None
         assert replaced.identity.disk_id == "m3-3"
-        assert any("counts nowhere" in line for line in world.trace)
+        assert any("was replaced by" in line for line in world.trace)
 
 
 def test_an_admission_that_was_not_committed_keeps_nobody_out() -> None:

@@ -26,13 +26,13 @@ from tests.sim.seeds import assert_decides_everything, digest, of_the_suite, pla
 
 WATCHED: tuple[tuple[type, str], ...] = (
     (Consensus, "transfer"),
-    (Elections, "take_pre_vote"),
+    (Elections, "handle_pre_vote"),
     (Journal, "_truncate"),
     (Journal, "clear"),
     (DiskFile, "lose_power"),
-    (PeerTransport, "ended"),
+    (PeerTransport, "disconnected"),
     (PeerTransport, "_abandon"),
-    (Link, "cut"),
+    (Link, "reject"),
     (RaftNode, "stop"),
     (RaftNode, "_fail"),
 )

@@ -201,7 +201,7 @@ class Network:
 
     def leader(self) -> str | None:
         """The master that leads whole in the highest term."""
-        leading = [(master.term, id) for id, master in self.masters.items() if master.leads_whole]
+        leading = [(master.term, id) for id, master in self.masters.items() if master.is_ready_leader]
         return max(leading)[1] if leading else None
 
     def propose(self, id: str, cause: str) -> list[tuple[command_pb2.CommandResult | None, int]]:

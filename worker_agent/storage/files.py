@@ -28,7 +28,7 @@ from typing import BinaryIO
 from zlib import crc32
 
 from coordinator.model.errors import Damaged, DefiniteError
-from coordinator.raft.storage.files import sync_directory
+from coordinator.runtime.files import sync_directory
 from coordinator.runtime.lock import lock_file
 
 ADVICE = "the replica is copied anew from another one"

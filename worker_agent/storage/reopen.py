@@ -13,7 +13,7 @@ import os
 import shutil
 from pathlib import Path
 
-from coordinator.raft.storage.files import sync_directory
+from coordinator.runtime.files import sync_directory
 from worker_agent.storage.database import told
 from worker_agent.storage.files import beside
 from worker_agent.storage.store import ShardStore

@@ -37,8 +37,8 @@ class ClockedLinks:
     def send(self, node: Node, message: Message) -> bool:
         """Sends a message, with the wall clock as it is now."""
         if message["type"] in STAMPED:
-            tells_all = message["type"] in WITHOUT_LEADER
-            message["clock"] = self.clocks.stamp(str(node.id), now_s(), tells_all=tells_all)
+            relay_all = message["type"] in WITHOUT_LEADER
+            message["clock"] = self.clocks.stamp(str(node.id), now_s(), relay_all=relay_all)
         return self._links.send(node, message)
 
     def setOnMessageReceivedCallback(self, callback: Callable[[Node, Message], object]) -> None:

@@ -27,15 +27,15 @@ from coordinator.config.settings import RaftSettings
 from coordinator.model import WallMs
 from coordinator.model.clock import offset_words
 
-KNOWN_S = 10.0
+SAMPLE_TTL_S = 10.0
 """A clock that was not heard for so long, or for three election timeouts, counts no more."""
-DIRECT_S = 1.0
+PREFER_DIRECT_S = 1.0
 """What a third master says of a peer counts only when the peer itself was not heard for so long."""
 RELAY_S = 0.25
 """What is known of others goes to a peer so often."""
 DRIFT = 0.001
 """Two clocks may part by so much per second between readings; NTP slews by half of that."""
-READING_S = 0.001
+RESOLUTION_S = 0.001
 """A wall clock is told in whole milliseconds."""
 US_MAX = 1 << 62
 RECOVERED = 0.8
@@ -65,16 +65,16 @@ EXACT = Interval(0.0, 0.0)
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class ClockStatus:
     """What a master holds of its own wall clock."""
 
     offset_s: float = 0.0
     """How far it is from the others', as far as can be told; positive when it is ahead."""
     known: int = 1
     """Clocks that were compared, its own among them."""
-    is_off: bool = False
+    is_skewed: bool = False
     """It certainly differs by more than `clock_offset_warn_s`."""
-    refuses: bool = False
+    refuses_to_lead: bool = False
     """It certainly differs by more than `clock_offset_max_s`, so this master is not to lead."""
 
 
@@ -90,26 +90,26 @@ def _middles(values: Iterable[float]) -> tuple[float, float]:
     return ordered[(len(ordered) - 1) // 2], ordered[len(ordered) // 2]
 
 
-def judge(clock: Interval, clocks: Sequence[Interval], settings: RaftSettings) -> Verdict:
+def evaluate_clock(clock: Interval, clocks: Sequence[Interval], settings: RaftSettings) -> ClockStatus:
     """The verdict on one of `clocks`, all measured against the same."""
     lower_low, upper_low = _middles(one.low_s for one in clocks)
     lower_high, upper_high = _middles(one.high_s for one in clocks)
     lower, upper = _middles(one.middle_s for one in clocks)
     nearer_s = _farthest(clock.high_s - lower_low, clock.low_s - upper_high)
     farther_s = _farthest(clock.high_s - upper_low, clock.low_s - lower_high)
-    return Verdict(
+    return ClockStatus(
         offset_s=_farthest(clock.middle_s - upper, clock.middle_s - lower),
         known=len(clocks),
-        is_off=abs(farther_s) > settings.clock_offset_warn_s,
-        refuses=abs(nearer_s) > settings.clock_offset_max_s,
+        is_skewed=abs(farther_s) > settings.clock_offset_warn_s,
+        refuses_to_lead=abs(nearer_s) > settings.clock_offset_max_s,
     )
 
 
 @dataclass(frozen=True, slots=True)
-class ClockFigures:
+class ClockStats:
     """What a master knows of clocks at one moment."""
 
-    verdict: Verdict
+    status: ClockStatus
     """On its own."""
     offsets: dict[str, Interval]
     """The peers' minus its own, by id."""
@@ -139,11 +139,11 @@ class Clocks:
         self._peer_ids = tuple(sorted(peer_ids))
         self._settings = settings
         self._wall_ms = wall_ms
-        self._known_s = max(KNOWN_S, 3 * settings.election_timeout_s_max)
+        self._known_s = max(SAMPLE_TTL_S, 3 * settings.election_timeout_s_max)
         self._known: dict[str, _Known] = {}
         self._stamps: dict[str, _Stamp] = {}
         self._relayed_s: dict[str, float] = {}
-        self._told = Verdict()
+        self._told = ClockStatus()
 
     # What comes in and goes out
 
@@ -151,12 +151,12 @@ class Clocks:
         """A peer's wall clock minus this master's monotonic clock was within `interval` at `at_s`."""
         known = self._known.get(peer_id)
         if not is_direct and known is not None:
-            outlived_s = known.at_s + DIRECT_S if known.is_direct else known.at_s
+            outlived_s = known.at_s + PREFER_DIRECT_S if known.is_direct else known.at_s
             if at_s <= outlived_s:
                 return
         self._known[peer_id] = _Known(interval, at_s, is_direct)
 
-    def stamp(self, peer_id: str, now_s: float, *, tells_all: bool) -> peer_pb2.ClockReading:
+    def stamp(self, peer_id: str, now_s: float, *, relay_all: bool) -> peer_pb2.ClockReading:
         """What a message to a peer says of clocks; to be sent at once."""
         wall_ms = self._wall_ms()
         reading = peer_pb2.ClockReading(wall_unix_ms=wall_ms, sent_at_us=_us(now_s))
@@ -164,14 +164,14 @@ class Clocks:
         if echo is not None:
             reading.echo_us = echo.sent_us
             reading.held_us = max(0, _us(now_s - echo.received_s))
-        if tells_all or now_s - self._relayed_s.get(peer_id, -RELAY_S) >= RELAY_S:
+        if relay_all or now_s - self._relayed_s.get(peer_id, -RELAY_S) >= RELAY_S:
             self._relayed_s[peer_id] = now_s
-            own_s = wall_ms / 1_000 - now_s
+            wall_offset_s = wall_ms / 1_000 - now_s
             for id, known in self._known.items():
                 if id != peer_id and now_s - known.at_s < self._known_s:
                     reading.others.add(
                         id=id,
-                        offset_us=_us(known.interval.middle_s - own_s),
+                        offset_us=_us(known.interval.middle_s - wall_offset_s),
                         uncertainty_us=_us(known.interval.uncertainty_s),
                         age_us=max(0, _us(now_s - known.at_s)),
                     )
@@ -181,11 +181,11 @@ class Clocks:
         """A peer's message said this of clocks. What cannot be true is not taken."""
         self._stamps[peer_id] = _Stamp(reading.sent_at_us, now_s)
         round_trip_s = now_s - reading.echo_us / 1e6 - reading.held_us / 1e6
-        if not reading.echo_us or not -READING_S <= round_trip_s <= self._known_s:
+        if not reading.echo_us or not -RESOLUTION_S <= round_trip_s <= self._known_s:
             return
         wall_s = reading.wall_unix_ms / 1_000
         earliest_s = wall_s - now_s
-        interval = Interval(earliest_s, earliest_s + max(0.0, round_trip_s) + READING_S)
+        interval = Interval(earliest_s, earliest_s + max(0.0, round_trip_s) + RESOLUTION_S)
         self.observe(peer_id, interval, now_s)
         for other in reading.others:
             if other.id in self._peer_ids and other.id != peer_id:
@@ -199,13 +199,13 @@ class Clocks:
 
     # What follows
 
-    def own_s(self, now_s: float) -> float:
+    def wall_offset_s(self, now_s: float) -> float:
         """The wall clock of this master minus its monotonic one: changes only when the wall clock steps or slews."""
         return self._wall_ms() / 1_000 - now_s
 
     def offsets(self, now_s: float) -> dict[str, Interval]:
         """The wall clocks of the peers minus this master's, by id; only those that still count."""
-        own_s = self.own_s(now_s)
+        wall_offset_s = self.wall_offset_s(now_s)
         found = {}
         for id in self._peer_ids:
             known = self._known.get(id)
@@ -213,43 +213,43 @@ class Clocks:
                 drift_s = max(0.0, now_s - known.at_s) * DRIFT
                 low_s, high_s = known.interval.low_s - drift_s, known.interval.high_s + drift_s
                 # This master's own reading is rounded down too.
-                found[id] = Interval(low_s - own_s - READING_S, high_s - own_s)
+                found[id] = Interval(low_s - wall_offset_s - RESOLUTION_S, high_s - wall_offset_s)
         return found
 
-    def verdict(self, now_s: float) -> Verdict:
+    def status(self, now_s: float) -> ClockStatus:
         """On this master's own clock."""
-        return judge(EXACT, (EXACT, *self.offsets(now_s).values()), self._settings)
+        return evaluate_clock(EXACT, (EXACT, *self.offsets(now_s).values()), self._settings)
 
-    def verdicts(self, now_s: float) -> dict[str, Verdict]:
+    def peer_statuses(self, now_s: float) -> dict[str, ClockStatus]:
         """On the peers' clocks, by id, those that are best first."""
         offsets = self.offsets(now_s)
         clocks = (EXACT, *offsets.values())
-        found = {id: judge(offset, clocks, self._settings) for id, offset in offsets.items()}
+        found = {id: evaluate_clock(offset, clocks, self._settings) for id, offset in offsets.items()}
         return dict(sorted(found.items(), key=lambda item: (abs(item[1].offset_s), item[0])))
 
-    def figures(self, now_s: float) -> ClockFigures:
+    def stats(self, now_s: float) -> ClockStats:
         """All of it."""
-        return ClockFigures(self.verdict(now_s), self.offsets(now_s))
+        return ClockStats(self.status(now_s), self.offsets(now_s))
 
     def knows(self, peer_id: str, now_s: float) -> bool:
         """True while a peer's clock counts."""
         known = self._known.get(peer_id)
         return known is not None and now_s - known.at_s < self._known_s
 
-    def news(self, now_s: float) -> str | None:
+    def poll_status_change(self, now_s: float) -> str | None:
         """What is to be logged, once per change; to be called now and then."""
-        found, before = self.verdict(now_s), self._told
-        if (found.is_off, found.refuses) == (before.is_off, before.refuses):
+        found, before = self.status(now_s), self._told
+        if (found.is_skewed, found.refuses_to_lead) == (before.is_skewed, before.refuses_to_lead):
             return None
-        is_better = found.refuses < before.refuses or found.is_off < before.is_off
-        limit_s = self._settings.clock_offset_max_s if before.refuses else self._settings.clock_offset_warn_s
+        is_better = found.refuses_to_lead < before.refuses_to_lead or found.is_skewed < before.is_skewed
+        limit_s = self._settings.clock_offset_max_s if before.refuses_to_lead else self._settings.clock_offset_warn_s
         if is_better and found.known > 1 and abs(found.offset_s) > RECOVERED * limit_s:
             return None
         self._told = found
-        if not found.is_off and not found.refuses:
+        if not found.is_skewed and not found.refuses_to_lead:
             return "its wall clock agrees with the other masters' again"
         what = f"its wall clock is {offset_words(found.offset_s)} the other masters'"
-        if found.refuses:
+        if found.refuses_to_lead:
             limit = f"more than clock_offset_max_s = {self._settings.clock_offset_max_s:g} s"
             return f"{what}, {limit}: it refuses to lead until that is set right; {ADVICE}"
         return f"{what}; schedules go by the leader's clock: {ADVICE}"

@@ -37,7 +37,7 @@ from coordinator.machine.state import State, Transition
 from coordinator.model import WallMs
 from coordinator.model.errors import Damaged
 from coordinator.raft.protocol.append_rules import adjust_append
-from coordinator.raft.protocol.batching import Gathering
+from coordinator.raft.protocol.batching import Batcher
 from coordinator.raft.protocol.clock_links import ClockedLinks
 from coordinator.raft.protocol.clocks import Clocks
 from coordinator.raft.protocol.elections import Elections, Outbox, Protections
@@ -45,7 +45,7 @@ from coordinator.raft.protocol.engine import Callback, Links, SyncEngine, now_s
 from coordinator.raft.protocol.entry import NO_OP, is_command, payload_of, stamp, time_of
 from coordinator.raft.protocol.replication import Replication
 from coordinator.raft.protocol.voters import Membership, Voters
-from coordinator.raft.stats import RaftFigures, Traffic
+from coordinator.raft.stats import RaftStats, Traffic
 from coordinator.raft.storage.files import ADVICE
 from coordinator.raft.storage.journal import Journal
 from coordinator.raft.storage.snapshot import Snapshot, SnapshotStore
@@ -97,9 +97,9 @@ class Consensus:
         self._leader_commit_index = 0
         self._has_caught_up = False
         self._others = others = [transport.nodes[id] for id in sorted(transport.nodes)]
-        self._held: list[tuple[Node, Message]] = []
+        self._pending_responses: list[tuple[Node, Message]] = []
         """Answers that wait for the disk."""
-        self._answering_us = 0
+        self._request_sent_us = 0
         """`sent_at_us` of the append that is being taken in."""
         self._leader_sent_us = 0
         """`sent_at_us` of the latest append or chunk of a leader that was followed."""
@@ -108,12 +108,12 @@ class Consensus:
         self.voters = Voters(transport.self_id, membership or Membership(), journal, transport.disk_of)
         self.elections = Elections(self._engine, others, settings, self._protections, self.voters, self._transport)
         self.replication = Replication(self._engine, journal, snapshots, self._transport, settings)
-        self._gathering = Gathering()
+        self._batcher = Batcher()
         self._is_admission_queued = False
-        self._take_over()
+        self._load_storage()
         self.voters.applied(self.state, self.applied_index)
 
-    def _take_over(self) -> None:
+    def _load_storage(self) -> None:
         """Puts the journal, the snapshot store and what is on disk in the place of PySyncObj's own."""
         engine, journal, snapshots = self._engine, self._journal, self._snapshots
         snapshot = snapshots.load(journal.holds)
@@ -125,19 +125,18 @@ class Consensus:
             journal.add(NO_OP, 1, 0)
         elif journal[0][1] != 1:
             raise Damaged(
-                f"{journal.begin}: the log begins at entry {journal[0][1]}, but there is no snapshot of what was "
-                f"before; {ADVICE}"
+                f"{journal.start_location}: the log begins at entry {journal[0][1]}, with no snapshot before; {ADVICE}"
             )
         last_term = journal[-1][2]
         # The term is durable before any entry of it is, so a lower one means that the vote is of an older term.
         voted_for = journal.getVotedForNodeId() if journal.getCurrentTerm() >= last_term else None
-        engine.take_over(journal, snapshots, max(journal.getCurrentTerm(), last_term), voted_for)
+        engine.install_storage(journal, snapshots, max(journal.getCurrentTerm(), last_term), voted_for)
         engine.set_applied(snapshot.index if snapshot is not None else 1, has_snapshot=snapshot is not None)
-        snapshots.state_now = lambda: self.state
+        snapshots.current_state = lambda: self.state
         # A leader's log has all that was committed, so it needs nobody's snapshot.
         snapshots.applied_index = lambda: self._last_index if self.is_raft_leader else self.applied_index
         snapshots.may_send = lambda node: not self._transport.is_congested(node)
-        snapshots.on_damaged = engine.write_snapshot_anew
+        snapshots.on_corrupt = engine.rewrite_snapshot
         self._transport.setOnMessageReceivedCallback(self.receive)
         self._transport.on_unsent = self._on_unsent
 
@@ -174,14 +173,18 @@ class Consensus:
         return self._engine.is_leader()
 
     @property
-    def leads_whole(self) -> bool:
+    def is_ready_leader(self) -> bool:
         """True for a leader that has applied everything that was committed before its term."""
         return self.is_raft_leader and self.applied_index >= self._engine.no_op_index()
 
     @property
     def role(self) -> str:
         """One of "follower", "candidate", "leader", and "learner" where its disk does not vote."""
-        return ("follower", "candidate", "leader")[self._engine.role_number()] if self.voters.speaks else "learner"
+        return (
+            ("follower", "candidate", "leader")[self._engine.role_number()]
+            if self.voters.is_active_voter
+            else "learner"
+        )
 
     @property
     def has_history(self) -> bool:
@@ -197,12 +200,17 @@ class Consensus:
     def wants_step(self) -> bool:
         """True when another step would do something without any message: sync, or commit where a master is alone."""
         is_alone = not self._others and self.is_raft_leader and self.commit_index < self._last_index
-        return bool(self._held) or self._journal.is_dirty or is_alone or self.applied_index < self.commit_index
+        return (
+            bool(self._pending_responses)
+            or self._journal.is_dirty
+            or is_alone
+            or self.applied_index < self.commit_index
+        )
 
     @property
     def has_lease(self) -> bool:
         """True for a leader that is certain, at this moment, that nobody else leads."""
-        return self.leads_whole and self.elections.has_lease()
+        return self.is_ready_leader and self.elections.has_lease()
 
     @property
     def may_read(self) -> bool:
@@ -213,11 +221,11 @@ class Consensus:
     def _last_index(self) -> int:
         return int(self._journal[-1][1])
 
-    def figures(self, traffic: Traffic, queued_bytes: dict[str, int], proposals: int) -> RaftFigures:
+    def stats(self, traffic: Traffic, queued_bytes: dict[str, int], proposals: int) -> RaftStats:
         """Figures for those who watch; what others count is handed in."""
         last = self._last_index
         followers = self._others if self.is_raft_leader else ()
-        return RaftFigures(
+        return RaftStats(
             last_index=last,
             commit_index=self.commit_index,
             applied_index=self.applied_index,
@@ -228,26 +236,26 @@ class Consensus:
             traffic=traffic,
             proposals=proposals,
             queued_bytes=queued_bytes,
-            behind={node.id: last - self.replication.match_index(node) for node in followers},
-            snapshot=self._snapshots.figures,
-            clocks=self.elections.duty.clocks.figures(now_s()),
+            peer_lag={node.id: last - self.replication.match_index(node) for node in followers},
+            snapshot=self._snapshots.stats,
+            clocks=self.elections.clock_guard.clocks.stats(now_s()),
         )
 
     def propose(self, payload: bytes, callback: Callback, *, is_urgent: bool = False) -> None:
         """Queues a command; the next step appends or forwards it, or one soon after (batching.py)."""
         self._engine.propose(payload, callback)
-        self._gathering.is_urgent |= is_urgent
+        self._batcher.is_urgent |= is_urgent
 
     def step(self) -> None:
         """Syncs, answers, elects, commits, applies, appends and sends, as far as it is time to."""
         self._install_received()
         self._make_durable()
-        may_stand = self.elections.advance()
-        self.elections.duty.hand_over(self.transfer)
-        self._engine.tick(may_stand=may_stand)
+        may_campaign = self.elections.advance()
+        self.elections.clock_guard.transfer_if_skewed(self.transfer)
+        self._engine.tick(may_campaign=may_campaign)
         if self.is_raft_leader:
             self.replicate(is_heartbeat=False)
-            self._has_caught_up |= self.leads_whole
+            self._has_caught_up |= self.is_ready_leader
         else:
             self.replication.clear()
         if not self.is_raft_leader and self._engine.leader() is not None:
@@ -255,10 +263,10 @@ class Consensus:
 
     def _make_durable(self) -> None:
         """Order rule 7."""
-        if self._journal.is_dirty and self._protections.syncs_before_answering:
+        if self._journal.is_dirty and self._protections.sync_before_response:
             self._journal.sync()
-        held, self._held = self._held, []
-        for node, message in held:
+        pending, self._pending_responses = self._pending_responses, []
+        for node, message in pending:
             self._transport.send(node, message)
 
     def take_transitions(self) -> list[Transition]:
@@ -272,7 +280,7 @@ class Consensus:
 
     def become_voter(self) -> None:
         """This master's disk may speak from now on (voters.py); in the present term it gives no vote any more."""
-        self._engine.give_no_vote()
+        self._engine.abstain()
         self.voters.is_voter = True
 
     def transfer(self, target_id: str | None) -> int:
@@ -280,10 +288,10 @@ class Consensus:
 
         Where none has, this leader appends nothing for a moment, so that asking again succeeds.
         """
-        self._gathering.closed_until_s = now_s() + TRANSFER_HOLD_S
-        reason = self._engine.transfer_to(self.elections.duty.choose(target_id))
+        self._batcher.paused_until_s = now_s() + TRANSFER_HOLD_S
+        reason = self._engine.transfer_to(self.elections.clock_guard.choose_target(target_id))
         if reason == FAIL_REASON.SUCCESS:
-            self.elections.transfer_asked()
+            self.elections.on_transfer_requested()
         return reason
 
     def write_snapshot(self) -> None:
@@ -304,18 +312,18 @@ class Consensus:
             raise ProtocolViolation("a term that no number of elections can reach")
         counts = True
         match message["type"]:
-            case "request_vote" | "pre_vote" | "response_vote" | "pre_vote_answer" if not self._may_speak(node):
+            case "request_vote" | "pre_vote" | "response_vote" | "pre_vote_answer" if not self._is_current_disk(node):
                 return
-            case "timeout_now" if not self.voters.speaks:
+            case "timeout_now" if not self.voters.is_active_voter:
                 return
             case "append_entries":
-                self._answering_us = message["sent_at_us"]
+                self._request_sent_us = message["sent_at_us"]
                 if message["term"] < self.term:
                     # Not heard as a leader, so no lease may be counted from its sending.
-                    self._answering_us = 0
-                    self.answer_append(node, False, None, False)
+                    self._request_sent_us = 0
+                    self.respond_to_append(node, False, None, False)
                     return
-                self.elections.heard_leader()
+                self.elections.on_leader_contact()
                 self._leader_sent_us = message["sent_at_us"]
                 self._leader_commit_index = message["commit_index"]
                 if self._snapshots.is_checking:
@@ -328,31 +336,31 @@ class Consensus:
                 else:
                     self._adjust_append(node, message)
             case "next_node_idx":
-                if not self._is_answer(message):
+                if not self._is_current_response(message):
                     return
-                counts = not message.get("is_learner") and self._may_speak(node)
-                self.replication.answered(node, message, counts=counts)
+                counts = not message.get("is_learner") and self._is_current_disk(node)
+                self.replication.on_response(node, message, counts=counts)
                 if counts:
-                    self.elections.answered(node, message["sent_at_us"])
+                    self.elections.on_response(node, message["sent_at_us"])
             case "request_vote" if not self.elections.may_vote(message):
                 return
             case "pre_vote":
-                self.elections.take_pre_vote(node, message)
+                self.elections.handle_pre_vote(node, message)
                 return
             case "pre_vote_answer":
-                self.elections.take_pre_vote_answer(node, message)
+                self.elections.handle_pre_vote_response(node, message)
                 return
             case "apply_command" if not is_command(message["command"]):
                 raise ProtocolViolation("a forwarded command that cannot be one")
         before, last = self._engine.next_index(node), self._last_index
-        answered_s = 0.0 if counts else self._engine.answered_s(node)
+        last_response_s = 0.0 if counts else self._engine.last_response_s(node)
         self._engine.deliver(node, message)
         if not counts:
-            self._engine.disregard(node, answered_s)
+            self._engine.discount_response(node, last_response_s)
         if "serialized" in message:
-            self.answer_append(node, False, None, False)
+            self.respond_to_append(node, False, None, False)
         # A new leader's shorter log took the place of own entries; others may have them still, and nobody tells soon.
-        self._engine.end_commits(self._last_index + 1, last, FAIL_REASON.UNKNOWN_OUTCOME)
+        self._engine.fail_commit_waiters(self._last_index + 1, last, FAIL_REASON.UNKNOWN_OUTCOME)
         if message["type"] == "next_node_idx" and message["success"] and not message["reset"]:
             # PySyncObj goes back to what was acknowledged, and would send again what is on its way.
             self._engine.set_next_index(node, max(before, self._engine.next_index(node)))
@@ -360,11 +368,11 @@ class Consensus:
     def _adjust_append(self, node: Node, message: Message) -> None:
         adjust_append(message, self._journal, self.commit_index, str(node.id))
 
-    def _is_answer(self, message: Message) -> bool:
+    def _is_current_response(self, message: Message) -> bool:
         """True for an answer in this leader's term (order rule 5). Raises ProtocolViolation for an impossible one."""
         if message["term"] > self.term:
             self._engine.become_follower(message["term"])
-        if not self.is_raft_leader or (message["term"] != self.term and self._protections.checks_term_of_answers):
+        if not self.is_raft_leader or (message["term"] != self.term and self._protections.check_response_term):
             return False
         if message["success"] and not 1 <= message["next_node_idx"] <= self._last_index + 1:
             raise ProtocolViolation(f"it acknowledged up to {message['next_node_idx'] - 1}, beyond the log")
@@ -372,8 +380,8 @@ class Consensus:
             raise ProtocolViolation("it answers what this master has not sent yet, which would lengthen the lease")
         return True
 
-    def _may_speak(self, node: Node) -> bool:
-        return self.voters.may_speak(str(node.id))
+    def _is_current_disk(self, node: Node) -> bool:
+        return self.voters.is_current_disk(str(node.id))
 
     def admit(self, command: bytes, *, is_forwarded: bool) -> bytes | None:
         """The log entry for a command, with this master's time (order rule 1); None for what cannot be one.
@@ -385,12 +393,12 @@ class Consensus:
         entry = stamp(payload_of(command) if is_forwarded else command, self._wall_ms())
         if self.voters.admission(entry) is not None:
             # One at a time, and only by a leader that has committed in its term.
-            if not self.leads_whole or self._is_admission_queued or self.voters.has_admission_on_its_way:
+            if not self.is_ready_leader or self._is_admission_queued or self.voters.has_pending_admission:
                 return None
             self._is_admission_queued = True
-        self._gathering.proposed(now_s())
+        self._batcher.proposed(now_s())
         if is_forwarded:
-            self.replication.awaited_index = self._last_index + self._gathering.queued
+            self.replication.awaited_index = self._last_index + self._batcher.queued
         return entry
 
     def connection_changed(self, node: Node) -> None:
@@ -399,12 +407,12 @@ class Consensus:
         self.replication.connection_changed(node)
         self.elections.connection_changed()
         if engine.leader() == node and not engine.isNodeConnected(node):
-            engine.end_replies(FAIL_REASON.UNKNOWN_OUTCOME)
+            engine.fail_all_forwarded(FAIL_REASON.UNKNOWN_OUTCOME)
 
     def _on_unsent(self, node: Node, message: Message) -> None:
         """A forwarded command that did not leave is definitely not applied; PySyncObj would wait for its answer."""
         if message["type"] == "apply_command" and "request_id" in message:
-            self._engine.end_reply(message["request_id"], FAIL_REASON.MISSING_LEADER)
+            self._engine.fail_forwarded(message["request_id"], FAIL_REASON.MISSING_LEADER)
 
     # What PySyncObj's overridden methods do
 
@@ -424,15 +432,15 @@ class Consensus:
         self.voters.applied(self.state, index)
         return transition.result
 
-    def may_take_commands(self) -> bool:
+    def may_drain_queue(self) -> bool:
         """False while another master is to take over with this log, and while commands gather (batching.py)."""
-        is_gathering = self.is_raft_leader and self._gathering.holds(self.commit_index, now_s())
-        return not is_gathering and not self.elections.is_handing_over()
+        is_batching = self.is_raft_leader and self._batcher.should_wait(self.commit_index, now_s())
+        return not is_batching and not self.elections.is_transferring()
 
-    def took_commands(self) -> None:
+    def on_queue_drained(self) -> None:
         """The queue is empty: what was in it is in the log, or on its way to the leader."""
         self._is_admission_queued = False
-        self._gathering.appended(self._last_index, now_s())
+        self._batcher.appended(self._last_index, now_s())
 
     def election_timeout_s(self) -> float:
         """How long to wait for a leader this time."""
@@ -442,7 +450,7 @@ class Consensus:
         """Sends appends."""
         self.replication.send_due(is_heartbeat=is_heartbeat)
 
-    def answer_append(self, node: Node, reset: bool, next_index: int | None, success: bool) -> None:
+    def respond_to_append(self, node: Node, reset: bool, next_index: int | None, success: bool) -> None:
         """Answers an append or a snapshot, with the term (order rule 5)."""
         if success and next_index is None:
             # After a snapshot. What the log kept behind it was not compared with the leader's (order rule 4).
@@ -450,19 +458,19 @@ class Consensus:
             next_index = self._installed_index + 1
         elif next_index is None:
             next_index = self._last_index + 1
-        elif reset and next_index <= self._last_index and self._protections.resumes_at_commit:
+        elif reset and next_index <= self._last_index and self._protections.resume_at_commit:
             # Another term at this place: everything up to the commit index is the same, so resume there at once.
             next_index = self.commit_index + 1
-        answer: Message = {
+        response: Message = {
             "type": "next_node_idx",
             "next_node_idx": next_index,
             "reset": reset,
             "success": success,
             "term": self.term,
-            "sent_at_us": self._answering_us,
-            "is_learner": not self.voters.speaks,
+            "sent_at_us": self._request_sent_us,
+            "is_learner": not self.voters.is_active_voter,
         }
-        self._held.append((node, answer))
+        self._pending_responses.append((node, response))
 
     def _align(self, snapshot: Snapshot) -> None:
         if not self._journal.align(snapshot.before, snapshot.last):
@@ -479,8 +487,8 @@ class Consensus:
         self.state = snapshot.state
         self._transitions.append(Transition(snapshot.state, command_pb2.CommandResult()))
         self.voters.applied(self.state, snapshot.index)
-        self._engine.end_commits(0, snapshot.index, FAIL_REASON.UNKNOWN_OUTCOME)
+        self._engine.fail_commit_waiters(0, snapshot.index, FAIL_REASON.UNKNOWN_OUTCOME)
         leader = self._engine.leader()
         if leader is not None:
-            self._answering_us = self._leader_sent_us
-            self.answer_append(leader, False, None, True)
+            self._request_sent_us = self._leader_sent_us
+            self.respond_to_append(leader, False, None, True)

@@ -36,7 +36,7 @@ from typing import Any
 from pysyncobj.node import Node
 
 from coordinator.config.settings import RaftSettings
-from coordinator.raft.protocol.clock_guard import ClockDuty
+from coordinator.raft.protocol.clock_guard import ClockGuard
 from coordinator.raft.protocol.clock_links import ClockedLinks
 from coordinator.raft.protocol.engine import Links, SyncEngine, now_s
 from coordinator.raft.protocol.voters import Voters
@@ -49,15 +49,15 @@ LEASE_SHARE = 0.8
 class Protections:
     """What keeps PySyncObj from losing data, each to be switched off by the tests that show why it is there."""
 
-    syncs_before_answering: bool = True
+    sync_before_response: bool = True
     """An answer leaves, and an entry counts, only once the entry is on disk."""
-    hears_leader: bool = True
+    leader_stickiness: bool = True
     """Voters ignore candidates while they hear a leader, and pre-votes come first."""
-    lease_counts_from_sending: bool = True
+    lease_from_send_time: bool = True
     """The lease begins when the append was sent, not when its answer came."""
-    checks_term_of_answers: bool = True
+    check_response_term: bool = True
     """An answer of another term counts for nothing."""
-    resumes_at_commit: bool = True
+    resume_at_commit: bool = True
     """A follower that differs names the place after its commit index."""
 
 
@@ -96,14 +96,14 @@ class Elections:
         self._voters = voters
         self._links, self._send = links, links.send
         self._lease_s = LEASE_SHARE * settings.election_timeout_s_min
-        self.duty = ClockDuty(engine, others, settings, links.clocks, voters.may_speak)
+        self.clock_guard = ClockGuard(engine, others, settings, links.clocks, voters.is_current_disk)
         self._heard_s = now_s()
         self.pre_votes = 0
         """Times that this master has asked for pre-votes."""
-        self._asked_term = 0
+        self._pre_vote_term = 0
         """The term that the running pre-vote is for."""
         self._granted: set[Node] = set()
-        self._answered_us: dict[Node, int] = {}
+        self._acked_sent_us: dict[Node, int] = {}
         """When the latest append that each follower has answered was sent, in this term."""
         self._lease_term = 0
         self._transfer_term = 0
@@ -124,7 +124,7 @@ class Elections:
         if self._lease_term != term or self._transfer_term == term:
             return -math.inf
         needed = (len(self._others) + 1) // 2
-        latest = sorted(self._answered_us.values(), reverse=True)
+        latest = sorted(self._acked_sent_us.values(), reverse=True)
         if len(latest) < needed:
             return -math.inf
         return latest[needed - 1] / 1e6 + self._lease_s
@@ -134,43 +134,43 @@ class Elections:
         told = [self._links.election_timeout_s_min(str(node.id)) for node in self._others]
         self._lease_s = LEASE_SHARE * min(self._settings.election_timeout_s_min, *told)
 
-    def answered(self, node: Node, sent_at_us: int) -> None:
+    def on_response(self, node: Node, sent_at_us: int) -> None:
         """A follower of this term has answered what was sent at `sent_at_us`."""
         if self._lease_term != self._engine.raftCurrentTerm:
             self._lease_term = int(self._engine.raftCurrentTerm)
-            self._answered_us.clear()
-        if not self._protections.lease_counts_from_sending:
+            self._acked_sent_us.clear()
+        if not self._protections.lease_from_send_time:
             sent_at_us = round(now_s() * 1e6)
-        self._answered_us[node] = max(sent_at_us, self._answered_us.get(node, 0))
+        self._acked_sent_us[node] = max(sent_at_us, self._acked_sent_us.get(node, 0))
 
-    def transfer_asked(self) -> None:
+    def on_transfer_requested(self) -> None:
         """This leader has asked a follower to take over (order rule 4)."""
         self._transfer_term = int(self._engine.raftCurrentTerm)
         self._transfer_s = now_s()
 
-    def is_handing_over(self) -> bool:
+    def is_transferring(self) -> bool:
         """True for a leader that has asked a follower to take over."""
         return self._engine.is_leader() and self._transfer_term == self._engine.raftCurrentTerm
 
     # Hearing a leader
 
-    def heard_leader(self) -> None:
+    def on_leader_contact(self) -> None:
         """An append or a chunk of the present leader came in."""
         self._heard_s = now_s()
-        self._asked_term = 0
-        self.duty.heard_leader()
+        self._pre_vote_term = 0
+        self.clock_guard.on_leader_contact()
 
-    def _hears_leader(self) -> bool:
-        if not self._protections.hears_leader:
+    def _has_active_leader(self) -> bool:
+        if not self._protections.leader_stickiness:
             return False
         return self.has_lease() or now_s() - self._heard_s < self._settings.election_timeout_s_min
 
     def may_vote(self, message: Message) -> bool:
         """False for a candidate that is to be ignored (order rule 1), and at a learner (voters.py)."""
-        if not self._voters.speaks:
+        if not self._voters.is_active_voter:
             return False
         is_transfer = message["is_transfer"] and message["term"] == self._engine.raftCurrentTerm + 1
-        return is_transfer or not self._hears_leader()
+        return is_transfer or not self._has_active_leader()
 
     # Standing for election
 
@@ -182,40 +182,40 @@ class Elections:
             if self._transfer_term == engine.raftCurrentTerm and is_stuck:
                 engine.become_follower(engine.raftCurrentTerm)
             return False
-        if not self._voters.speaks:
+        if not self._voters.is_active_voter:
             if engine.has_election_due():
                 engine.postpone_election()
             return False
         self.is_transfer = engine.is_transfer_target()
-        is_free = not self._protections.hears_leader or not self._others or self.is_transfer
+        is_free = not self._protections.leader_stickiness or not self._others or self.is_transfer
         if is_free or not engine.has_election_due():
             return is_free
-        has_majority = self._asked_term == engine.raftCurrentTerm + 1 and self._has_majority()
-        if has_majority and self.duty.may_stand(has_waited=True):
+        has_majority = self._pre_vote_term == engine.raftCurrentTerm + 1 and self._has_majority()
+        if has_majority and self.clock_guard.may_campaign(has_waited=True):
             return True  # The majority said yes.
         engine.postpone_election()
-        self._asked_term = int(engine.raftCurrentTerm) + 1
+        self._pre_vote_term = int(engine.raftCurrentTerm) + 1
         self.pre_votes += 1
         self._granted.clear()
         index, term = engine.last_entry()
         for node in self._others:
             self._send(
                 node,
-                {"type": "pre_vote", "term": self._asked_term, "last_log_index": index, "last_log_term": term},
+                {"type": "pre_vote", "term": self._pre_vote_term, "last_log_index": index, "last_log_term": term},
             )
         return False
 
     def _has_majority(self) -> bool:
         return len(self._granted) + 1 > (len(self._others) + 1) / 2
 
-    def take_pre_vote(self, node: Node, message: Message) -> None:
+    def handle_pre_vote(self, node: Node, message: Message) -> None:
         """Says whether this master would vote for `node`."""
         index, term = self._engine.last_entry()
         is_complete = (message["last_log_term"], message["last_log_index"]) >= (term, index)
-        may_vote = self._voters.speaks and not self._hears_leader()
+        may_vote = self._voters.is_active_voter and not self._has_active_leader()
         is_granted = message["term"] > self._engine.raftCurrentTerm and is_complete and may_vote
         if is_granted:
-            self._make_way(node, message)
+            self._yield_to_candidate(node, message)
         self._send(
             node,
             {
@@ -226,28 +226,28 @@ class Elections:
             },
         )
 
-    def _make_way(self, node: Node, message: Message) -> None:
+    def _yield_to_candidate(self, node: Node, message: Message) -> None:
         """Lets a peer stand that this master would vote for, unless it asks too and has a majority or more to show."""
-        is_rival = message["term"] == self._asked_term
+        is_rival = message["term"] == self._pre_vote_term
         if is_rival and self._has_majority():
             return
-        self._engine.hold_back(self._settings.append_period_s)
+        self._engine.delay_campaign(self._settings.append_period_s)
         index, term = self._engine.last_entry()
         theirs = (message["last_log_term"], message["last_log_index"], node.id)
         if is_rival and theirs > (term, index, self._engine.selfNode.id):
-            self._asked_term = 0
+            self._pre_vote_term = 0
 
-    def take_pre_vote_answer(self, node: Node, message: Message) -> None:
+    def handle_pre_vote_response(self, node: Node, message: Message) -> None:
         """Counts the answer; with a majority PySyncObj stands for election at its next tick."""
         engine = self._engine
         if message["voter_term"] > engine.raftCurrentTerm:
             # This master was away for an election or more; with its old term nobody would ever vote for it.
             engine.become_follower(message["voter_term"])
-            self._asked_term = 0
+            self._pre_vote_term = 0
             return
-        is_current = message["term"] == self._asked_term == engine.raftCurrentTerm + 1
+        is_current = message["term"] == self._pre_vote_term == engine.raftCurrentTerm + 1
         if not (is_current and message["is_granted"]) or engine.is_leader():
             return
         self._granted.add(node)
-        if self._has_majority() and self.duty.may_stand(has_waited=False):
-            engine.stand_for_election()
+        if self._has_majority() and self.clock_guard.may_campaign(has_waited=False):
+            engine.campaign()

@@ -38,7 +38,7 @@ COMPACTION_S = 3600.0
 """A snapshot is written at least so often when there is anything new."""
 LOG_BYTES_MAX = 64 << 20
 """Of commands behind the latest snapshot; above that one is written, however few they are. They are in memory too."""
-ASK_AGAIN_S = 10.0
+COMPACTION_RETRY_S = 10.0
 APPLY_S = 0.02
 """How long one step may apply what was committed. An entry may hold 200 commands, some 10 ms."""
 
@@ -84,10 +84,10 @@ class Hooks(Protocol):
     def apply(self, command: bytes) -> command_pb2.CommandResult | None:
         """Applies the entry behind the last applied one."""
 
-    def may_take_commands(self) -> bool:
+    def may_drain_queue(self) -> bool:
         """False while what was proposed stays queued, neither appended nor forwarded."""
 
-    def took_commands(self) -> None:
+    def on_queue_drained(self) -> None:
         """All that was queued is appended now, or on its way to the leader."""
 
     def election_timeout_s(self) -> float:
@@ -96,7 +96,7 @@ class Hooks(Protocol):
     def replicate(self, *, is_heartbeat: bool) -> None:
         """Sends appends."""
 
-    def answer_append(self, node: Node, reset: bool, next_index: int | None, success: bool) -> None:
+    def respond_to_append(self, node: Node, reset: bool, next_index: int | None, success: bool) -> None:
         """Answers an append."""
 
     def connection_changed(self, node: Node) -> None:
@@ -117,7 +117,7 @@ class SyncEngine(SyncObj):  # type: ignore[misc]
         self, hooks: Hooks, self_id: str, others: list[Node], settings: RaftSettings, transport: Links, random_bits: int
     ) -> None:
         self._hooks = hooks
-        self._ask_again_s = 0.0
+        self._compaction_retry_at_s = 0.0
         self.elections = 0
         """Elections that this master has held."""
         super().__init__(Node(self_id), others, conf=_conf(settings), transport=transport)
@@ -147,9 +147,9 @@ class SyncEngine(SyncObj):  # type: ignore[misc]
         super()._SyncObj__setCurrentTerm(term, voted_for)
 
     def _checkCommandsToApply(self) -> None:
-        if self._hooks.may_take_commands():
+        if self._hooks.may_drain_queue():
             super()._checkCommandsToApply()
-            self._hooks.took_commands()
+            self._hooks.on_queue_drained()
 
     def _SyncObj__applyLogEntries(self) -> bool:
         # PySyncObj applies all that is committed at once. After a restart that is the whole log behind the snapshot,
@@ -170,12 +170,12 @@ class SyncEngine(SyncObj):  # type: ignore[misc]
 
     def _SyncObj__tryLogCompaction(self) -> None:
         # Again and again: nothing may be new at a start, and a write may fail.
-        if self._SyncObj__raftLog.size_bytes > LOG_BYTES_MAX and now_s() >= self._ask_again_s:
-            self._ask_again_s = now_s() + ASK_AGAIN_S
+        if self._SyncObj__raftLog.size_bytes > LOG_BYTES_MAX and now_s() >= self._compaction_retry_at_s:
+            self._compaction_retry_at_s = now_s() + COMPACTION_RETRY_S
             self.forceLogCompaction()
         super()._SyncObj__tryLogCompaction()
 
-    def write_snapshot_anew(self) -> None:
+    def rewrite_snapshot(self) -> None:
         """Has a snapshot written although there may be one of the same entry, as PySyncObj would not."""
         self._SyncObj__lastSerializedEntry = 0
         self.forceLogCompaction()
@@ -192,7 +192,7 @@ class SyncEngine(SyncObj):  # type: ignore[misc]
     def _SyncObj__sendNextNodeIdx(
         self, node: Node, reset: bool = False, nextNodeIdx: int | None = None, success: bool = False
     ) -> None:
-        self._hooks.answer_append(node, reset, nextNodeIdx, success)
+        self._hooks.respond_to_append(node, reset, nextNodeIdx, success)
 
     def _SyncObj__onNodeConnected(self, node: Node) -> None:
         super()._SyncObj__onNodeConnected(node)
@@ -204,7 +204,7 @@ class SyncEngine(SyncObj):  # type: ignore[misc]
 
     # Accessors: consensus.py calls these
 
-    def take_over(self, journal: Journal, snapshots: Any, term: int, voted_for: str | None) -> None:
+    def install_storage(self, journal: Journal, snapshots: Any, term: int, voted_for: str | None) -> None:
         """Puts our journal and snapshot store in the place of PySyncObj's own, and our null in that of its poller."""
         self._poller = _NoPoller()
         self._SyncObj__serializer = snapshots
@@ -223,12 +223,12 @@ class SyncEngine(SyncObj):  # type: ignore[misc]
         """Has PySyncObj take a message."""
         self._SyncObj__onMessageReceived(node, message)
 
-    def tick(self, *, may_stand: bool) -> None:
-        """PySyncObj's own step, in which it stands for election only where `may_stand`.
+    def tick(self, *, may_campaign: bool) -> None:
+        """PySyncObj's own step, in which it stands for election only where `may_campaign`.
 
         It reads the clock itself, later than who decided that, so its election may have come due in between.
         """
-        if may_stand:
+        if may_campaign:
             self.doTick(0.0)
             return
         deadline_s: float = self._SyncObj__raftElectionDeadline
@@ -256,13 +256,13 @@ class SyncEngine(SyncObj):  # type: ignore[misc]
         """Waits another election timeout, without a leader: who waits for one is told that there is none."""
         self._SyncObj__raftElectionDeadline = now_s() + self._hooks.election_timeout_s()
         self._SyncObj__raftLeader = None
-        self.end_replies(FAIL_REASON.LEADER_CHANGED)
+        self.fail_all_forwarded(FAIL_REASON.LEADER_CHANGED)
 
-    def hold_back(self, seconds: float) -> None:
+    def delay_campaign(self, seconds: float) -> None:
         """Does not stand for election within so many seconds."""
         self._SyncObj__raftElectionDeadline = max(self._SyncObj__raftElectionDeadline, now_s() + seconds)
 
-    def stand_for_election(self) -> None:
+    def campaign(self) -> None:
         """Has PySyncObj stand for election at its next tick."""
         self._SyncObj__raftElectionDeadline = 0.0
 
@@ -318,16 +318,17 @@ class SyncEngine(SyncObj):  # type: ignore[misc]
         """Index up to which a follower's log is known to be the leader's; 0 when it is not known."""
         return int(self._SyncObj__raftMatchIndex.get(node, 0))
 
-    def disregard(self, node: Node, answered_s: float) -> None:
-        """Makes an answer count for nothing but what to send next: no match, no sign of life since `answered_s`."""
+    def discount_response(self, node: Node, last_response_s: float) -> None:
+        """Makes an answer count for nothing but what to send next: no match, no sign of life since
+        `last_response_s`."""
         self._SyncObj__raftMatchIndex[node] = 0
-        self._SyncObj__lastResponseTime[node] = answered_s
+        self._SyncObj__lastResponseTime[node] = last_response_s
 
-    def answered_s(self, node: Node) -> float:
+    def last_response_s(self, node: Node) -> float:
         """When a follower has last answered this leader."""
         return float(self._SyncObj__lastResponseTime[node])
 
-    def give_no_vote(self) -> None:
+    def abstain(self) -> None:
         """Has this master count as having voted in the present term."""
         self._SyncObj__setCurrentTerm(self.raftCurrentTerm, self.selfNode.id)
 
@@ -338,19 +339,19 @@ class SyncEngine(SyncObj):  # type: ignore[misc]
 
     # Callbacks of proposals: they wait for the leader's answer, then for the commit
 
-    def end_reply(self, request_id: int, reason: int) -> None:
+    def fail_forwarded(self, request_id: int, reason: int) -> None:
         """Ends one that waits for the leader's answer."""
         callback = self._SyncObj__commandsWaitingReply.pop(request_id, None)
         if callback is not None:
             callback(None, reason)
 
-    def end_replies(self, reason: int) -> None:
+    def fail_all_forwarded(self, reason: int) -> None:
         """Ends all that wait for the leader's answer."""
         waiting: dict[int, Callback] = self._SyncObj__commandsWaitingReply
         for request_id in sorted(waiting):
             waiting.pop(request_id)(None, reason)
 
-    def end_commits(self, first: int, last: int, reason: int) -> None:
+    def fail_commit_waiters(self, first: int, last: int, reason: int) -> None:
         """Ends all that wait for the commit of an entry from `first` to `last`."""
         commits = self._SyncObj__commandsWaitingCommit
         for index in [index for index in sorted(commits) if first <= index <= last]:

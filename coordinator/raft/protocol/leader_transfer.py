@@ -20,7 +20,7 @@ from coordinator.raft.transport.peers import PeerTransport
 POLL_S = 0.002
 
 
-async def hand_over(
+async def transfer_leadership(
     consensus: Consensus,
     transport: PeerTransport,
     target_id: str | None,
@@ -28,18 +28,20 @@ async def hand_over(
     lost: asyncio.Event,
 ) -> None:
     """Returns once `lost` tells that the leadership is gone. Raises Refused, TimedOut (nobody took over)."""
-    if target_id and (verdict := consensus.elections.duty.refusal_of(target_id)):
-        what = f"the wall clock of master {target_id} is {offset_words(verdict.offset_s)} the other masters'; {ADVICE}"
-        raise Refused(RefusalReason.PRECONDITION, what)
+    if target_id and (status := consensus.elections.clock_guard.ineligible_status(target_id)):
+        message = (
+            f"the wall clock of master {target_id} is {offset_words(status.offset_s)} the other masters'; {ADVICE}"
+        )
+        raise Refused(RefusalReason.PRECONDITION, message)
     loop = asyncio.get_running_loop()
-    give_up_at_s = loop.time() + settings.election_timeout_s_max
+    deadline_s = loop.time() + settings.election_timeout_s_max
     while not lost.is_set() and consensus.transfer(target_id) != FAIL_REASON.SUCCESS:
         connected = transport.connected_ids
-        is_there = target_id in connected if target_id else bool(connected)
-        if not is_there or loop.time() >= give_up_at_s:
-            wanted = f"master {target_id}" if target_id else "any other master"
-            what = f"{wanted} cannot take over: unknown, not connected, or behind"
-            raise Refused(RefusalReason.PRECONDITION, what)
+        is_connected = target_id in connected if target_id else bool(connected)
+        if not is_connected or loop.time() >= deadline_s:
+            target = f"master {target_id}" if target_id else "any other master"
+            message = f"{target} cannot take over: unknown, not connected, or behind"
+            raise Refused(RefusalReason.PRECONDITION, message)
         await asyncio.sleep(POLL_S)
     try:
         async with asyncio.timeout(settings.propose_timeout_s):

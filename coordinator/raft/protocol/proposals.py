@@ -28,7 +28,7 @@ from coordinator.raft.protocol.engine import Callback
 
 RETRY_S = 0.02
 """Pause before a command that was definitely not applied is proposed again; a fraction of an election."""
-_PROPOSE_AGAIN = frozenset({FAIL_REASON.MISSING_LEADER, FAIL_REASON.NOT_LEADER, FAIL_REASON.DISCARDED})
+_RETRYABLE = frozenset({FAIL_REASON.MISSING_LEADER, FAIL_REASON.NOT_LEADER, FAIL_REASON.DISCARDED})
 
 
 def error_of(reason: int) -> CoordinatorError:
@@ -81,7 +81,7 @@ class Proposals:
         self._waiting: dict[asyncio.Future[command_pb2.CommandResult], None] = {}
         """In the order in which they came: a simulation plays the same twice."""
         self._has_expired = False
-        self._following_barrier: asyncio.Future[None] | None = None
+        self._next_barrier: asyncio.Future[None] | None = None
         self._barrier_runner: asyncio.Task[None] | None = None
 
     async def propose(
@@ -128,7 +128,7 @@ class Proposals:
             self._wake()
             return await waiter.future
         except CoordinatorError:
-            if waiter.reason is None or waiter.reason not in _PROPOSE_AGAIN:
+            if waiter.reason is None or waiter.reason not in _RETRYABLE:
                 raise
             return waiter.reason
         finally:
@@ -165,13 +165,13 @@ class Proposals:
     async def barrier(self, timeout_s: float | None = None) -> None:
         """See RaftNode.barrier. Who comes while one is on its way shares the next: an older one proves too little."""
         loop = asyncio.get_running_loop()
-        if self._following_barrier is None:
-            self._following_barrier = loop.create_future()
+        if self._next_barrier is None:
+            self._next_barrier = loop.create_future()
             # When everybody has left before it failed, nobody needs to hear of it.
-            self._following_barrier.add_done_callback(lambda done: done.cancelled() or done.exception())
+            self._next_barrier.add_done_callback(lambda done: done.cancelled() or done.exception())
         if self._barrier_runner is None:
             self._barrier_runner = loop.create_task(self._run_barriers(), name="raft barriers")
-        shared = asyncio.shield(self._following_barrier)
+        shared = asyncio.shield(self._next_barrier)
         try:
             await asyncio.wait_for(shared, self._settings.propose_timeout_s if timeout_s is None else timeout_s)
         except TimeoutError:
@@ -179,8 +179,8 @@ class Proposals:
 
     async def _run_barriers(self) -> None:
         try:
-            while (current := self._following_barrier) is not None:
-                self._following_barrier = None
+            while (current := self._next_barrier) is not None:
+                self._next_barrier = None
                 try:
                     await self._commit_barrier()
                 except CoordinatorError as error:

@@ -86,7 +86,7 @@ class Voters:
         self._applied_index = 0
         self._in_log: list[_Admission] = []
         self._scanned_index = 0
-        self._scanned_cuts = journal.cuts
+        self._scanned_truncations = journal.truncations
 
     def applied(self, state: State, index: int) -> None:
         """The state includes the log up to `index` now."""
@@ -105,13 +105,13 @@ class Voters:
         admitted = self._membership.admitted(self._state).get(master_id)
         return admitted.disk_id if admitted is not None else ""
 
-    def may_speak(self, peer_id: str) -> bool:
+    def is_current_disk(self, peer_id: str) -> bool:
         """True when a connected peer's disk is the one that speaks for it. A learner is silent by itself (rule 1)."""
         wanted = self.disk_for(peer_id)
         return not wanted or wanted == self._disk_of(peer_id)
 
     @property
-    def speaks(self) -> bool:
+    def is_active_voter(self) -> bool:
         """True when this master's own disk may vote, stand and acknowledge."""
         return self.is_voter and self.disk_for(self._self_id) in ("", self._membership.disk_id)
 
@@ -127,7 +127,7 @@ class Voters:
         return named if named != self._membership.disk_id else ""
 
     @property
-    def has_admission_on_its_way(self) -> bool:
+    def has_pending_admission(self) -> bool:
         """True while an admission stands in the log that is not applied."""
         self._scan()
         return bool(self._in_log)
@@ -139,8 +139,8 @@ class Voters:
     def _scan(self) -> None:
         """Looks at what the log got since the last time; after a cut, at everything that is not applied."""
         journal = self._journal
-        if self._scanned_cuts != journal.cuts:
-            self._scanned_cuts, self._scanned_index = journal.cuts, 0
+        if self._scanned_truncations != journal.truncations:
+            self._scanned_truncations, self._scanned_index = journal.truncations, 0
             self._in_log.clear()
         if self._in_log and self._in_log[0].index <= self._applied_index:
             self._in_log = [one for one in self._in_log if one.index > self._applied_index]

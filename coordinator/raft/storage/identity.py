@@ -24,20 +24,21 @@ from pathlib import Path
 from typing import Any
 
 from coordinator.model.errors import ConfigError, Damaged
-from coordinator.raft.storage.files import ADVICE, replace_file
+from coordinator.raft.storage.files import ADVICE
 from coordinator.raft.storage.vote import VOTE_NAME
+from coordinator.runtime.files import write_durably
 
 FILE_NAME = "identity.json"
 
 
-def _random_name() -> str:
+def _random_disk_id() -> str:
     return secrets.token_hex(8)
 
 
 class Identity:
     """Who a data directory is; made when there is none yet."""
 
-    def __init__(self, directory: Path, new_disk_id: Callable[[], str] = _random_name) -> None:
+    def __init__(self, directory: Path, new_disk_id: Callable[[], str] = _random_disk_id) -> None:
         """Raises Damaged when the file cannot be trusted, OSError when the disk fails."""
         self._path = directory / FILE_NAME
         self.cluster_id = ""
@@ -67,7 +68,7 @@ class Identity:
         except (ValueError, KeyError, TypeError, AttributeError):
             raise Damaged(f"{self._path}, offset 0: cannot be read as a master's identity; {ADVICE}") from None
 
-    def learn(self, cluster_id: str) -> None:
+    def set_cluster_id(self, cluster_id: str) -> None:
         """The state shows this cluster, empty for none yet; durable when it returns. Raises Damaged for another."""
         if cluster_id in ("", self.cluster_id):
             return
@@ -79,7 +80,7 @@ class Identity:
         self.cluster_id = cluster_id
         self._store()
 
-    def learn_masters(self, ids: Iterable[str]) -> None:
+    def set_masters(self, ids: Iterable[str]) -> None:
         """The configuration has these; durable when it returns. Raises ConfigError when the disk votes among others."""
         masters = sorted(ids)
         if masters == self.masters:
@@ -100,7 +101,7 @@ class Identity:
         self.is_voter, self.voter_from = True, index
         self._store()
 
-    def learn_addresses(self, addresses: dict[str, str], index: int) -> None:
+    def set_addresses(self, addresses: dict[str, str], index: int) -> None:
         """The state at `index` has these; an older state than the one before says nothing. Durable when it returns."""
         if index >= self._addresses_from and addresses != self.addresses:
             self.addresses, self._addresses_from = addresses, index
@@ -116,7 +117,7 @@ class Identity:
             "addresses": self.addresses,
             "addresses_from": self._addresses_from,
         }
-        replace_file(self._path, json.dumps(body | {"crc32": _checksum(body)}).encode())
+        write_durably(self._path, json.dumps(body | {"crc32": _checksum(body)}).encode())
 
 
 def _checksum(body: dict[str, Any]) -> int:

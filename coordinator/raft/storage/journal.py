@@ -42,20 +42,21 @@ from typing import Any, NoReturn
 from pysyncobj.journal import Journal as JournalInterface
 
 from coordinator.model.errors import Damaged
-from coordinator.raft.stats import Durations
-from coordinator.raft.storage.files import ADVICE, has_snapshot, sync_directory
+from coordinator.raft.stats import DurationHistogram
+from coordinator.raft.storage.files import ADVICE, has_snapshot
 from coordinator.raft.storage.segment import (
     MAGIC,
     RECORD_HEADER,
     SEGMENT_HEADER,
     VERSION,
     Segment,
+    has_later_record,
     has_unwritten_sector,
-    is_followed,
     segment_name,
     write_all,
 )
 from coordinator.raft.storage.vote import VOTE_NAME, VoteFile
+from coordinator.runtime.files import sync_directory
 
 Entry = tuple[bytes, int, int]
 """(command, index, term), as PySyncObj keeps it."""
@@ -84,9 +85,9 @@ class Journal(JournalInterface):  # type: ignore[misc]
         self._durable_index = 0
         """Index of the last entry that `sync` has made durable; 0 for none."""
         self._has_failed = False
-        self.cuts = 0
+        self.truncations = 0
         """Times that entries were taken back from the log's end."""
-        self.syncs = Durations()
+        self.syncs = DurationHistogram()
         """How long the syncs took."""
         self._unfinished: Path | None = None
         """The last segment when its header is not whole."""
@@ -113,7 +114,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
         return int(self[position][2]) if 0 <= position < len(self) else None
 
     @property
-    def begin(self) -> str:
+    def start_location(self) -> str:
         """Where the log begins, for messages about damage."""
         return f"{self._segments[0].path if self._segments else self._directory}, offset 0"
 
@@ -155,7 +156,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
 
     def clear(self) -> None:
         """Forgets every entry; the snapshot that replaces them is durable already."""
-        self.cuts += 1
+        self.truncations += 1
         self._lower_mark(0)
         self._close_descriptor()
         while self._segments:
@@ -179,7 +180,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
         """
         if self._entries and self._entries[0][1] > before[1]:
             path, found = self._segments[0].path, self._entries[0][1]
-            self._damaged(path, 0, f"the log begins at entry {found}, but the snapshot ends with entry {last[1]}")
+            self._raise_corrupt(path, 0, f"the log begins at entry {found}, but the snapshot ends with entry {last[1]}")
         position = last[1] - self._entries[0][1] if self._entries else -1
         if 0 < position < len(self._entries) and self._entries[position][2] == last[2]:
             self.deleteEntriesTo(position - 1)
@@ -270,7 +271,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
 
     def _truncate(self, index: int) -> None:
         """Cuts the log before `index`; later segments go first, so that every crash leaves a prefix."""
-        self.cuts += 1
+        self.truncations += 1
         self._lower_mark(index - 1)
         count = len(self._segments)
         while len(self._segments) > 1 and self._segments[-1].first_index >= index:
@@ -279,12 +280,12 @@ class Journal(JournalInterface):  # type: ignore[misc]
         if len(self._segments) < count:
             # Otherwise a power cut could bring them back, behind what is written now.
             sync_directory(self._directory)
-        self._cut_segment(self._segments[-1], index - self._segments[-1].first_index)
+        self._truncate_segment(self._segments[-1], index - self._segments[-1].first_index)
         removed = self._entries[index - self._entries[0][1] :]
         del self._entries[index - self._entries[0][1] :]
         self.size_bytes -= sum(len(entry[0]) for entry in removed)
 
-    def _cut_segment(self, segment: Segment, records: int) -> None:
+    def _truncate_segment(self, segment: Segment, records: int) -> None:
         self.is_dirty = True
         if records < len(segment.offsets):
             segment.size_bytes = segment.offsets[records]
@@ -317,7 +318,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
         if end < self._vote.log_end:
             segment = self._segments[-1] if self._segments else Segment(self._directory, 0)
             lost = f"the log ends with entry {end}, but it once held entry {self._vote.log_end} safely"
-            self._damaged(segment.path, segment.size_bytes if self._segments else 0, lost)
+            self._raise_corrupt(segment.path, segment.size_bytes if self._segments else 0, lost)
         if self._unfinished:
             log.warning("%s: removed a segment that was being made when the process ended", self._unfinished)
             self._unfinished.unlink()
@@ -327,10 +328,10 @@ class Journal(JournalInterface):  # type: ignore[misc]
         sync_directory(self._directory)
         if self._segments:
             self._open_last(self._segments[-1])
-            self._write_again(self._segments[-1])
+            self._rewrite_unmarked(self._segments[-1])
         self.size_bytes = sum(len(entry[0]) for entry in self._entries)
 
-    def _write_again(self, segment: Segment) -> None:
+    def _rewrite_unmarked(self, segment: Segment) -> None:
         """Rule 7: what no mark covers, which is in the last segment alone."""
         marked = self._vote.log_end + 1 - segment.first_index
         places = [*segment.offsets, segment.size_bytes]
@@ -342,23 +343,25 @@ class Journal(JournalInterface):  # type: ignore[misc]
         data = path.read_bytes()
         if len(data) < SEGMENT_HEADER.size or not any(data):
             if not is_last:
-                self._damaged(path, 0, "the header is cut off")
+                self._raise_corrupt(path, 0, "the header is cut off")
             self._unfinished = path
             return
         magic, version, first_index = SEGMENT_HEADER.unpack_from(data)
         if magic != MAGIC or version != VERSION:
-            self._damaged(path, 0, f"it does not begin as a segment of version {VERSION}")
+            self._raise_corrupt(path, 0, f"it does not begin as a segment of version {VERSION}")
         if path.name != segment_name(first_index):
-            self._damaged(path, 0, f"it says that it begins at entry {first_index}, its name says otherwise")
+            self._raise_corrupt(path, 0, f"it says that it begins at entry {first_index}, its name says otherwise")
         if self._entries and first_index != self._entries[-1][1] + 1:
-            self._damaged(path, 0, f"it begins at entry {first_index}, but the log so far is {self._describe_range()}")
+            self._raise_corrupt(
+                path, 0, f"it begins at entry {first_index}, but the log so far is {self._describe_range()}"
+            )
         segment = Segment(path, first_index)
         self._segments.append(segment)
         while segment.size_bytes < len(data):
             size = self._read_record(segment, data)
             if size == 0:
-                if not is_last or is_followed(segment, data):
-                    self._damaged(path, segment.size_bytes, "a record is cut off in the middle of the log")
+                if not is_last or has_later_record(segment, data):
+                    self._raise_corrupt(path, segment.size_bytes, "a record is cut off in the middle of the log")
                 log.warning("%s: dropped a torn record at offset %d", path, segment.size_bytes)
                 return
             segment.offsets.append(segment.size_bytes)
@@ -374,19 +377,19 @@ class Journal(JournalInterface):  # type: ignore[misc]
         if end > len(data):
             whole = struct.pack(">IQQ", len(data) - offset - RECORD_HEADER.size, index, term)
             if zlib.crc32(memoryview(data)[offset + RECORD_HEADER.size :], zlib.crc32(whole)) == checksum:
-                self._damaged(segment.path, offset, f"the length {length} of the last record is wrong")
+                self._raise_corrupt(segment.path, offset, f"the length {length} of the last record is wrong")
             return 0
         if zlib.crc32(memoryview(data)[offset + 4 : end]) != checksum:
             is_length_lost = has_unwritten_sector(data, offset, offset + RECORD_HEADER.size)
             if is_length_lost or (end == len(data) and has_unwritten_sector(data, offset, end)):
                 return 0
-            self._damaged(segment.path, offset, "a checksum does not match")
+            self._raise_corrupt(segment.path, offset, "a checksum does not match")
         if index != segment.end_index:
-            self._damaged(segment.path, offset, f"entry {index} stands where {segment.end_index} belongs")
+            self._raise_corrupt(segment.path, offset, f"entry {index} stands where {segment.end_index} belongs")
         self._entries.append((data[offset + RECORD_HEADER.size : end], index, term))
         return end - offset
 
-    def _damaged(self, path: Path, offset: int, what: str) -> NoReturn:
+    def _raise_corrupt(self, path: Path, offset: int, what: str) -> NoReturn:
         raise Damaged(f"{path}, offset {offset}: {what}; {ADVICE}")
 
     def _describe_range(self) -> str:

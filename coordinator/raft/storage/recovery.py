@@ -20,7 +20,7 @@ from coordinator.raft.storage.vote import owner_of
 
 
 @dataclass(frozen=True, slots=True)
-class Survivor:
+class RecoveredState:
     """The state at the end of a log."""
 
     cluster_name: str
@@ -30,7 +30,7 @@ class Survivor:
     """Of the last log entry: of two disks the one with the later term, then the higher index, has more."""
 
 
-def read_survivor(directory: Path) -> Survivor:
+def recover_state(directory: Path) -> RecoveredState:
     """Reads a copy of a master's data directory; opening changes files, as at any start. Raises Damaged, OSError."""
     owner = owner_of(directory)
     journal = Journal(directory, owner)
@@ -50,4 +50,4 @@ def read_survivor(directory: Path) -> Survivor:
     finally:
         journal.close()
     cluster_name, _, master_id = owner.rpartition("/")
-    return Survivor(cluster_name, master_id, state, term)
+    return RecoveredState(cluster_name, master_id, state, term)

@@ -15,12 +15,13 @@ from pathlib import Path
 from coordinator.machine.state import State
 from coordinator.model.errors import RefusalReason, Refused
 from coordinator.raft.protocol.entry import NO_OP
-from coordinator.raft.storage.files import SNAPSHOT_NAME, replace_file
+from coordinator.raft.storage.files import SNAPSHOT_NAME
 from coordinator.raft.storage.identity import Identity
 from coordinator.raft.storage.journal import Journal
 from coordinator.raft.storage.snapshot import Snapshot, encode_file
+from coordinator.runtime.files import write_durably
 
-HARMLESS = frozenset({"lock", "lost+found"})
+IGNORED_NAMES = frozenset({"lock", "lost+found"})
 """What may be in the directory of a master that has no state."""
 
 
@@ -28,7 +29,7 @@ def require_empty(directory: Path) -> None:
     """Raises Refused when a master's data directory has anything in it."""
     if not directory.exists():
         return
-    found = sorted(path.name for path in directory.iterdir() if path.name not in HARMLESS)
+    found = sorted(path.name for path in directory.iterdir() if path.name not in IGNORED_NAMES)
     if found:
         raise Refused(
             RefusalReason.PRECONDITION,
@@ -37,13 +38,13 @@ def require_empty(directory: Path) -> None:
         )
 
 
-def write_master(directory: Path, owner: str, masters: Iterable[str], state: State, term: int) -> None:
+def restore_data_directory(directory: Path, owner: str, masters: Iterable[str], state: State, term: int) -> None:
     """Makes the directory of one of the `masters`; `owner` is "<cluster name>/<its id>". Raises Refused, OSError."""
     require_empty(directory)
     directory.mkdir(parents=True, exist_ok=True)
     identity = Identity(directory)
-    identity.learn(state.cluster_id)
-    identity.learn_masters(masters)
+    identity.set_cluster_id(state.cluster_id)
+    identity.set_masters(masters)
     identity.become_voter()
     journal = Journal(directory, owner)
     try:
@@ -51,4 +52,4 @@ def write_master(directory: Path, owner: str, masters: Iterable[str], state: Sta
     finally:
         journal.close()
     before, last = (NO_OP, state.index, term), (NO_OP, state.index + 1, term)
-    replace_file(directory / SNAPSHOT_NAME, encode_file(Snapshot(before, last, state)))
+    write_durably(directory / SNAPSHOT_NAME, encode_file(Snapshot(before, last, state)))

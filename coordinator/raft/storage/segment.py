@@ -58,7 +58,7 @@ def has_unwritten_sector(data: bytes, start: int, stop: int) -> bool:
     return False
 
 
-def is_followed(segment: Segment, data: bytes) -> bool:
+def has_later_record(segment: Segment, data: bytes) -> bool:
     """True when a sound record stands behind the unreadable one: then it is damage, no torn write."""
     wanted = (segment.end_index + 1).to_bytes(8, "big")
     found = data.find(wanted, segment.size_bytes + RECORD_HEADER.size)

@@ -37,9 +37,10 @@ from pysyncobj.config import SERIALIZER_STATE
 from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.machine.state import State
 from coordinator.model.errors import Damaged
-from coordinator.raft.stats import SnapshotFigures
-from coordinator.raft.storage.files import ADVICE, PREVIOUS_NAME, SNAPSHOT_NAME, sync_directory, write_file
+from coordinator.raft.stats import SnapshotStats
+from coordinator.raft.storage.files import ADVICE, PREVIOUS_NAME, SNAPSHOT_NAME
 from coordinator.raft.storage.journal import Entry
+from coordinator.runtime.files import sync_directory, write_and_sync
 
 CHUNK_BYTES = 256 << 10
 """Bytes of a snapshot per frame."""
@@ -117,7 +118,7 @@ def _check(data: bytes, name: str) -> None:
         raise Damaged(f"{name}, offset {_HEADER.size}: the checksum does not match; {ADVICE}")
 
 
-def _is_whole(data: bytes) -> bool:
+def _is_intact(data: bytes) -> bool:
     """True when a file is as it was written; what cannot be read in it then is not the disk's fault."""
     if len(data) < _HEADER.size:
         return False
@@ -129,7 +130,8 @@ def _is_whole(data: bytes) -> bool:
 class SnapshotStore:
     """Holds the snapshots of one master; stands where PySyncObj's own Serializer stands, under its method names.
 
-    `state_now` gives the state to write, `on_written` is called in any thread when a write or a check has ended, and
+    `current_state` gives the state to write, `on_written` is called in any thread when a write or a check has ended,
+    and
     `may_send(node)` says whether a peer's connection takes more. `applied_index` is set by the engine.
     """
 
@@ -147,23 +149,23 @@ class SnapshotStore:
         self._executor = executor
         self._encode = encode
         self._decode = decode
-        self._writing: Future[SnapshotFigures] | None = None
-        self._checking: Future[tuple[Snapshot, SnapshotFigures]] | None = None
-        self.figures = SnapshotFigures()
+        self._writing: Future[SnapshotStats] | None = None
+        self._checking: Future[tuple[Snapshot, SnapshotStats]] | None = None
+        self.stats = SnapshotStats()
         """The newest one on disk."""
         self._previous_index = 0
         """Index of the previous one; 0 for none."""
-        self._is_damaged = False
+        self._is_corrupt = False
         """True when the newest one was found damaged while it was to be sent: the previous one is worth more."""
         self._opening: Future[BinaryIO] | None = None
         self._outgoing: dict[Any, BinaryIO] = {}
         self._incoming: BinaryIO | None = None
-        self.state_now: Callable[[], State] = State
+        self.current_state: Callable[[], State] = State
         self.applied_index: Callable[[], int] = lambda: 0
         self.may_send: Callable[[Any], bool] = lambda node: True
         self.on_written: Callable[[], None] = lambda: None
         self._retry_at = 0.0
-        self.on_damaged: Callable[[], None] = lambda: None
+        self.on_corrupt: Callable[[], None] = lambda: None
 
     # Loading
 
@@ -191,7 +193,7 @@ class SnapshotStore:
                 return None
             damage = None
         except Damaged as error:
-            if _is_whole(data) or not self._previous_path.exists():
+            if _is_intact(data) or not self._previous_path.exists():
                 raise
             damage = error
         data = self._previous_path.read_bytes()
@@ -209,7 +211,7 @@ class SnapshotStore:
         return self._loaded(snapshot, len(data))
 
     def _loaded(self, snapshot: Snapshot, size_bytes: int) -> Snapshot:
-        self.figures = SnapshotFigures(snapshot.index, size_bytes, snapshot.state.time_ms / 1_000)
+        self.stats = SnapshotStats(snapshot.index, size_bytes, snapshot.state.time_ms / 1_000)
         return snapshot
 
     def _find_previous(self, is_in_log: Callable[[Entry, Entry], bool]) -> int:
@@ -236,7 +238,7 @@ class SnapshotStore:
     @property
     def needed_from(self) -> int:
         """Index of the first log entry that the snapshots on disk need: the first of the older one's two."""
-        return (self._previous_index or self.figures.index) - 1
+        return (self._previous_index or self.stats.index) - 1
 
     def close(self) -> None:
         """Closes files; a write that goes on ends by itself and keeps its temporary name."""
@@ -254,16 +256,16 @@ class SnapshotStore:
 
     def serialize(self, data: Any, id: int) -> None:
         """Starts to write the state as it is now; `data` is (unused, last entry, entry before, members)."""
-        state = self.state_now()
+        state = self.current_state()
         _, last, before, _ = data
         snapshot = Snapshot(tuple(before), tuple(last), state)
         self._writing = self._executor.submit(self._write, snapshot)
         self._writing.add_done_callback(lambda _: self.on_written())
 
-    def _write(self, snapshot: Snapshot) -> SnapshotFigures:
+    def _write(self, snapshot: Snapshot) -> SnapshotStats:
         data = encode_file(snapshot, self._encode)
-        write_file(self._temporary("written"), data)
-        return SnapshotFigures(snapshot.index, len(data), snapshot.state.time_ms / 1_000)
+        write_and_sync(self._temporary("written"), data)
+        return SnapshotStats(snapshot.index, len(data), snapshot.state.time_ms / 1_000)
 
     def checkSerializing(self) -> tuple[int, int | None]:
         """State of the write, and the index up to which the log may go; SUCCESS and FAILED are told once."""
@@ -278,20 +280,20 @@ class SnapshotStore:
             log.error("could not write a snapshot: %s; trying again in %g s, the log grows meanwhile", error, RETRY_S)
             self._retry_at = self._monotonic() + RETRY_S
             return SERIALIZER_STATE.FAILED, None
-        figures = writing.result()
-        if figures.index < self.figures.index or (figures.index == self.figures.index and not self._is_damaged):
+        stats = writing.result()
+        if stats.index < self.stats.index or (stats.index == self.stats.index and not self._is_corrupt):
             return SERIALIZER_STATE.FAILED, None
-        self._put_in_place(self._temporary("written"), figures)
+        self._install(self._temporary("written"), stats)
         # PySyncObj keeps the entry before the last one that the snapshot includes as the first of its log.
-        return SERIALIZER_STATE.SUCCESS, figures.index - 1
+        return SERIALIZER_STATE.SUCCESS, stats.index - 1
 
-    def _put_in_place(self, temporary: Path, figures: SnapshotFigures) -> None:
-        if self.figures.index and not self._is_damaged:
+    def _install(self, temporary: Path, stats: SnapshotStats) -> None:
+        if self.stats.index and not self._is_corrupt:
             self._path.replace(self._previous_path)
-            self._previous_index = self.figures.index
+            self._previous_index = self.stats.index
         temporary.replace(self._path)
         sync_directory(self._path.parent)
-        self.figures, self._is_damaged = figures, False
+        self.stats, self._is_corrupt = stats, False
 
     # Sending
 
@@ -312,8 +314,8 @@ class SnapshotStore:
             what = str(error).removesuffix(f"; {ADVICE}")
             log.error("cannot send a snapshot to %s: %s; writing a new one", node, what)
             self.cancelTransmisstion(node)
-            self._is_damaged = True
-            self.on_damaged()
+            self._is_corrupt = True
+            self.on_corrupt()
             return None
         is_last = not data
         if is_last:
@@ -362,12 +364,12 @@ class SnapshotStore:
         """True from the last chunk of a snapshot until `take_received` has told what became of it."""
         return self._checking is not None
 
-    def _check_received(self) -> tuple[Snapshot, SnapshotFigures]:
+    def _check_received(self) -> tuple[Snapshot, SnapshotStats]:
         temporary = self._temporary("received")
         data = temporary.read_bytes()
         snapshot = decode_file(data, "the snapshot that the leader sent", self._decode)
-        write_file(temporary, data)
-        return snapshot, SnapshotFigures(snapshot.index, len(data), snapshot.state.time_ms / 1_000)
+        write_and_sync(temporary, data)
+        return snapshot, SnapshotStats(snapshot.index, len(data), snapshot.state.time_ms / 1_000)
 
     def take_received(self) -> Snapshot | None:
         """A snapshot that a leader sent, told once, when it is newer than the state, sound, and in place.
@@ -378,7 +380,7 @@ class SnapshotStore:
             return None
         checking, self._checking = self._checking, None
         try:
-            snapshot, figures = checking.result()
+            snapshot, stats = checking.result()
         except Damaged as error:
             log.error("%s: dropped, this master keeps its state", error)
             self._temporary("received").unlink(missing_ok=True)
@@ -386,7 +388,7 @@ class SnapshotStore:
         if snapshot.index <= self.applied_index():
             self._temporary("received").unlink(missing_ok=True)
             return None
-        self._put_in_place(self._temporary("received"), figures)
+        self._install(self._temporary("received"), stats)
         return snapshot
 
     def _temporary(self, kind: str) -> Path:

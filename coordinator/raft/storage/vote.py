@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from coordinator.model.errors import Damaged
-from coordinator.raft.storage.files import ADVICE, has_snapshot, replace_file
+from coordinator.raft.storage.files import ADVICE, has_snapshot
+from coordinator.runtime.files import write_durably
 
 VOTE_NAME = "vote.json"
 
@@ -58,7 +59,7 @@ class VoteFile:
         """Writes all three; durable when it returns."""
         body: dict[str, Any] = {"owner": self._owner, "term": term, "voted_for": voted_for, "log_end": log_end}
         body["crc32"] = self._checksum(body)
-        replace_file(self._path, json.dumps(body).encode())
+        write_durably(self._path, json.dumps(body).encode())
         self.term = term
         self.voted_for = voted_for
         self.log_end = log_end

@@ -33,7 +33,7 @@ NO_HELLO = f"no hello within {HELLO_S_MAX:g} s"
 log = logging.getLogger("coordinator.raft.transport.peers")
 
 
-class Owner(Protocol):
+class LinkOwner(Protocol):
     """Whom a link tells what happens."""
 
     self_id: str
@@ -47,11 +47,11 @@ class Owner(Protocol):
         """The peer that says this. Raises ProtocolViolation when it may not."""
         ...
 
-    def opened(self, link: Link) -> None:
-        """There is a socket, which `forgotten` ends."""
+    def socket_opened(self, link: Link) -> None:
+        """There is a socket, which `socket_closed` ends."""
         ...
 
-    def forgotten(self, link: Link) -> None:
+    def socket_closed(self, link: Link) -> None:
         """The socket is closed."""
         ...
 
@@ -63,7 +63,7 @@ class Owner(Protocol):
         """The other side is known now."""
         ...
 
-    def ended(self, link: Link) -> None:
+    def disconnected(self, link: Link) -> None:
         """The connection is no more."""
         ...
 
@@ -83,7 +83,7 @@ class Owner(Protocol):
 class Link(asyncio.Protocol):
     """One connection, from the first byte to the last; `peer` is None until the other side's hello was right."""
 
-    def __init__(self, owner: Owner, dialled_id: str) -> None:
+    def __init__(self, owner: LinkOwner, dialled_id: str) -> None:
         self._owner = owner
         self._dialled_id = dialled_id
         self._splitter = FrameSplitter(HELLO_BYTES_MAX)
@@ -91,7 +91,7 @@ class Link(asyncio.Protocol):
         self._pending_bytes = 0
         self._hello_timer: asyncio.TimerHandle | None = None
         self.peer: Node | None = None
-        self.is_silent = False
+        self.hello_timed_out = False
         """The other side has not said who it is in time; it may stand still."""
         self.transport: asyncio.Transport | None = None
         self.closed: asyncio.Future[None] = owner.loop.create_future()
@@ -119,9 +119,9 @@ class Link(asyncio.Protocol):
         self.transport = cast("asyncio.Transport", transport)
         self.transport.set_write_buffer_limits(high=SEND_BYTES_MAX)
         self.received_at = self.sent_at = self._owner.loop.time()
-        self._owner.opened(self)
+        self._owner.socket_opened(self)
         if refusal := self._owner.admit(self):
-            self.cut(refusal)
+            self.reject(refusal)
             return
         self._hello_timer = self._owner.loop.call_later(HELLO_S_MAX, self._expire_hello)
         if self._dialled_id:
@@ -138,7 +138,7 @@ class Link(asyncio.Protocol):
                 elif body and (message := to_message(parse(body))) is not None:
                     self._owner.deliver(self.peer, message)
         except ProtocolViolation as violation:
-            self.cut(str(violation))
+            self.reject(str(violation))
         except Exception as error:
             # Not the peer's fault: the engine or the disk failed while it took the message in.
             self._owner.on_failure(error)
@@ -160,12 +160,12 @@ class Link(asyncio.Protocol):
         self._owner.established(self)
 
     def _expire_hello(self) -> None:
-        self.is_silent = True
+        self.hello_timed_out = True
         if self._dialled_id:
             # Who dials says so, once for all attempts.
-            self.end()
+            self.abort()
         else:
-            self.cut(NO_HELLO)
+            self.reject(NO_HELLO)
 
     def write(self, data: bytes) -> None:
         """Sends with what else is sent in this turn of the event loop."""
@@ -185,31 +185,31 @@ class Link(asyncio.Protocol):
             self.transport.write(data)
             self.sent_at = self._owner.loop.time()
 
-    def cut(self, why: str) -> None:
+    def reject(self, why: str) -> None:
         """Ends the connection because of the peer, with one line in the log."""
         if not self.closed.done():
             log.warning("%s: cut the connection to master %s: %s", self._owner.self_id, self.name, why)
-        self.end()
+        self.abort()
 
-    def end(self) -> None:
+    def abort(self) -> None:
         """Ends the connection at once."""
         if self.transport:
             self.transport.abort()
-        self._ended()
+        self._mark_closed()
 
     def connection_lost(self, exc: Exception | None) -> None:
         if isinstance(exc, ssl.SSLError) and not self.closed.done():
             # In TLS 1.3 a caller hears that its certificate is refused only after its own handshake is done.
-            self.cut(reason_of(exc))
-        self._ended()
+            self.reject(reason_of(exc))
+        self._mark_closed()
         if not self.lost.done():
             self.lost.set_result(None)
-        self._owner.forgotten(self)
+        self._owner.socket_closed(self)
 
-    def _ended(self) -> None:
+    def _mark_closed(self) -> None:
         if self.closed.done():
             return
         self.closed.set_result(None)
         if self._hello_timer:
             self._hello_timer.cancel()
-        self._owner.ended(self)
+        self._owner.disconnected(self)

@@ -38,7 +38,7 @@ from pysyncobj.transport import Transport
 
 from coordinator.api.v1 import peer_pb2
 from coordinator.model.errors import ConfigError
-from coordinator.raft.stats import Traffic, kind_of
+from coordinator.raft.stats import Traffic, message_type
 from coordinator.raft.transport.address import PeerAddress, parse_address
 from coordinator.raft.transport.frames import KEEP_ALIVE, PROTOCOL_VERSION, Message, ProtocolViolation, pack, to_frame
 from coordinator.raft.transport.link import HELLO_S_MAX, NO_HELLO, SEND_BYTES_MAX, Link
@@ -48,7 +48,7 @@ from coordinator.security.credentials import Credentials
 from coordinator.security.tls import reason_of
 
 CONGESTED_BYTES = 2 << 20
-STRANGERS_MAX = 64
+UNIDENTIFIED_MAX = 64
 BACKLOG = 100
 REDIAL_S_MIN = 0.05
 REDIAL_S_MAX = 0.2
@@ -90,7 +90,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
         self.on_failure: Callable[[Exception], None] = lambda error: None
         self.describe: Callable[[peer_pb2.PeerHello], None] = lambda hello: None
         self.check_peer: Callable[[peer_pb2.PeerHello], None] = lambda hello: None
-        self.told: dict[str, peer_pb2.PeerHello] = {}
+        self.hellos: dict[str, peer_pb2.PeerHello] = {}
         """What each peer said of itself when it was connected the last time, by its id."""
         self._moved: dict[str, PeerAddress] = {}
         self.traffic = Traffic()
@@ -104,11 +104,11 @@ class PeerTransport(Transport):  # type: ignore[misc]
         self._ssl_client = credentials.client_context() if credentials else None
         self._listeners: list[socket.socket] = []
         self._acceptors: list[asyncio.Task[None]] = []
-        self._welcomes: dict[asyncio.Task[None], socket.socket] = {}
+        self._handshakes: dict[asyncio.Task[None], socket.socket] = {}
         """Connections that were accepted and are not links yet."""
         self._dialers: list[asyncio.Task[None]] = []
         self._links: dict[str, Link] = {}
-        self._strangers: set[Link] = set()
+        self._unidentified: set[Link] = set()
         self._open: dict[Link, None] = {}
         """Links whose socket is open, whether or not they may still be used, in the order in which they were opened."""
         self._checked_at = 0.0
@@ -145,8 +145,8 @@ class PeerTransport(Transport):  # type: ignore[misc]
                 listener.shutdown(socket.SHUT_RDWR)
         if self._acceptors:
             await asyncio.wait(self._acceptors, timeout=0.05)
-        tasks = [*self._dialers, *self._acceptors, *self._welcomes]
-        arriving = list(self._welcomes.values())
+        tasks = [*self._dialers, *self._acceptors, *self._handshakes]
+        arriving = list(self._handshakes.values())
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -156,7 +156,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
             listener.close()
         self._listeners.clear()
         for link in list(self._open):
-            link.end()
+            link.abort()
         if self._open:
             await asyncio.wait([link.lost for link in self._open], timeout=1.0)
         for connection in arriving:
@@ -176,15 +176,15 @@ class PeerTransport(Transport):  # type: ignore[misc]
                 await asyncio.sleep(ACCEPT_RETRY_S)
                 continue
             address = f"{where[0]}:{where[1]}"
-            if len(self._welcomes) + len(self._strangers) >= STRANGERS_MAX:
+            if len(self._handshakes) + len(self._unidentified) >= UNIDENTIFIED_MAX:
                 log.warning("%s: cut the connection to %s: too many have not said who they are", self.self_id, address)
                 connection.close()
                 continue
-            welcome = self.loop.create_task(self._welcome(connection, address), name=f"welcome {address}")
-            self._welcomes[welcome] = connection
-            welcome.add_done_callback(lambda done: self._welcomes.pop(done, None))
+            handshake = self.loop.create_task(self._handshake(connection, address), name=f"welcome {address}")
+            self._handshakes[handshake] = connection
+            handshake.add_done_callback(lambda done: self._handshakes.pop(done, None))
 
-    async def _welcome(self, connection: socket.socket, address: str) -> None:
+    async def _handshake(self, connection: socket.socket, address: str) -> None:
         """Makes a link of a connection, after the handshake where there is one. The loop closes what fails."""
         link = Link(self, "")
         try:
@@ -204,8 +204,8 @@ class PeerTransport(Transport):  # type: ignore[misc]
         After a pause of the whole process both are due at once: the hello that came, and the end of the time for it.
         The event loop then closes the transport without a word to the link, which would pass for a good one.
         """
-        link.end()
-        self.forgotten(link)
+        link.abort()
+        self.socket_closed(link)
 
     async def _dial(self, peer: PeerAddress) -> None:
         pause_s = REDIAL_S_MIN
@@ -234,7 +234,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
                 await link.closed
                 if link.peer is not None:
                     pause_s, last_problem = REDIAL_S_MIN, ""
-                elif link.is_silent:
+                elif link.hello_timed_out:
                     # Its machine took the connection and the process stands still; it may go on at any moment.
                     problem = NO_HELLO
                 else:
@@ -256,7 +256,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
         self._checked_at = now
         for link in list(self._links.values()):
             if now - link.received_at > self._idle_s:
-                link.cut(f"silent for {self._idle_s:g} s")
+                link.reject(f"silent for {self._idle_s:g} s")
             elif now - link.sent_at > self._idle_s / 4:
                 link.write(KEEP_ALIVE)
 
@@ -293,14 +293,14 @@ class PeerTransport(Transport):  # type: ignore[misc]
             shown = certified.uri if certified is not None else "nobody that this cluster knows"
             raise ProtocolViolation(f"it calls itself {hello.from_id!r}, but its certificate is of {shown}")
         self.check_peer(hello)
-        self.told[hello.from_id] = hello
+        self.hellos[hello.from_id] = hello
         return node
 
-    def opened(self, link: Link) -> None:
+    def socket_opened(self, link: Link) -> None:
         """A socket is open."""
         self._open[link] = None
 
-    def forgotten(self, link: Link) -> None:
+    def socket_closed(self, link: Link) -> None:
         """A socket is closed."""
         self._open.pop(link, None)
 
@@ -308,26 +308,26 @@ class PeerTransport(Transport):  # type: ignore[misc]
         """Counts a new connection among the strangers; why it may not be one, else nothing."""
         if self._is_stopped:
             return "this master stops"
-        if len(self._strangers) >= STRANGERS_MAX:
+        if len(self._unidentified) >= UNIDENTIFIED_MAX:
             return "too many connections that have not said who they are"
-        self._strangers.add(link)
+        self._unidentified.add(link)
         return ""
 
     def established(self, link: Link) -> None:
         """The other side is known now."""
         assert link.peer is not None
-        self._strangers.discard(link)
+        self._unidentified.discard(link)
         older = self._links.pop(link.peer.id, None)
         if older:
             self._onNodeDisconnected(link.peer)
-            older.end()
+            older.abort()
         self._links[link.peer.id] = link
         log.info("%s: connected to master %s", self.self_id, link.name)
         self._onNodeConnected(link.peer)
 
-    def ended(self, link: Link) -> None:
+    def disconnected(self, link: Link) -> None:
         """A connection is no more."""
-        self._strangers.discard(link)
+        self._unidentified.discard(link)
         if link.peer is not None and self._links.get(link.peer.id) is link:
             del self._links[link.peer.id]
             log.info("%s: lost the connection to master %s", self.self_id, link.peer.id)
@@ -336,7 +336,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
 
     def deliver(self, node: Node, message: Message) -> None:
         """Hands a message to the engine."""
-        self.traffic.received[kind_of(message)] += 1
+        self.traffic.received[message_type(message)] += 1
         self._onMessageReceived(node, message)
 
     # PySyncObj and the engine call these
@@ -353,12 +353,12 @@ class PeerTransport(Transport):  # type: ignore[misc]
 
     def election_timeout_s_min(self, id: str) -> float:
         """A peer's setting, as it was last told; infinity while it is not known."""
-        told = self.told.get(id)
+        told = self.hellos.get(id)
         return told.election_timeout_ms_min / 1_000 if told is not None and told.election_timeout_ms_min else math.inf
 
     def disk_of(self, id: str) -> str:
         """The data directory that a peer said it has; empty for one that was never connected."""
-        return self.told[id].disk_id if id in self.told else ""
+        return self.hellos[id].disk_id if id in self.hellos else ""
 
     def move(self, id: str, address: str) -> None:
         """Dials a peer at another place from now on; at the configured one when `address` is empty."""
@@ -366,7 +366,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
         if address:
             self._moved[id] = parse_address(id, address)
         if before != self._moved.get(id) and self.self_id > id and (link := self._links.get(id)):
-            link.end()
+            link.abort()
 
     def is_congested(self, node: Node) -> bool:
         """True when a peer has enough to read; also when it has no link."""
@@ -379,10 +379,10 @@ class PeerTransport(Transport):  # type: ignore[misc]
             self.on_unsent(node, message)
             return False
         if link.queued_bytes > SEND_BYTES_MAX:
-            link.cut(f"it left {link.queued_bytes} bytes unread")
+            link.reject(f"it left {link.queued_bytes} bytes unread")
             self.on_unsent(node, message)
             return False
-        self.traffic.sent[kind_of(message)] += 1
+        self.traffic.sent[message_type(message)] += 1
         link.write(pack(to_frame(message)))
         if message["type"] == "next_node_idx":
             # The leader waits for it, and this turn of the loop may go on with applying hundreds of commands.

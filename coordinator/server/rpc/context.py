@@ -157,7 +157,7 @@ class MasterContext:
         while not (leader_id := self.leader_id):
             if loop.time() >= give_up_at_s:
                 reason = f"no master leads cluster {self.config.name!r} at the moment, as far as {self.self_id} knows"
-                if missing := self.raft.missing_founders:
+                if missing := self.raft.missing_initial_peers:
                     reason += f"; a new cluster begins with all its masters, and {', '.join(missing)} cannot be reached"
                 raise NoLeader(reason)
             await asyncio.sleep(LEADER_POLL_S)

@@ -17,7 +17,7 @@ from coordinator.config.loader import check_address
 from coordinator.machine.backup import encode_backup
 from coordinator.model import AdmittedMaster
 from coordinator.model.errors import InvalidRequest, Overloaded, RefusalReason, Refused
-from coordinator.raft.interface import encode_gently
+from coordinator.raft.interface import encode_throttled
 from coordinator.server.rpc.base import ClusterParts
 from coordinator.server.rpc.context import LEADER_POLL_S, Call, time_left_s
 
@@ -128,33 +128,33 @@ class ClusterMasters:
         wanted_index = raft.status().commit_index
 
         def is_there() -> bool:
-            standing = raft.standing(id)
-            return standing is not None and standing.is_learner and standing.matched_index >= wanted_index
+            progress = raft.peer_progress(id)
+            return progress is not None and progress.is_learner and progress.matched_index >= wanted_index
 
         await self._wait(lambda: is_there() or self._votes(id), give_up_at_s)
-        standing = raft.standing(id)
-        if standing is None:
+        progress = raft.peer_progress(id)
+        if progress is None:
             raise Refused(
                 RefusalReason.PRECONDITION,
                 f"{id} is not connected to the leader {self._master.self_id}; start it with an empty data directory, "
                 "with --with HOST:PORT when its peer port is at another place now",
             )
-        if not standing.is_learner and (admitted is None or admitted.disk_id != standing.disk_id):
+        if not progress.is_learner and (admitted is None or admitted.disk_id != progress.disk_id):
             raise Refused(
                 RefusalReason.PRECONDITION,
                 f"the disk of {id} votes, there is nothing to replace; if it is to begin anew, stop {id} and move its "
                 "data directory away first",
             )
-        if standing.is_learner and standing.matched_index < wanted_index:
+        if progress.is_learner and progress.matched_index < wanted_index:
             raise Refused(
                 RefusalReason.PRECONDITION,
-                f"{id} still lacks {wanted_index - standing.matched_index} entries of the log; repeat this in a while",
+                f"{id} still lacks {wanted_index - progress.matched_index} entries of the log; repeat this in a while",
             )
-        return standing.disk_id
+        return progress.disk_id
 
     def _votes(self, id: str) -> bool:
-        standing = self._master.raft.standing(id)
-        return standing is not None and not standing.is_learner and standing.matched_index > 0
+        progress = self._master.raft.peer_progress(id)
+        return progress is not None and not progress.is_learner and progress.matched_index > 0
 
     @staticmethod
     async def _wait(condition: Callable[[], bool], give_up_at_s: float) -> None:
@@ -191,5 +191,5 @@ class ClusterMasters:
             master_id=master.self_id,
             software_version=__version__,
         )
-        data = await asyncio.to_thread(encode_backup, header, state, encode_gently)
+        data = await asyncio.to_thread(encode_backup, header, state, encode_throttled)
         return data, cluster_pb2.BackupResponse(file_bytes=len(data), index=state.index, cluster_id=state.cluster_id)

@@ -22,7 +22,7 @@ from coordinator.machine.state import State
 from coordinator.model import Node, Shard, key_hash
 from coordinator.model.errors import CoordinatorError, InvalidRequest
 from coordinator.placement import ShardMap
-from coordinator.raft.protocol.clocks import Verdict
+from coordinator.raft.protocol.clocks import ClockStatus
 from coordinator.server.rpc.base import ClusterParts, not_found, planned_move_to_proto, progress_to_proto
 from coordinator.server.rpc.context import Call
 from coordinator.server.telemetry.status import Surroundings, fill_status
@@ -126,8 +126,8 @@ class ClusterReads:
 
     def _own_figures(self) -> cluster_pb2.Master:
         settings = self._master.me
-        status, figures = self._master.raft.status(), self._master.raft.figures()
-        clock = figures.clocks.verdict if figures is not None else Verdict()
+        status, stats = self._master.raft.status(), self._master.raft.stats()
+        clock = stats.clocks.status if stats is not None else ClockStatus()
         return cluster_pb2.Master(
             id=settings.id,
             grpc_address=settings.grpc_address,
@@ -146,8 +146,8 @@ class ClusterReads:
             cluster_id=self._master.raft.cluster_id,
             clock_offset_ms=max(-CLOCK_MS_MAX, min(CLOCK_MS_MAX, round(clock.offset_s * 1_000))),
             clocks_known=clock.known,
-            clock_is_off=clock.is_off,
-            refuses_to_lead=clock.refuses,
+            clock_is_off=clock.is_skewed,
+            refuses_to_lead=clock.refuses_to_lead,
             certificate_ends_unix_ms=self._master.certificate_ends_ms,
             settings_digest=self._settings_digest,
         )

@@ -34,8 +34,8 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from coordinator.raft.node import RaftNode
-from coordinator.raft.protocol.clocks import ClockFigures
-from coordinator.raft.stats import RaftFigures
+from coordinator.raft.protocol.clocks import ClockStats
+from coordinator.raft.stats import RaftStats
 
 PREFIX = "coordinator_"
 
@@ -53,51 +53,51 @@ class RaftMetrics(Collector):
 
     def collect(self) -> Iterable[Metric]:
         """All of them, as of now."""
-        figures = self._raft.figures()
-        if figures is None:
+        stats = self._raft.stats()
+        if stats is None:
             return
-        yield _gauge("last_index", "Last entry of the log.", figures.last_index)
-        lag = max(0, figures.last_index - figures.commit_index)
+        yield _gauge("last_index", "Last entry of the log.", stats.last_index)
+        lag = max(0, stats.last_index - stats.commit_index)
         yield _gauge("commit_lag", "Entries of the log that are not known to be committed.", lag)
-        lag = figures.commit_index - figures.applied_index
+        lag = stats.commit_index - stats.applied_index
         yield _gauge("apply_lag", "Committed entries that are not applied yet.", lag)
-        yield _gauge("has_lease", "1 while this leader is certain that nobody else leads.", figures.has_lease)
-        yield CounterMetricFamily(f"{PREFIX}elections", "Elections that this master held.", value=figures.elections)
-        yield CounterMetricFamily(f"{PREFIX}pre_votes", "Times that it asked beforehand.", value=figures.pre_votes)
+        yield _gauge("has_lease", "1 while this leader is certain that nobody else leads.", stats.has_lease)
+        yield CounterMetricFamily(f"{PREFIX}elections", "Elections that this master held.", value=stats.elections)
+        yield CounterMetricFamily(f"{PREFIX}pre_votes", "Times that it asked beforehand.", value=stats.pre_votes)
         yield HistogramMetricFamily(
             f"{PREFIX}journal_sync_seconds",
             "Duration of the journal's syncs.",
-            buckets=figures.syncs.buckets(),
-            sum_value=figures.syncs.sum_s,
+            buckets=stats.syncs.buckets(),
+            sum_value=stats.syncs.sum_s,
         )
-        yield _gauge("proposals_in_flight", "Commands that wait for their outcome.", figures.proposals)
-        yield from self._peers(figures)
-        yield from self._clocks(figures.clocks)
-        yield from self._snapshot(figures)
+        yield _gauge("proposals_in_flight", "Commands that wait for their outcome.", stats.proposals)
+        yield from self._peers(stats)
+        yield from self._clocks(stats.clocks)
+        yield from self._snapshot(stats)
 
     @staticmethod
-    def _peers(figures: RaftFigures) -> Iterable[Metric]:
+    def _peers(stats: RaftStats) -> Iterable[Metric]:
         messages = CounterMetricFamily(
             f"{PREFIX}peer_messages", "Messages to and from other masters.", labels=("direction", "type")
         )
-        for direction, counts in (("sent", figures.traffic.sent), ("received", figures.traffic.received)):
+        for direction, counts in (("sent", stats.traffic.sent), ("received", stats.traffic.received)):
             for kind, count in sorted(counts.items()):
                 messages.add_metric((direction, kind), count)
         yield messages
         queued = GaugeMetricFamily(f"{PREFIX}peer_queued_bytes", "What waits for a peer to read it.", labels=("peer",))
-        for peer, size in figures.queued_bytes.items():
+        for peer, size in stats.queued_bytes.items():
             queued.add_metric((peer,), size)
         yield queued
         lag = GaugeMetricFamily(f"{PREFIX}peer_lag", "Entries that a peer is not known to have.", labels=("peer",))
-        for peer, entries in figures.behind.items():
+        for peer, entries in stats.peer_lag.items():
             lag.add_metric((peer,), entries)
         yield lag
 
     @staticmethod
-    def _clocks(clocks: ClockFigures) -> Iterable[Metric]:
-        verdict = clocks.verdict
-        yield _gauge("clock_offset_seconds", "Own wall clock minus the median of the masters'.", verdict.offset_s)
-        yield _gauge("refuses_to_lead", "1 while the wall clock is too far off to lead.", verdict.refuses)
+    def _clocks(clocks: ClockStats) -> Iterable[Metric]:
+        status = clocks.status
+        yield _gauge("clock_offset_seconds", "Own wall clock minus the median of the masters'.", status.offset_s)
+        yield _gauge("refuses_to_lead", "1 while the wall clock is too far off to lead.", status.refuses_to_lead)
         offset = GaugeMetricFamily(
             f"{PREFIX}peer_clock_offset_seconds", "A peer's wall clock minus this master's.", labels=("peer",)
         )
@@ -110,8 +110,8 @@ class RaftMetrics(Collector):
         yield offset
         yield uncertainty
 
-    def _snapshot(self, figures: RaftFigures) -> Iterable[Metric]:
-        snapshot = figures.snapshot
+    def _snapshot(self, stats: RaftStats) -> Iterable[Metric]:
+        snapshot = stats.snapshot
         yield _gauge("snapshot_index", "Log index that the newest snapshot on disk includes.", snapshot.index)
         yield _gauge("snapshot_bytes", "Size of the newest snapshot on disk.", snapshot.size_bytes)
         if snapshot.index:

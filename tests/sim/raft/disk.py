@@ -5,7 +5,8 @@ bytes durable, `fsync` of the directory its names: nothing else does. A process 
 cut keeps, of what was done since the last sync, a random first part in the order in which it was done, per file and
 for the names. The last write that survives may be torn: cut anywhere, or with a sector in it that was never written.
 
-`installed` puts the disk in the place of `os` in journal.py, segment.py and files.py, which talk to it; files and
+`installed` puts the disk in the place of `os` in journal.py, segment.py and runtime/files.py, which talk to it; files
+and
 directories are `DiskPath`, which has of `pathlib.Path` what the code under test uses.
 """
 
@@ -22,7 +23,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, cast
 
-from coordinator.raft.storage import files, journal, segment
+from coordinator.raft.storage import journal, segment
+from coordinator.runtime import files
 
 SECTOR_BYTES = 512
 
@@ -343,7 +345,7 @@ class _DiskOs:
 
 @contextmanager
 def installed() -> Iterator[None]:
-    """While the block runs, journal.py, segment.py and files.py talk to disks of this module."""
+    """While the block runs, journal.py, segment.py and runtime/files.py talk to disks of this module."""
     log, small, parts = cast("Any", journal), cast("Any", files), cast("Any", segment)
     real = log.os, log._fdatasync, small.os, parts.os
     log.os, log._fdatasync, small.os, parts.os = _DiskOs, _DiskOs.fsync, _DiskOs, _DiskOs

@@ -21,9 +21,9 @@ from coordinator.machine.state import State
 from coordinator.model import Monotonic, WallMs
 from coordinator.model.errors import CoordinatorError, Damaged
 from coordinator.raft import Machine, RaftNode
-from coordinator.raft.parts import Makers, Parts
+from coordinator.raft.node import Components, Factories
 from coordinator.raft.protocol.consensus import Consensus
-from coordinator.raft.protocol.voter_identity import Seat
+from coordinator.raft.protocol.voter_identity import VoterIdentity
 from coordinator.raft.storage.files import DiskFailed
 from coordinator.raft.storage.identity import Identity
 from coordinator.raft.storage.snapshot import SnapshotStore
@@ -124,20 +124,20 @@ class Master:
         return self.node._consensus if self.node is not None else None
 
     @property
-    def _parts(self) -> Parts:
+    def _components(self) -> Components:
         assert self.node is not None
-        assert self.node._parts is not None
-        return self.node._parts
+        assert self.node._components is not None
+        return self.node._components
 
     @property
     def journal(self) -> Any:
         """Its log; it takes part."""
-        return self._parts.journal
+        return self._components.journal
 
     @property
-    def seat(self) -> Seat:
+    def voter_identity(self) -> VoterIdentity:
         """Its seat; it takes part."""
-        return self._parts.seat
+        return self._components.voter_identity
 
     # Disks
 
@@ -271,7 +271,7 @@ class Master:
     def _may_end(self, error: BaseException) -> None:
         """Of all reasons for which a node gives up only some are to be expected here."""
         # What the operator sees to: operator.py.
-        is_replaced = isinstance(error, Damaged) and "counts nowhere any more" in str(error)
+        is_replaced = isinstance(error, Damaged) and "was replaced by disk" in str(error)
         if not is_replaced and not isinstance(error, DiskFailed):
             self.world.failures.append(error if isinstance(error, Exception) else AssertionError(repr(error)))
 
@@ -311,7 +311,7 @@ class Master:
             clock=self,
             machine=Machine(encode=encode_snapshot),
             rng=random.Random(f"{world.seed} {self.id} {self.lives}"),
-            makers=self._makers(),
+            factories=self._factories(),
         )
 
     async def _run(self, node: RaftNode) -> None:
@@ -322,7 +322,7 @@ class Master:
             self._may_end(error)
             self.burn(str(error))
 
-    def _makers(self) -> Makers:
+    def _factories(self) -> Factories:
         world = self.world
 
         def identify(directory: Path) -> Identity:
@@ -330,7 +330,7 @@ class Master:
             identity.is_voter |= world.trusts_empty_disks
             return identity
 
-        return Makers(
+        return Factories(
             executor=lambda name: LaterExecutor(self),
             identity=identify,
             snapshots=partial(SnapshotStore, monotonic=self.monotonic_s),

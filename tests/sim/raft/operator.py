@@ -66,7 +66,7 @@ class Operator:
             elif own.is_voter and wanted not in ("", own.disk_id):
                 master.swap_disks()
                 master.start()
-            elif own.is_voter and not voters.has_admission_on_its_way:
+            elif own.is_voter and not voters.has_pending_admission:
                 if master.consensus is not None:
                     world.note(f"{master.id} votes with the disk {own.disk_id}")
                     self.replaced += own.disk_id == wanted
@@ -79,12 +79,12 @@ class Operator:
 
     def _admit(self, leader: Master, master: Master, disk_id: str) -> None:
         """What the leader's ReplaceMaster does when it is asked."""
-        standing = leader.seat.standing(master.id)
+        progress = leader.voter_identity.peer_progress(master.id)
         consensus = leader.consensus
         assert consensus is not None
-        if self.replacing is not master or standing is None or standing.disk_id != disk_id:
+        if self.replacing is not master or progress is None or progress.disk_id != disk_id:
             return
-        if standing.is_learner and standing.matched_index >= consensus.commit_index:
+        if progress.is_learner and progress.matched_index >= consensus.commit_index:
             self._world.note(f"{leader.id} is asked to admit the disk {disk_id} of {master.id}")
             admit = command_pb2.AdmitMaster(master_id=master.id, disk_id=disk_id)
             command = command_pb2.Command(cause="replace", admit_master=admit)

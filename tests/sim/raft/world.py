@@ -161,7 +161,7 @@ class World:
         leading = [
             (master.consensus.term, id)
             for id, master in self.masters.items()
-            if master.consensus is not None and master.consensus.leads_whole and not master.is_paused
+            if master.consensus is not None and master.consensus.is_ready_leader and not master.is_paused
         ]
         return self.masters[max(leading)[1]] if leading else None
 

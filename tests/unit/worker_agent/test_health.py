@@ -10,7 +10,7 @@ from prometheus_client import generate_latest
 
 from coordinator.api.v1 import session_pb2
 from coordinator.model import Monotonic, WallMs
-from coordinator.runtime.files import read_if_there, write_durably
+from coordinator.runtime.files import read_if_exists, write_durably
 from worker_agent.replication.interface import ReplicaRole as Role
 from worker_agent.session.interface import Phase
 from worker_agent.shards.handoff_times import HandoverTimes
@@ -157,10 +157,10 @@ def test_this_machine_can_be_read(tmp_path: Path) -> None:
 def test_a_file_is_replaced_whole(tmp_path: Path) -> None:
     """A write leaves the new content and nothing else; a file that is not there reads as None."""
     path = tmp_path / "assignment.bin"
-    assert read_if_there(path) is None
+    assert read_if_exists(path) is None
     write_durably(path, b"one")
     write_durably(path, b"two")
-    assert read_if_there(path) == b"two"
+    assert read_if_exists(path) == b"two"
     assert [entry.name for entry in tmp_path.iterdir()] == ["assignment.bin"]
 
 
@@ -171,4 +171,4 @@ def test_a_write_that_fails_leaves_the_old_file(tmp_path: Path) -> None:
     (tmp_path / "assignment.bin.new").mkdir()
     with pytest.raises(OSError, match=r"assignment\.bin\.new"):
         write_durably(path, b"two")
-    assert read_if_there(path) == b"one"
+    assert read_if_exists(path) == b"one"

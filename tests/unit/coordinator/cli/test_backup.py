@@ -37,7 +37,7 @@ from coordinator.raft import RaftNode, interface
 from coordinator.raft.protocol.entry import NO_OP, stamp
 from coordinator.raft.storage.identity import Identity
 from coordinator.raft.storage.journal import Journal
-from coordinator.raft.storage.restore import require_empty, write_master
+from coordinator.raft.storage.restore import require_empty, restore_data_directory
 from coordinator.raft.storage.snapshot import decode_file
 from coordinator.runtime.lock import DirectoryLock
 from coordinator.security.certificates import Role
@@ -92,7 +92,7 @@ async def test_a_master_rests_while_it_makes_a_backup(monkeypatch: pytest.Monkey
     assert decode_backup(b"".join(parts), "file").state == state
     pieces: list[None] = []
     encode_snapshot(state, pause=lambda: pieces.append(None))
-    assert rests_s == [interface.REST_S] * len(pieces)
+    assert rests_s == [interface.ENCODE_PAUSE_S] * len(pieces)
 
 
 def test_every_damage_is_found() -> None:
@@ -178,7 +178,7 @@ def test_a_restored_directory_is_what_a_master_starts_from(tmp_path: Path) -> No
     backup = some_backup()
     state = restored_state(backup, restored_id(backup, NONCE))
     directory = tmp_path / "m1"
-    write_master(directory, "local/m1", ["m1"], state, 1_000_007)
+    restore_data_directory(directory, "local/m1", ["m1"], state, 1_000_007)
     snapshot = decode_file((directory / "snapshot").read_bytes(), "snapshot")
     assert snapshot.state == state
     assert snapshot.last[1:] == (state.index + 1, 1_000_007)
@@ -199,7 +199,7 @@ def test_a_stopped_masters_disk_gives_a_backup(tmp_path: Path, capsys: pytest.Ca
     assert cli_main.run(arguments) == 1
     assert "no data directory of a master" in capsys.readouterr().err
     state = some_state()
-    write_master(directory, "local/m1", ["m1", "m2", "m3"], state, 7)
+    restore_data_directory(directory, "local/m1", ["m1", "m2", "m3"], state, 7)
     before = {path.name: path.read_bytes() for path in directory.iterdir()}
     with DirectoryLock(directory):
         assert cli_main.run(arguments) == 1
@@ -227,7 +227,7 @@ def test_a_stopped_masters_disk_gives_a_backup(tmp_path: Path, capsys: pytest.Ca
 def test_a_backup_from_a_disk_has_what_came_after_the_snapshot(tmp_path: Path) -> None:
     """The whole log counts, though this master never heard that its end is committed; term and index are the log's."""
     directory, file, state = tmp_path / "m1", tmp_path / "state.backup", some_state()
-    write_master(directory, "local/m1", ["m1", "m2", "m3"], state, 7)
+    restore_data_directory(directory, "local/m1", ["m1", "m2", "m3"], state, 7)
     snapshot = decode_file((directory / "snapshot").read_bytes(), "snapshot")
     journal = Journal(directory, "local/m1")
     journal.align(snapshot.before, snapshot.last)
@@ -256,7 +256,9 @@ def test_a_directory_with_anything_in_it_is_refused(tmp_path: Path) -> None:
 def test_half_a_restore_does_not_start(tmp_path: Path) -> None:
     """A directory whose restore was interrupted before the snapshot is refused by master and restore."""
     backup = some_backup()
-    write_master(tmp_path / "m1", "local/m1", ["m1"], restored_state(backup, restored_id(backup, NONCE)), 1_000_007)
+    restore_data_directory(
+        tmp_path / "m1", "local/m1", ["m1"], restored_state(backup, restored_id(backup, NONCE)), 1_000_007
+    )
     (tmp_path / "m1" / "snapshot").unlink()
     with pytest.raises(Damaged, match="the log is gone"):
         Journal(tmp_path / "m1", "local/m1")
@@ -267,13 +269,13 @@ def test_half_a_restore_does_not_start(tmp_path: Path) -> None:
 def test_an_identity_is_never_changed(tmp_path: Path) -> None:
     """A directory learns one identity, keeps it over a restart, and refuses another one and a damaged file."""
     identity = Identity(tmp_path)
-    identity.learn("")
+    identity.set_cluster_id("")
     assert identity.cluster_id == ""
-    identity.learn("c1")
-    identity.learn("c1")
+    identity.set_cluster_id("c1")
+    identity.set_cluster_id("c1")
     assert Identity(tmp_path).cluster_id == "c1"
     with pytest.raises(Damaged, match="belongs to cluster c1, but its state to c2"):
-        identity.learn("c2")
+        identity.set_cluster_id("c2")
     for content in (b"", b"{}", b'{"cluster_id": "c1", "crc32": 1}', b"[]", b"\xff"):
         (tmp_path / "identity.json").write_bytes(content)
         with pytest.raises(Damaged, match=r"identity.json, offset 0"):
@@ -284,7 +286,7 @@ async def test_a_master_does_not_start_among_others(tmp_path: Path) -> None:
     """With a table of itself alone a disk of three masters would elect itself at once; it says what is to be done."""
     masters = tuple(MasterSettings(id, "127.0.0.1:1", "127.0.0.1:0", "127.0.0.1:2") for id in ("m1", "m2", "m3"))
     state = restored_state(some_backup(), "c2")
-    write_master(tmp_path / "m1", "local/m1", ["m3", "m1", "m2"], state, 1_000_007)
+    restore_data_directory(tmp_path / "m1", "local/m1", ["m3", "m1", "m2"], state, 1_000_007)
 
     def node(*masters: MasterSettings) -> RaftNode:
         settings, clock = RaftSettings(), SystemClock()
@@ -308,16 +310,16 @@ async def test_a_master_does_not_start_among_others(tmp_path: Path) -> None:
 
 def test_a_disk_learns_its_masters_before_it_votes(tmp_path: Path) -> None:
     """A table may be mended until the cluster is founded; a voter of an older version takes the one that it finds."""
-    Identity(tmp_path).learn_masters(["m1", "m2"])
+    Identity(tmp_path).set_masters(["m1", "m2"])
     identity = Identity(tmp_path)
-    identity.learn_masters(["m3", "m1", "m2"])
+    identity.set_masters(["m3", "m1", "m2"])
     identity.become_voter()
     assert Identity(tmp_path).masters == ["m1", "m2", "m3"]
     with pytest.raises(ConfigError):
-        Identity(tmp_path).learn_masters(["m1", "m2"])
+        Identity(tmp_path).set_masters(["m1", "m2"])
     (tmp_path / "identity.json").unlink()
     (tmp_path / "vote.json").touch()
-    Identity(tmp_path).learn_masters(["m1"])
+    Identity(tmp_path).set_masters(["m1"])
     assert Identity(tmp_path).masters == ["m1"]
 
 

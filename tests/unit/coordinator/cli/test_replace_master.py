@@ -14,7 +14,7 @@ from coordinator.machine.machine import apply
 from coordinator.machine.state import State
 from coordinator.model import WallMs
 from coordinator.model.errors import InvalidRequest
-from coordinator.raft.interface import PeerStanding
+from coordinator.raft.interface import PeerProgress
 from coordinator.server.rpc.base import ClusterParts
 from coordinator.server.rpc.context import Call
 from coordinator.server.rpc.masters import ClusterMasters
@@ -31,7 +31,7 @@ class Leader:
     def __init__(self) -> None:
         self.raft = self
         self.state = State()
-        self.standings = {"m2": PeerStanding("new", is_learner=True, is_founder=False, matched_index=1)}
+        self.standings = {"m2": PeerProgress("new", is_learner=True, is_initial_member=False, matched_index=1)}
         self.places: list[str] = []
         """Where it was told to look for m2."""
 
@@ -39,7 +39,7 @@ class Leader:
         """Nothing is to be caught up with."""
         return SimpleNamespace(commit_index=0)
 
-    def standing(self, id: str) -> PeerStanding | None:
+    def peer_progress(self, id: str) -> PeerProgress | None:
         """As the connection shows it."""
         return self.standings.get(id)
 
@@ -51,7 +51,7 @@ class Leader:
         """Applies an admission; the disk votes from then on."""
         self.state = apply(self.state, command, self.state.index + 1, WallMs(1)).state
         disk_id = command.admit_master.disk_id
-        self.standings["m2"] = PeerStanding(disk_id, is_learner=False, is_founder=False, matched_index=1)
+        self.standings["m2"] = PeerProgress(disk_id, is_learner=False, is_initial_member=False, matched_index=1)
 
     async def answer(self, call: Call, here: Callable[[], Awaitable[Any]], name: str, request: Any) -> Any:
         """This master leads, so it answers itself."""

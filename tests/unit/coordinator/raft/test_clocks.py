@@ -10,8 +10,8 @@ from pysyncobj import FAIL_REASON
 from coordinator.api.v1 import peer_pb2
 from coordinator.config.settings import RaftSettings
 from coordinator.model import ManualClock
-from coordinator.raft.protocol.clock_guard import REFUSALS
-from coordinator.raft.protocol.clocks import EXACT, KNOWN_S, Clocks, Interval, Verdict, judge
+from coordinator.raft.protocol.clock_guard import REFUSAL_TIMEOUTS
+from coordinator.raft.protocol.clocks import EXACT, SAMPLE_TTL_S, Clocks, ClockStatus, Interval, evaluate_clock
 from coordinator.raft.transport.frames import pack, parse, to_frame, to_message
 from tests.support.raft_machine import applied, times
 from tests.support.raft_network import STEP_S, Network, network
@@ -31,8 +31,8 @@ class Side:
     def now_s(self) -> float:
         return self.clock.monotonic()
 
-    def stamp(self, to_id: str, *, tells_all: bool = False) -> peer_pb2.ClockReading:
-        return self.clocks.stamp(to_id, self.now_s, tells_all=tells_all)
+    def stamp(self, to_id: str, *, relay_all: bool = False) -> peer_pb2.ClockReading:
+        return self.clocks.stamp(to_id, self.now_s, relay_all=relay_all)
 
     def take(self, from_id: str, reading: peer_pb2.ClockReading) -> None:
         self.clocks.take(from_id, reading, self.now_s)
@@ -53,7 +53,7 @@ def exchange(one: Side, one_id: str, other: Side, other_id: str, delay_s: float 
         (other, other_id, one, one_id),
         (one, one_id, other, other_id),
     ):
-        reading = sender.stamp(receiver_id, tells_all=True)
+        reading = sender.stamp(receiver_id, relay_all=True)
         advance(delay_s, one, other)
         receiver.take(sender_id, reading)
 
@@ -89,17 +89,17 @@ def test_a_step_of_the_own_clock_shows_at_once() -> None:
 
 
 def test_what_is_old_does_not_count() -> None:
-    """Shows that a clock that was not heard for KNOWN_S is not known any more, and less certain before."""
+    """Shows that a clock that was not heard for SAMPLE_TTL_S is not known any more, and less certain before."""
     one, other = Side(), Side()
     exchange(one, "m1", other, "m2")
     before = one.offset("m2").uncertainty_s
-    advance(KNOWN_S - 0.1, one, other)
+    advance(SAMPLE_TTL_S - 0.1, one, other)
     assert one.offset("m2").uncertainty_s > before + 0.009
     assert one.clocks.knows("m2", one.now_s)
     advance(0.2, one, other)
     assert one.clocks.offsets(one.now_s) == {}
     assert not one.clocks.knows("m2", one.now_s)
-    assert one.clocks.verdict(one.now_s) == Verdict()
+    assert one.clocks.status(one.now_s) == ClockStatus()
 
 
 def test_others_are_known_through_a_third() -> None:
@@ -116,7 +116,7 @@ def test_others_are_known_through_a_third() -> None:
     own_word = two.offset("m3")
     assert own_word.uncertainty_s < found.uncertainty_s
     leader.clocks.observe("m3", Interval(0.0, 1e9), leader.now_s)
-    two.take("m1", leader.stamp("m2", tells_all=True))
+    two.take("m1", leader.stamp("m2", relay_all=True))
     assert two.offset("m3") == own_word
 
 
@@ -150,16 +150,16 @@ def test_readings_of_any_size_can_be_passed_on() -> None:
         reading.others.add(id="m3", offset_us=2**63 - 1, uncertainty_us=2**64 - 1)
         side.take("m2", reading)
         message = {"type": "pre_vote", "term": 1, "last_log_index": 1, "last_log_term": 0}
-        stamped = message | {"clock": side.stamp("m1", tells_all=True)}
+        stamped = message | {"clock": side.stamp("m1", relay_all=True)}
         assert to_message(parse(pack(to_frame(stamped))[4:])) == stamped
-    assert side.clocks.verdict(side.now_s).known == 3
+    assert side.clocks.status(side.now_s).known == 3
 
 
 # The verdict
 
 
 @pytest.mark.parametrize(
-    ("own_s", "others_s", "offset_s", "is_off", "refuses"),
+    ("wall_offset_s", "others_s", "offset_s", "is_skewed", "refuses_to_lead"),
     [
         (0.0, [], 0.0, False, False),
         (0.0, [10.0], -10.0, True, False),  # Of two nobody can tell which is wrong.
@@ -175,46 +175,46 @@ def test_readings_of_any_size_can_be_passed_on() -> None:
     ],
 )
 def test_the_measure_is_the_median(
-    own_s: float, others_s: list[float], offset_s: float, is_off: bool, refuses: bool
+    wall_offset_s: float, others_s: list[float], offset_s: float, is_skewed: bool, refuses_to_lead: bool
 ) -> None:
     """Shows the verdict on one clock among exactly known ones."""
-    found = judge(exact(own_s), [exact(one) for one in (own_s, *others_s)], SETTINGS)
+    found = evaluate_clock(exact(wall_offset_s), [exact(one) for one in (wall_offset_s, *others_s)], SETTINGS)
     assert found.offset_s == pytest.approx(offset_s)
-    assert (found.known, found.is_off, found.refuses) == (1 + len(others_s), is_off, refuses)
+    assert (found.known, found.is_skewed, found.refuses_to_lead) == (1 + len(others_s), is_skewed, refuses_to_lead)
 
 
 def test_an_offset_counts_only_beyond_its_uncertainty() -> None:
     """Shows that clocks that may be the same are not called different, and that certain ones are."""
     unsure, sure = Interval(-1.0, 19.0), Interval(5.1, 12.9)
-    assert not judge(EXACT, (EXACT, unsure, unsure), SETTINGS).is_off
-    assert judge(EXACT, (EXACT, sure, unsure), SETTINGS) == Verdict(-9.0, 3)
-    assert judge(EXACT, (EXACT, sure, sure), SETTINGS).refuses
+    assert not evaluate_clock(EXACT, (EXACT, unsure, unsure), SETTINGS).is_skewed
+    assert evaluate_clock(EXACT, (EXACT, sure, unsure), SETTINGS) == ClockStatus(-9.0, 3)
+    assert evaluate_clock(EXACT, (EXACT, sure, sure), SETTINGS).refuses_to_lead
 
 
 def test_news_come_once_per_change() -> None:
     """Shows one line when a clock goes wrong, one when it is worse, one when it is right, and none for trembling."""
     side = Side()
 
-    def news(offset_s: float) -> str | None:
+    def poll_status_change(offset_s: float) -> str | None:
         rest_s = side.clock.wall_ms() / 1_000 - side.now_s
         for id in ("m2", "m3"):
             side.clocks.observe(id, exact(rest_s + offset_s), side.now_s)
-        return side.clocks.news(side.now_s)
+        return side.clocks.poll_status_change(side.now_s)
 
     side = Side(0.0, "m2", "m3")
-    assert news(0.2) is None
-    warning = news(0.7)
+    assert poll_status_change(0.2) is None
+    warning = poll_status_change(0.7)
     assert warning is not None
     assert "its wall clock is 0.7 s behind the other masters'" in warning
     assert "chronyc" in warning
-    assert [news(0.8), news(0.49), news(0.51)] == [None, None, None]
-    refusal = news(-7.0)
+    assert [poll_status_change(0.8), poll_status_change(0.49), poll_status_change(0.51)] == [None, None, None]
+    refusal = poll_status_change(-7.0)
     assert refusal is not None
     assert "7 s ahead of" in refusal
     assert "it refuses to lead" in refusal
-    assert news(-4.9) is None
-    assert news(0.1) == "its wall clock agrees with the other masters' again"
-    assert news(0.1) is None
+    assert poll_status_change(-4.9) is None
+    assert poll_status_change(0.1) == "its wall clock agrees with the other masters' again"
+    assert poll_status_change(0.1) is None
 
 
 # What follows, with real masters
@@ -230,8 +230,8 @@ def turn_for(net: Network, seconds: float) -> None:
         net.turn()
 
 
-def verdict(net: Network, id: str) -> Verdict:
-    return net.masters[id].elections.duty.clocks.verdict(net.now_s)
+def status(net: Network, id: str) -> ClockStatus:
+    return net.masters[id].elections.clock_guard.clocks.status(net.now_s)
 
 
 @pytest.mark.parametrize("step_s", [10.0, -10.0])
@@ -246,8 +246,8 @@ def test_a_leader_whose_clock_steps_hands_over(tmp_path: Path, step_s: float) ->
         net.run(lambda: all(applied(master.state) == ["before", "after"] for master in net.masters.values()))
         turn_for(net, 1.0)
         assert net.leader() != old
-        assert verdict(net, old).offset_s == pytest.approx(step_s, abs=0.1)
-        assert verdict(net, old).refuses
+        assert status(net, old).offset_s == pytest.approx(step_s, abs=0.1)
+        assert status(net, old).refuses_to_lead
 
 
 @pytest.mark.parametrize("turns", range(3))
@@ -272,11 +272,11 @@ def test_all_masters_know_all_clocks(tmp_path: Path) -> None:
         bad = others(net, net.elect())[0]
         net.clocks[bad].step_wall(0.8)
         turn_for(net, 1.0)
-        assert {id: verdict(net, id).known for id in net.ids} == dict.fromkeys(net.ids, 3)
-        assert [id for id in net.ids if verdict(net, id).is_off] == [bad]
-        assert not verdict(net, bad).refuses
+        assert {id: status(net, id).known for id in net.ids} == dict.fromkeys(net.ids, 3)
+        assert [id for id in net.ids if status(net, id).is_skewed] == [bad]
+        assert not status(net, bad).refuses_to_lead
         for id in others(net, bad):
-            found = net.masters[id].elections.duty.clocks.offsets(net.now_s)[bad]
+            found = net.masters[id].elections.clock_guard.clocks.offsets(net.now_s)[bad]
             assert found.low_s <= 0.8 <= found.high_s
 
 
@@ -308,16 +308,16 @@ def test_a_candidate_waits_for_all_clocks(tmp_path: Path, monkeypatch: pytest.Mo
                 take(from_id, frame)
 
         monkeypatch.setattr(net.links["m2"], "receive", take_without_m3)
-        net.masters["m2"]._engine.stand_for_election()
+        net.masters["m2"]._engine.campaign()
         for _ in range(5):
             net.turn()
             assert net.masters["m2"].role == "follower"
         assert net.masters["m2"].elections.pre_votes == 1
-        assert verdict(net, "m2").known == 2
+        assert status(net, "m2").known == 2
         monkeypatch.undo()
         for frame in held:
             take("m3", frame)
-        assert verdict(net, "m2").refuses
+        assert status(net, "m2").refuses_to_lead
         assert net.elect() != "m2"
 
 
@@ -342,14 +342,15 @@ def test_two_masters_with_two_times_still_have_a_leader(tmp_path: Path) -> None:
         net.clocks["m2"].step_wall(3_600.0)
         net.commit(net.elect(), "on")
         turn_for(net, 1.0)
-        assert {id: (verdict(net, id).is_off, verdict(net, id).refuses) for id in net.ids} == {
+        assert {id: (status(net, id).is_skewed, status(net, id).refuses_to_lead) for id in net.ids} == {
             "m1": (True, False),
             "m2": (True, False),
         }
 
 
 def test_a_bad_clock_with_the_only_whole_log_leads_in_the_end(tmp_path: Path) -> None:
-    """Shows that an entry is worth more than a clock: who alone has it leads after REFUSALS, and then hands over."""
+    """Shows that an entry is worth more than a clock: who alone has it leads after REFUSAL_TIMEOUTS, and then hands
+    over."""
     ids = ("m1", "m2", "m3", "m4", "m5")
     with network(tmp_path, ids=ids) as net:
         old = net.elect()
@@ -366,7 +367,7 @@ def test_a_bad_clock_with_the_only_whole_log_leads_in_the_end(tmp_path: Path) ->
         began_s = net.now_s
         net.run(lambda: net.leader() is not None, seconds=20.0)
         assert net.leader() == bad
-        assert net.now_s - began_s > REFUSALS * SETTINGS.election_timeout_s_max
+        assert net.now_s - began_s > REFUSAL_TIMEOUTS * SETTINGS.election_timeout_s_max
         net.run(lambda: net.leader() in behind, seconds=3.0)
         net.run(lambda: all(applied(net.masters[id].state) == ["precious"] for id in (bad, *behind)))
 
@@ -394,9 +395,9 @@ def test_a_transfer_to_nobody_in_particular_avoids_bad_clocks(tmp_path: Path) ->
         bad = others(net, old)[1]  # The one that PySyncObj would choose.
         net.clocks[bad].step_wall(10.0)
         turn_for(net, 1.0)
-        duty = net.masters[old].elections.duty
-        assert duty.refusal_of(bad) is not None
-        assert duty.refusal_of(others(net, old)[0]) is None
+        clock_guard = net.masters[old].elections.clock_guard
+        assert clock_guard.ineligible_status(bad) is not None
+        assert clock_guard.ineligible_status(others(net, old)[0]) is None
         net.run(lambda: net.masters[old].transfer(None) == FAIL_REASON.SUCCESS)
         net.run(lambda: net.leader() not in (old, None))
         assert net.leader() == others(net, old)[0]

@@ -14,7 +14,7 @@ from coordinator.config.settings import RaftSettings
 from coordinator.model.errors import Damaged
 from coordinator.raft import ApplyFailed
 from coordinator.raft.protocol.entry import stamp
-from coordinator.raft.protocol.replication import NEWS_S
+from coordinator.raft.protocol.replication import COMMIT_NOTIFY_DELAY_S
 from coordinator.raft.storage.journal import Journal
 from coordinator.raft.transport.frames import Message, ProtocolViolation, parse, to_message
 from tests.support.raft_machine import POISON, applied, command, times
@@ -83,7 +83,7 @@ def test_a_commit_is_told_with_the_next_append(tmp_path: Path) -> None:
                 net.turn(0.0)
             assert [reason for _, reason in outcome] == [FAIL_REASON.SUCCESS]
             assert applied(follower.state) == known
-        net.turn(NEWS_S)
+        net.turn(COMMIT_NOTIFY_DELAY_S)
         net.turn(0.0)
         assert applied(follower.state) == ["c0", "c1"]
 
@@ -361,7 +361,7 @@ def test_log_without_its_snapshot_refuses_to_start(tmp_path: Path) -> None:
             path.unlink()
         with closing(Journal(tmp_path / "m1", "test/m1")) as journal:
             journal.align((b"\x01", 49, 3), (b"\x01", 50, 3))
-        with pytest.raises(Damaged, match="there is no snapshot"):
+        with pytest.raises(Damaged, match="no snapshot"):
             net.start("m1")
 
 
@@ -386,10 +386,10 @@ def test_an_answer_to_a_command_of_an_earlier_life_acknowledges_nothing(tmp_path
     with network(tmp_path) as net:
         leader = net.elect()
         follower = next(id for id in net.ids if id != leader)
-        gathering = net.masters[leader]._gathering
+        batcher = net.masters[leader]._batcher
 
         def hold() -> None:
-            gathering.closed_until_s = net.now_s + 0.05
+            batcher.paused_until_s = net.now_s + 0.05
 
         for _ in range(20):
             net.turn(0.005)

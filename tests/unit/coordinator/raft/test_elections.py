@@ -63,7 +63,7 @@ def test_a_master_that_was_cut_off_deposes_nobody(tmp_path: Path) -> None:
 
 def test_without_pre_votes_it_does(tmp_path: Path) -> None:
     """Shows what the protection is for: with it switched off the same partition costs the leader its place."""
-    with network(tmp_path, protections=Protections(hears_leader=False)) as net:
+    with network(tmp_path, protections=Protections(leader_stickiness=False)) as net:
         leader = net.elect()
         away = others(net, leader)[0]
         term = net.masters[leader].term
@@ -94,7 +94,7 @@ def test_of_those_who_ask_at_the_same_moment_one_is_elected(tmp_path: Path, ids:
         net.stop(leader)
         turn_for(net, SETTINGS.election_timeout_s_min - 0.01)
         for id in left:
-            net.masters[id]._engine.stand_for_election()
+            net.masters[id]._engine.campaign()
         net.run(lambda: net.leader() is not None, seconds=0.1)
         assert net.masters[max(left)].term == term + 1
         assert net.leader() == max(left)
@@ -109,9 +109,9 @@ def test_who_said_yes_lets_the_other_stand_first(tmp_path: Path) -> None:
         net.stop(leader)
         turn_for(net, SETTINGS.election_timeout_s_min - 0.01)
         net.now_s += 0.02
-        net.masters[first]._engine.stand_for_election()
+        net.masters[first]._engine.campaign()
         net.masters[first].step()
-        net.masters[second]._engine.stand_for_election()
+        net.masters[second]._engine.campaign()
         net.links[second].receive(first, net.queue(first, second).popleft())
         net.masters[second].step()
         net.run(lambda: net.leader() is not None, seconds=0.1)
@@ -171,7 +171,7 @@ def test_the_lease_counts_from_the_sending(tmp_path: Path) -> None:
 
 def test_an_answer_that_comes_late_gives_no_lease(tmp_path: Path) -> None:
     """Shows that an answer which lay in the network for seconds counts from its append, and not from its arrival."""
-    for protections, expected in ((Protections(), False), (Protections(lease_counts_from_sending=False), True)):
+    for protections, expected in ((Protections(), False), (Protections(lease_from_send_time=False), True)):
         directory = tmp_path / str(expected)
         directory.mkdir()
         with network(directory, protections=protections) as net:
@@ -284,7 +284,7 @@ def test_nothing_is_appended_while_a_transfer_is_on_its_way(tmp_path: Path) -> N
         outcomes = [net.propose(old, f"meanwhile-{number}") for number in range(3)]
         net.masters[old].step()
         assert net.masters[old]._last_index == last >= index
-        net.run(lambda: net.masters[target].leads_whole and all(outcomes))
+        net.run(lambda: net.masters[target].is_ready_leader and all(outcomes))
         # Definitely not applied, so whoever proposed them does so again, at the new leader.
         assert {reason for outcome in outcomes for _, reason in outcome} <= {
             FAIL_REASON.MISSING_LEADER,

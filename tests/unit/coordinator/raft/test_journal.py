@@ -148,7 +148,7 @@ def test_term_and_vote_survive(tmp_path: Path) -> None:
     fill(tmp_path, 1)
     with closing(open_journal(tmp_path)) as journal:
         journal.setCurrentTerm(7, "m3")
-    (tmp_path / "vote.json.tmp").write_bytes(b"half")
+    (tmp_path / "vote.json.new").write_bytes(b"half")
     with closing(open_journal(tmp_path)) as journal:
         assert (journal.getCurrentTerm(), journal.getVotedForNodeId()) == (7, "m3")
 

@@ -178,7 +178,7 @@ def test_one_turn_is_one_write(tmp_path: Path, new_loop: Callable[[], asyncio.Ab
         runner.run(scene())
 
 
-REFUSALS: list[Any] = [
+REFUSAL_TIMEOUTS: list[Any] = [
     pytest.param(
         lambda place: party(place, "m1"),
         lambda place: party(place, "m9"),
@@ -237,7 +237,7 @@ def mixed(place: Path, foreign: Credentials) -> Credentials:
 
 
 @pytest.mark.parametrize("new_loop", loops())
-@pytest.mark.parametrize(("first", "second", "words"), REFUSALS)
+@pytest.mark.parametrize(("first", "second", "words"), REFUSAL_TIMEOUTS)
 def test_who_is_not_the_peer_is_cut_off_and_named(
     tmp_path: Path,
     new_loop: Callable[[], asyncio.AbstractEventLoop],
@@ -292,7 +292,7 @@ def test_strangers_in_the_handshake_are_bounded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, new_loop: Callable[[], asyncio.AbstractEventLoop]
 ) -> None:
     """Shows that connections that never shake hands are few, are cut in time, and keep no peer out for long."""
-    monkeypatch.setattr(transport_module, "STRANGERS_MAX", 5)
+    monkeypatch.setattr(transport_module, "UNIDENTIFIED_MAX", 5)
     monkeypatch.setattr(transport_module, "HELLO_S_MAX", 0.3)
 
     async def scene() -> None:

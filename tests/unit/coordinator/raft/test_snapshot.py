@@ -52,7 +52,7 @@ def make_store(directory: Path, executor: Executor) -> SnapshotStore:
 
 def write(store: SnapshotStore, snapshot: Snapshot) -> None:
     """Starts to write, as PySyncObj does."""
-    store.state_now = lambda: snapshot.state
+    store.current_state = lambda: snapshot.state
     store.serialize((None, snapshot.last, snapshot.before, set()), snapshot.index - 1)
 
 
@@ -187,7 +187,7 @@ def test_damaged_snapshot_is_not_sent(tmp_path: Path, caplog: pytest.LogCaptureF
     late = LateExecutor()
     store = make_store(tmp_path, late)
     asked: list[bool] = []
-    store.on_damaged = lambda: asked.append(True)
+    store.on_corrupt = lambda: asked.append(True)
     (tmp_path / "snapshot").write_bytes(encode_file(snapshot_at(9), MACHINE.encode)[:-3])
     for _ in range(2):
         assert store.getTransmissionData("peer") is None

@@ -37,8 +37,8 @@ def test_the_disk_keeps_the_log_behind_the_older_snapshot(tmp_path: Path) -> Non
         commit_many(net, leader, 70, "c")
         store = net.masters[leader]._snapshots
         first = min(int(path.stem.split("-")[1]) for path in (tmp_path / leader).glob("journal-*.log"))
-        assert store.needed_from - 10 <= first <= store.needed_from < store.figures.index - 10
-        assert net.masters[leader]._journal[0][1] == store.figures.index - 1
+        assert store.needed_from - 10 <= first <= store.needed_from < store.stats.index - 10
+        assert net.masters[leader]._journal[0][1] == store.stats.index - 1
 
 
 @pytest.mark.parametrize("damage", ["flip", "cut", "gone"])
@@ -82,7 +82,7 @@ def test_a_leader_s_snapshot_leaves_no_older_one_to_go_back_to(tmp_path: Path) -
         commit_many(net, leader, 50, "d")
         net.start(away)
         commit_many(net, leader, 1, "e")
-        assert net.masters[away]._snapshots.figures.index > 60
+        assert net.masters[away]._snapshots.stats.index > 60
         assert not (tmp_path / away / "snapshot.previous").exists()
         net.stop(away)
         path = tmp_path / away / "snapshot"

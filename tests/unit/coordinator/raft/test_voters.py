@@ -264,7 +264,7 @@ def test_a_disk_that_moves_goes_on_voting(tmp_path: Path) -> None:
         fleet_.run(lambda: outcome)
         assert outcome == [FAIL_REASON.SUCCESS]
         fleet_.run(lambda: net.masters[moved].applied_index == net.masters[leader].applied_index)
-        assert net.masters[moved].voters.speaks
+        assert net.masters[moved].voters.is_active_voter
         assert not net.masters[moved].voters.replaced_by
         net.commit(leader, "after")
 
@@ -331,8 +331,8 @@ def test_an_admission_takes_the_old_disk_s_say_before_it_is_committed(tmp_path: 
         for _ in range(20):
             net.turn()
         assert net.masters[leader].voters.disk_for(old) == "elsewhere"
-        assert net.masters[leader].voters.has_admission_on_its_way
-        assert not net.masters[old].voters.speaks
+        assert net.masters[leader].voters.has_pending_admission
+        assert not net.masters[old].voters.is_active_voter
         net.stop(leader)
         fleet_.turns(300)
         assert net.leader() is None
@@ -468,9 +468,9 @@ def test_lost_disks_at_random(tmp_path: Path, seed: int) -> None:
 def test_where_masters_have_moved_outlives_the_process(tmp_path: Path) -> None:
     """An identity knows the addresses of the latest state that it was told of, whatever an older snapshot says."""
     identity = Identity(tmp_path)
-    identity.learn_addresses({"m2": "there:1"}, 7)
-    identity.learn_addresses({}, 6)
+    identity.set_addresses({"m2": "there:1"}, 7)
+    identity.set_addresses({}, 6)
     again = Identity(tmp_path)
     assert again.addresses == {"m2": "there:1"}
-    again.learn_addresses({}, 8)
+    again.set_addresses({}, 8)
     assert Identity(tmp_path).addresses == {}

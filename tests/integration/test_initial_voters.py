@@ -11,7 +11,7 @@ from coordinator.config.settings import ClusterConfig, SecuritySettings
 from coordinator.dev.local_cluster import make_config
 from coordinator.model.errors import NoLeader
 from coordinator.raft.protocol.consensus import Consensus
-from coordinator.raft.protocol.voter_identity import Seat
+from coordinator.raft.protocol.voter_identity import VoterIdentity
 from coordinator.server.daemon import Master
 
 DEADLINE_S = 20.0
@@ -19,12 +19,12 @@ DEADLINE_S = 20.0
 
 def late(monkeypatch: pytest.MonkeyPatch, *late_ids: str) -> None:
     """These masters see the others only once somebody has history."""
-    real = Seat._is_founding
+    real = VoterIdentity._can_bootstrap
 
-    def is_founding(self: Seat, consensus: Consensus) -> bool:
+    def can_bootstrap(self: VoterIdentity, consensus: Consensus) -> bool:
         return self._transport.self_id not in late_ids and real(self, consensus)
 
-    monkeypatch.setattr(Seat, "_is_founding", is_founding)
+    monkeypatch.setattr(VoterIdentity, "_can_bootstrap", can_bootstrap)
 
 
 async def role_becomes(master: Master, *roles: str) -> None:
@@ -68,7 +68,7 @@ async def test_a_new_cluster_says_whom_it_waits_for(tmp_path: Path) -> None:
         for master in masters:
             await master.start()
         async with asyncio.timeout(DEADLINE_S):
-            while masters[0]._raft.missing_founders != ["m3"]:  # noqa: ASYNC110 - no event says it
+            while masters[0]._raft.missing_initial_peers != ["m3"]:  # noqa: ASYNC110 - no event says it
                 await asyncio.sleep(0.02)
         with pytest.raises(NoLeader, match="a new cluster begins with all its masters, and m3 cannot be reached"):
             await masters[0]._master.wait_for_leader(0.0)
