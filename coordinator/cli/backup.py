@@ -248,7 +248,7 @@ def restore(
     """
     from coordinator.raft.storage.restore import require_empty, restore_data_directory
 
-    path = config_path or session.found_config()
+    path = config_path or session.found_config(offline=True)
     if path is None:
         raise ConfigError(["a restore needs the new cluster's configuration; name it with --config FILE"])
     config = load(path)

@@ -48,7 +48,7 @@ def _directory(session: Session, named: Path | None) -> Path:
         return named
     if (found := session.found_certificates()) is not None:
         return found
-    path = session.found_config()
+    path = session.found_config(offline=True)
     return Path(load(path).security.directory) if path is not None else Path(DIRECTORY_NAME)
 
 
@@ -227,7 +227,7 @@ def _days_left(info: CertificateInfo, now: datetime.datetime) -> int:
 
 
 def _cluster_name(session: Session) -> str:
-    path = session.found_config()
+    path = session.found_config(offline=True)
     if path is None:
         raise ConfigError(["no configuration was found that names the cluster; use --name CLUSTER or --config FILE"])
     return load(path).name

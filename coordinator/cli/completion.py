@@ -49,8 +49,8 @@ class ClusterName(TextType):
         return []
 
 
-NODE = ClusterName("node", lambda client: [view.node.id for view in client.list_nodes().nodes])
-JOB = ClusterName("job", lambda client: [view.job.spec.id for view in client.list_jobs().jobs])
+NODE = ClusterName("node", lambda client: [view.node.id for view in client.nodes.list().nodes])
+JOB = ClusterName("job", lambda client: [view.job.spec.id for view in client.cron.list().jobs])
 
 
 @click.command()

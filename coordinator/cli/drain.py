@@ -42,7 +42,7 @@ class Run:
 
 def ask_node(client: ClusterClient, node_id: str) -> cluster_pb2.NodeView:
     """One worker. Raises Refused when there is none of this name."""
-    for view in client.list_nodes(node_id=node_id).nodes:
+    for view in client.nodes.list(node_id=node_id).nodes:
         if view.node.id == node_id:
             return view
     raise Refused(RefusalReason.NOT_FOUND, f"no worker is called {node_id!r}; `clusterctl nodes list` names them")
@@ -56,11 +56,11 @@ def runs_of(view: cluster_pb2.NodeView) -> int:
 def runs_on(client: ClusterClient, node_id: str) -> list[Run]:
     """The runs of a worker that the masters know of, the oldest first."""
     found = []
-    for view in client.list_jobs().jobs:
+    for view in client.cron.list().jobs:
         if not view.running:
             continue
         spec = job_spec_from_proto(view.job.spec)
-        for launch in client.list_launches(job_id=spec.id, latest=LAUNCHES_MAX).launches:
+        for launch in client.cron.history(job_id=spec.id, latest=LAUNCHES_MAX).launches:
             if launch.worker == node_id and launch.state in _ON_A_WORKER:
                 since_unix_ms = launch.started_unix_ms or launch.due_unix_ms or launch.scheduled_at_unix_ms
                 found.append(Run(spec.id, since_unix_ms, may_follow_loss(spec, launch_from_proto(launch))))

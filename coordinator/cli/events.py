@@ -52,7 +52,7 @@ def events(session: Session, follow: bool, kind: str | None, latest: int | None,
       clusterctl events --follow --kind move
       clusterctl events -n 1000 -o json | jq -r 'select(.subject == "w1") | .message'
     """
-    stream = session.client().stream_events(
+    stream = session.client().events(
         from_sequence=from_sequence or 0, latest=latest or LATEST, follow=follow, kind=kind or ""
     )
     for event in islice(stream, latest if from_sequence else None):

@@ -71,7 +71,7 @@ def list_masters(session: Session) -> None:
       clusterctl masters list
       clusterctl masters list -o json | jq -r '.masters[] | select(.role == "leader") | .id'
     """
-    answer = session.client().list_masters()
+    answer = session.client().masters.list()
     session.show(answer, lambda: masters_table(answer.masters))
 
 
@@ -89,7 +89,7 @@ def transfer(session: Session, master: str) -> None:
       clusterctl masters transfer
       clusterctl masters transfer m2
     """
-    answer = session.client().transfer_leadership(master)
+    answer = session.client().masters.transfer(master)
     session.show(answer, lambda: f"{answer.leader_id} leads in term {answer.term}")
 
 
@@ -115,5 +115,5 @@ def replace(session: Session, master: str, address: str) -> None:
       clusterctl masters replace m2
       clusterctl masters replace m2 --with 10.0.0.7:7152
     """
-    answer = session.client().replace_master(master, address)
+    answer = session.client().masters.replace(master, address)
     session.show(answer, lambda: f"{master} votes with its new disk {answer.disk_id}")

@@ -143,7 +143,7 @@ def list_moves(session: Session, include_ended: bool) -> None:
       clusterctl moves list
       clusterctl moves list --all -o json | jq '.moves[] | select(.phase == "aborted")'
     """
-    answer = session.client().list_moves(include_ended=include_ended, with_progress=True)
+    answer = session.client().moves.list(include_ended=include_ended, with_progress=True)
     session.show(answer, lambda: moves_table(answer.moves, answer.progress))
 
 
@@ -157,7 +157,7 @@ def show_move(session: Session, move: int) -> None:
     Example:
       clusterctl moves show 17
     """
-    answer = session.client().list_moves(include_ended=True, move_id=move, with_progress=True)
+    answer = session.client().moves.list(include_ended=True, move_id=move, with_progress=True)
     found = next((item for item in answer.moves if item.id == move), None)
     if found is None:
         raise Refused(RefusalReason.NOT_FOUND, f"no move {move} is known; only the latest that ended are kept")
@@ -179,5 +179,5 @@ def abort(session: Session, move: int, reason: str) -> None:
     Example:
       clusterctl moves abort 17 --reason "w2 is about to be replaced"
     """
-    answer = session.client().abort_move(move, reason)
+    answer = session.client().moves.abort(move, reason)
     session.show(answer, lambda: f"move {move} is rolled back")

@@ -136,7 +136,7 @@ def list_nodes(session: Session) -> None:
       clusterctl nodes list
       clusterctl nodes list -o json | jq -r '.nodes[] | select(.node.state == "active") | .node.id'
     """
-    answer = session.client().list_nodes()
+    answer = session.client().nodes.list()
     session.show(answer, lambda: nodes_table(answer.nodes))
 
 
@@ -180,7 +180,7 @@ def drain(
     if force and not wait:
         raise click.UsageError("--force is about what --wait waits for; use both")
     client = session.client()
-    answer = client.drain_node(node, dry_run=dry_run)
+    answer = client.nodes.drain(node, dry_run=dry_run)
 
     def text() -> str:
         lines = [paragraph(problem, "warning: ") for problem in answer.problems]
@@ -220,7 +220,7 @@ def undrain(session: Session, node: str) -> None:
     Example:
       clusterctl nodes undrain w1
     """
-    answer = session.client().undrain_node(node)
+    answer = session.client().nodes.undrain(node)
     session.show(answer, lambda: f"{node} may receive again")
 
 
@@ -236,7 +236,7 @@ def remove(session: Session, node: str) -> None:
     Example:
       clusterctl nodes remove w9
     """
-    answer = session.client().remove_node(node)
+    answer = session.client().nodes.remove(node)
     session.show(answer, lambda: f"{node} is forgotten")
 
 
@@ -253,5 +253,5 @@ def set_weight(session: Session, node: str, weight: float) -> None:
     Example:
       clusterctl nodes set-weight w1 2
     """
-    answer = session.client().set_node_weight(node, weight)
+    answer = session.client().nodes.set_weight(node, weight)
     session.show(answer, lambda: f"{node} has weight {weight:g} now; `clusterctl rebalance` shows what follows")

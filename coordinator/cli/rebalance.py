@@ -81,7 +81,7 @@ def settings_text(settings: types_pb2.Settings) -> str:
 
 def left_to_move(client: ClusterClient) -> str | None:
     """What is still to be moved, for people; None when the cluster is at rest."""
-    running, plan = client.list_moves().moves, client.plan_rebalance()
+    running, plan = client.moves.list().moves, client.shards.plan_rebalance()
     if not running and (not plan.moves or plan.paused):
         return None
     return f"{len(running)} moves in progress, {len(plan.moves)} planned, balance {plan.peak_to_average_before:.3f}"
@@ -145,9 +145,9 @@ def rebalance(
                 return 1
             session.say(f"nothing moves and nothing is planned, after {duration(progress.elapsed_s)}")
     elif dry_run:
-        plan = client.plan_rebalance()
+        plan = client.shards.plan_rebalance()
         session.show(plan, lambda: plan_text(plan))
     elif not changes_something:
-        plan, moves = client.plan_rebalance(), client.list_moves(with_progress=True)
+        plan, moves = client.shards.plan_rebalance(), client.moves.list(with_progress=True)
         session.show({"plan": to_plain(plan), **to_plain(moves)}, lambda: going_on_text(plan, moves))
     return 0

@@ -131,7 +131,7 @@ def list_shards(session: Session, node: str) -> None:
       clusterctl shards list --node w1
       clusterctl shards list -o json | jq '[.shards[] | select((.in_sync | length) < 2)] | length'
     """
-    answer = session.client().list_shards(node_id=node, with_figures=True)
+    answer = session.client().shards.list(node_id=node, with_figures=True)
     if node and not answer.shards:
         ask_node(session.client(), node)  # Nobody shall take a mistyped worker for an empty one.
     session.show(answer, lambda: shards_table(answer.shards, answer.figures))
@@ -147,7 +147,7 @@ def show_shard(session: Session, shard: int) -> None:
     Example:
       clusterctl shards show 17
     """
-    answer = session.client().list_shards(shard_ids=[shard], with_figures=True)
+    answer = session.client().shards.list(shard_ids=[shard], with_figures=True)
     found = next((item for item in answer.shards if item.id == shard), None)
     if found is None:
         raise Refused(RefusalReason.NOT_FOUND, f"no shard has the id {shard}; a split or a merge gives new ids")
@@ -167,7 +167,7 @@ def locate(session: Session, users: tuple[str, ...]) -> None:
       clusterctl shards locate alice
       clusterctl shards locate alice bob -o json | jq -r '.locations[].primary_address'
     """
-    answer = session.client().locate_keys(list(users))
+    answer = session.client().shards.locate(list(users))
     session.show(answer, lambda: locations_table(answer.locations))
 
 
@@ -187,7 +187,7 @@ def split(session: Session, shard: int, at: int | None) -> None:
       clusterctl shards split 17
       clusterctl shards split 17 --at 0x10c0000000000000
     """
-    answer = session.client().split_shard(shard, at=at or 0)
+    answer = session.client().shards.split(shard, at=at or 0)
     session.show(
         answer, lambda: f"shard {shard} is now shard {answer.lower_shard_id} and shard {answer.upper_shard_id}"
     )
@@ -207,7 +207,7 @@ def merge(session: Session, lower: int, upper: int) -> None:
     Example:
       clusterctl shards merge 17 18
     """
-    answer = session.client().merge_shards(lower, upper)
+    answer = session.client().shards.merge(lower, upper)
     session.show(answer, lambda: f"shards {lower} and {upper} are now shard {answer.shard_id}")
 
 
@@ -224,5 +224,5 @@ def release(session: Session, shard: int) -> None:
     Example:
       clusterctl shards release 17
     """
-    answer = session.client().release_shard(shard)
+    answer = session.client().shards.release(shard)
     session.show(answer, lambda: f"shard {shard} is released from quarantine")

@@ -118,7 +118,7 @@ def get_key(session: Session, user: str, key: str, stale: bool, raw: bool) -> No
       clusterctl state get ann photo --raw > photo.jpg
       clusterctl state get ann name -o json | jq -r .version
     """
-    found = session.state().read(user, [key], stale=stale)
+    found = session.client().state.read(user, [key], stale=stale)
     entry = next(iter(found.entries), None)
     if entry is None:
         advice = f"`clusterctl state scan {user}` lists those that there are"
@@ -151,7 +151,7 @@ def put_key(
       date | clusterctl state put ann seen -
     """
     content = _content(value, path)
-    written = session.state().put(user, key, content, expected_version=expected_version)
+    written = session.client().state.put(user, key, content, expected_version=expected_version)
     answer: dict[str, Plain] = {"key": key, "version": written.version}
     session.show(answer, lambda: f"stored {len(content)} bytes as version {written.version}")
 
@@ -169,7 +169,7 @@ def delete_key(session: Session, user: str, key: str, expected_version: int | No
       clusterctl state delete ann draft
       clusterctl state delete ann draft --expected-version 7
     """
-    written = session.state().delete(user, key, expected_version=expected_version)
+    written = session.client().state.delete(user, key, expected_version=expected_version)
     answer: dict[str, Plain] = {"key": key, "version": written.version}
     session.show(answer, lambda: f"{user} has no key {key!r} now (version {written.version})")
 
@@ -194,7 +194,7 @@ def scan_keys(session: Session, user: str, prefix: str, from_key: str, limit: in
     ages_s: list[float] = []
     while not ages_s or (from_key and (limit is None or len(entries) < limit)):
         page_size = min(PAGE_ITEMS_MAX, limit - len(entries) if limit is not None else PAGE_ITEMS_MAX)
-        page = session.state().scan_page(Scan(user, from_key, prefix, page_size, stale))
+        page = session.client().state.scan_page(Scan(user, from_key, prefix, page_size, stale))
         entries += page.entries
         ages_s.append(page.age_s)
         from_key = page.next_key
@@ -215,7 +215,7 @@ def describe_user(session: Session, user: str) -> None:
     Example:
       clusterctl state describe ann
     """
-    about = session.state().describe_user(user)
+    about = session.client().state.describe_user(user)
     answer: dict[str, Plain] = {
         "user": user,
         "key_hash": about.key_hash,

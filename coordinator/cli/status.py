@@ -57,9 +57,9 @@ def status(session: Session) -> int:
     """
     client = session.client()
     try:
-        answer, exit_status = client.get_status(), 0
+        answer, exit_status = client.status(), 0
     except (NoLeader, NotLeader, IndefiniteError) as error:
-        answer, exit_status = client.get_status(consistency=STALE), 1
+        answer, exit_status = client.status(consistency=STALE), 1
         answer.problems.insert(0, f"{error}; what follows is what one master knows, and may be old")
     session.show(answer, lambda: status_text(answer))
     return exit_status

@@ -1,18 +1,15 @@
-"""The Python client of a cluster: finds a master that answers, follows the leader, retries what is safe.
+"""The Python client. It finds the cluster, follows the leader and retries when that is safe.
 
-    who = credentials.of_person(Path("certificates"))      # operator-*.crt there, with its key; coordinator/security
-    with ClusterClient(["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"], credentials=who) as client:
-        for node in client.list_nodes().nodes: ...
+    with connect() as cluster:
+        cluster.state.put("ann", "name", b"Ann")
+        print(cluster.nodes.list())
 
-    with StateClient(["127.0.0.1:7101"], credentials=who) as state:      # users' state, kept by the workers
-        state.put("ann", "name", b"Ann")
-
-`AsyncClusterClient` and `AsyncStateClient` have the same methods as coroutines.
+`connect_async()` offers the same methods as coroutines.
 """
 
-from coordinator.client.client import LINEARIZABLE, STALE, AsyncClusterClient, Consistency
-from coordinator.client.state import AsyncStateClient
-from coordinator.client.state_sync import StateClient
+from coordinator.client.client import AsyncClusterClient, ClusterClient, connect, connect_async
+from coordinator.client.masters import LINEARIZABLE, STALE, Consistency
+from coordinator.client.state import AsyncStateClient, StateClient
 from coordinator.client.state_types import (
     Delete,
     Entries,
@@ -25,7 +22,7 @@ from coordinator.client.state_types import (
     Write,
     Written,
 )
-from coordinator.client.sync import ClusterClient
+from coordinator.security.credentials import load_credentials
 
 __all__ = [
     "LINEARIZABLE",
@@ -45,4 +42,7 @@ __all__ = [
     "UserDescription",
     "Write",
     "Written",
+    "connect",
+    "connect_async",
+    "load_credentials",
 ]

@@ -118,17 +118,20 @@ class LoopThread:
         # After Ctrl-C the answer that was waited for is cancelled, which takes its time; only then can it be closed.
         turn = asyncio.Lock()
 
-        async def next_answer() -> Answer | None:
+        async def next_answer() -> list[Answer]:
             async with turn:
-                return await anext(answers, None)
+                try:
+                    return [await anext(answers)]
+                except StopAsyncIteration:
+                    return []
 
         async def close() -> None:
             async with turn:
                 await answers.aclose()
 
         try:
-            while (answer := self.run(next_answer())) is not None:
-                yield answer
+            while answer := self.run(next_answer()):
+                yield answer[0]
         finally:
             loop = self._loop
             if loop is None or _is_forked():

@@ -12,14 +12,15 @@ from __future__ import annotations
 
 import asyncio
 import random
+import uuid
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import TypeVar
+from dataclasses import dataclass, field
+from typing import Any, TypeAlias, TypeVar
 
 import grpc
 from grpc import aio
 
-from coordinator.api.v1 import cluster_pb2, cluster_pb2_grpc, cron_pb2_grpc
+from coordinator.api.v1 import cluster_pb2, cluster_pb2_grpc
 from coordinator.client.channels import channel_options
 from coordinator.client.errors import CLOSED, told_as_ours
 from coordinator.client.retry import Backoff, RetryBudget, may_retry
@@ -38,8 +39,18 @@ UNREACHABLE_AFTER_S = 2.0
 ATTEMPT_S_MIN = 1.0
 """While other masters are left to ask, one attempt takes at most half of the time left, but at least this."""
 
+Consistency: TypeAlias = cluster_pb2.Consistency.ValueType
+STALE = cluster_pb2.CONSISTENCY_STALE
+LINEARIZABLE = cluster_pb2.CONSISTENCY_LINEARIZABLE
+
+Stub = TypeVar("Stub")
 Request = TypeVar("Request")
 Response = TypeVar("Response")
+
+
+def new_request_id() -> str:
+    """Generate an ID that lets the cluster deduplicate retries of a request."""
+    return uuid.uuid4().hex
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +60,14 @@ class Link:
     address: str
     channel: aio.Channel
     cluster: cluster_pb2_grpc.ClusterServiceAsyncStub
-    cron: cron_pb2_grpc.CronServiceAsyncStub
+    _stubs: dict[object, Any] = field(default_factory=dict)
+
+    def stub(self, service: Callable[[aio.Channel], Stub]) -> Stub:
+        """Return the cached stub of a feature's gRPC service, for example `link.stub(CronServiceStub)`."""
+        if service not in self._stubs:
+            self._stubs[service] = service(self.channel)
+        stub: Stub = self._stubs[service]
+        return stub
 
 
 Method = Callable[[Link], aio.UnaryUnaryMultiCallable[Request, Response]]
@@ -121,12 +139,7 @@ class Masters:
         link = self._links.get(address)
         if link is None:
             channel = open_channel(address, channel_options(), self._credentials)
-            link = Link(
-                address,
-                channel,
-                cluster_pb2_grpc.ClusterServiceStub(channel),
-                cron_pb2_grpc.CronServiceStub(channel),
-            )
+            link = Link(address, channel, cluster_pb2_grpc.ClusterServiceStub(channel))
             self._links[address] = link
         try:
             async with asyncio.timeout(min(CONNECT_TIMEOUT_S, max(timeout_s, 0.001))):

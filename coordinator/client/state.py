@@ -1,8 +1,4 @@
-"""The asynchronous client of users' state: finds the worker that has a user, and retries what is safe.
-
-    async with AsyncStateClient(["127.0.0.1:7101"], credentials=who) as state:
-        await state.put("ann", "name", b"Ann")
-        entry = await state.get("ann", "name")
+"""The client namespace for user state.
 
 Every method takes `timeout_s`, which bounds it with all its retries. Writes carry a request id, so that a retry applies
 once, also across a failover; give your own to make a retry of *yours* safe, after a crash for example. Methods raise
@@ -15,13 +11,11 @@ the exceptions of coordinator/model/errors.py; those whose `DEFINITE` is true ch
 
 from __future__ import annotations
 
-import random
 import uuid
 from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
-from types import TracebackType
 
 from coordinator.api.v1 import state_pb2
-from coordinator.client.masters import Masters
+from coordinator.client.blocking import Blocking, blocking, blocking_iterator
 from coordinator.client.state_batch import Batch
 from coordinator.client.state_calls import StateCalls
 from coordinator.client.state_types import (
@@ -48,45 +42,14 @@ from coordinator.client.state_types import (
     written_of,
 )
 from coordinator.model.errors import CoordinatorError, InvalidRequest
-from coordinator.security.credentials import Credentials
-
-TIMEOUT_S = 10.0
 
 
 class AsyncStateClient:
-    """A client of the users' state of one cluster. Belongs to the event loop that it is first used in."""
+    """`cluster.state`: an ordered key-value map for each user."""
 
-    def __init__(
-        self,
-        addresses: Sequence[str],
-        *,
-        timeout_s: float = TIMEOUT_S,
-        credentials: Credentials | None = None,
-        rng: random.Random | None = None,
-    ) -> None:
-        """`addresses` are host:port of the masters; `timeout_s` bounds each call that says nothing else.
-
-        Without credentials it speaks plain text, which only a cluster with `mode = "plaintext"` takes.
-        """
-        rng = rng or random.Random()
+    def __init__(self, calls: StateCalls, timeout_s: float) -> None:
+        self._calls = calls
         self.timeout_s = timeout_s
-        self._masters = Masters(addresses, timeout_s=timeout_s, credentials=credentials, rng=rng)
-        self._calls = StateCalls(self._masters, credentials, rng)
-
-    async def close(self) -> None:
-        """Ends all connections."""
-        try:
-            await self._calls.close()
-        finally:
-            await self._masters.close()
-
-    async def __aenter__(self) -> AsyncStateClient:
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        await self.close()
 
     # Reading
 
@@ -240,6 +203,21 @@ class AsyncStateClient:
 
     def _time(self, timeout_s: float | None) -> float:
         return self.timeout_s if timeout_s is None else timeout_s
+
+
+class StateClient(Blocking[AsyncStateClient]):
+    """The blocking form of `AsyncStateClient`."""
+
+    get = blocking(AsyncStateClient.get)
+    get_many = blocking(AsyncStateClient.get_many)
+    read = blocking(AsyncStateClient.read)
+    scan = blocking_iterator(AsyncStateClient.scan)
+    scan_page = blocking(AsyncStateClient.scan_page)
+    describe_user = blocking(AsyncStateClient.describe_user)
+    put = blocking(AsyncStateClient.put)
+    delete = blocking(AsyncStateClient.delete)
+    write = blocking(AsyncStateClient.write)
+    execute = blocking(AsyncStateClient.execute)
 
 
 def _made(operation: Request) -> state_pb2.Operation | CoordinatorError:

@@ -39,7 +39,6 @@ from coordinator.model.errors import (
     Unreachable,
     VersionConflict,
 )
-from coordinator.security.credentials import Credentials
 
 WATCH_S = 0.5
 ATTEMPT_S_MIN = 1.0
@@ -139,11 +138,11 @@ class Clockwork:
 class StateCalls:
     """The calls of one client. Belongs to one event loop."""
 
-    def __init__(self, masters: Masters, credentials: Credentials | None, rng: random.Random) -> None:
+    def __init__(self, masters: Masters, links: WorkerLinks, rng: random.Random) -> None:
         self._rng = rng
         self._budget = RetryBudget(RETRIES_AT_ONCE, RETRIES_PER_S)
         self.map = ShardMap(masters)
-        self._links = WorkerLinks(credentials)
+        self._links = links
         self._following: dict[int, asyncio.Task[None]] = {}
         """By shard, what is done about calls that were passed on."""
         self._is_closed = False
@@ -156,7 +155,6 @@ class StateCalls:
             task.cancel()
         await asyncio.gather(*following, return_exceptions=True)
         await self.map.close()
-        await self._links.close()
 
     async def connect(self, address: str, clock: Clockwork) -> WorkerLink:
         """An open connection to a worker. Raises Unreachable, and IndefiniteError once the client is closed."""

@@ -4,7 +4,7 @@
         cluster.start()
         cluster.wait_ready()
         cluster.kill("m1")                      # kill -9
-        cluster.client().get_status()
+        cluster.client().status()
 
 The configuration is written to `directory/cluster.toml`, data to `directory/data`, an authority with everybody's
 certificates to `directory/certificates`, what the daemons print to `directory/logs/<id>.log`. Leaving the `with` block
@@ -217,7 +217,7 @@ class LocalCluster:
 
             def leader() -> str:
                 self.raise_if_dead()
-                status = client.get_status()
+                status = client.status()
                 return status.leader_id if status.cluster_id and status.leader_id != other_than else ""
 
             return wait_until(leader, timeout_s, f"a master leads{f', other than {other_than}' if other_than else ''}")
@@ -229,8 +229,8 @@ class LocalCluster:
 
             def ready() -> cluster_pb2.GetStatusResponse | None:
                 self.raise_if_dead()
-                status = client.get_status()
-                nodes = client.list_nodes().nodes
+                status = client.status()
+                nodes = client.nodes.list().nodes
                 active = {
                     view.node.id
                     for view in nodes
@@ -250,7 +250,7 @@ class LocalCluster:
 
             def is_back() -> bool:
                 self.raise_if_dead()
-                return any(master.id == master_id and master.leader_id for master in client.get_status().masters)
+                return any(master.id == master_id and master.leader_id for master in client.status().masters)
 
             wait_until(is_back, timeout_s, f"{master_id} takes part again")
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import datetime
 import logging
+import os
 import ssl
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -134,12 +135,13 @@ def of_daemon(config: ClusterConfig, role: Role, daemon_id: str) -> Credentials 
     return load(leaf_files(Path(config.security.directory), role, daemon_id), config.name, role, daemon_id)
 
 
-def of_person(directory: Path, name: str = "", cluster: str = "") -> Credentials:
+def load_credentials(directory: str | os.PathLike[str], name: str = "", cluster: str = "") -> Credentials:
     """What a client uses: the operator's certificate in a directory, else a reader's, else a service's.
 
     `name` picks one where there are several: the id, or role-id. Raises ConfigError with one line that says what is
     missing.
     """
+    directory = Path(os.path.expanduser(directory))
     found = [path for role in PEOPLE for path in sorted(directory.glob(f"{role.value}-*.crt"))]
     make = "make one with `clusterctl certs issue --role operator --id NAME`"
     if not found:
@@ -162,4 +164,4 @@ def of_client(config: ClusterConfig, name: str = "", directory: Path | None = No
     """What a client of this configuration uses, from its directory or another; None for plain text."""
     if config.security.mode == PLAINTEXT:
         return None
-    return of_person(directory or Path(config.security.directory), name, config.name)
+    return load_credentials(directory or Path(config.security.directory), name, config.name)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.client import StateClient
+from coordinator.client import ClusterClient
 from coordinator.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 
@@ -36,7 +36,8 @@ def test_an_agent_goes_on_where_its_state_is(tmp_path: Path, monkeypatch: pytest
         cluster.start()
         cluster.wait_ready()
         addresses = [master.grpc_address for master in cluster.config.masters]
-        with StateClient(addresses, credentials=cluster.credentials()) as state:
+        with ClusterClient(addresses, credentials=cluster.credentials()) as connection:
+            state = connection.state
 
             def seen() -> tuple[int, str]:
                 found = state.get_many(USER, ["count", "worker"])

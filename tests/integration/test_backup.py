@@ -38,7 +38,7 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 def shards_of(client: ClusterClient) -> list[tuple[int, int, str, list[str]]]:
     """What the masters say of every shard but its epoch."""
-    return [(shard.lo, shard.hi, shard.primary, list(shard.in_sync)) for shard in client.list_shards().shards]
+    return [(shard.lo, shard.hi, shard.primary, list(shard.in_sync)) for shard in client.shards.list().shards]
 
 
 class Splitter(threading.Thread):
@@ -53,7 +53,7 @@ class Splitter(threading.Thread):
 
     def run(self) -> None:
         while not self._stop_asked.is_set():
-            self._client.split_shard(self.acknowledged + 1)
+            self._client.shards.split(self.acknowledged + 1)
             self.acknowledged += 1
             if self.acknowledged >= 5:
                 self.some_done.set()
@@ -66,16 +66,16 @@ class Splitter(threading.Thread):
 
 def check_goes_on_from(backup: Backup, client: ClusterClient, new_id: str) -> None:
     """The restored cluster has everything that the backup has, and indexes beyond."""
-    status = client.get_status()
+    status = client.status()
     assert status.cluster_id == new_id
     assert status.index >= backup.header.index + INDEX_LEAP
     assert [(shard[0], shard[1] or 1 << 64) for shard in shards_of(client)] == sorted(
         (shard.lo, shard.hi) for shard in backup.state.shards.values()
     )
-    assert {view.node.id for view in client.list_nodes().nodes} == {"w1"}
-    assert len(client.list_jobs().jobs) == len(backup.state.jobs)
+    assert {view.node.id for view in client.nodes.list().nodes} == {"w1"}
+    assert len(client.cron.list().jobs) == len(backup.state.jobs)
     story = [record.message for _, record in sorted(backup.state.events.items())]
-    assert [event.message for event in client.stream_events(from_sequence=1)][: len(story)] == story
+    assert [event.message for event in client.events(from_sequence=1)][: len(story)] == story
 
 
 def check_old_master_is_refused(cluster: LocalCluster, old: Path, old_id: str) -> None:
@@ -93,7 +93,7 @@ def check_old_master_is_refused(cluster: LocalCluster, old: Path, old_id: str) -
     )
     client = cluster.client(["m1", "m2"])
     figures = wait_until(
-        lambda: next((one for one in client.list_masters().masters if one.id == "m3" and one.problem), None),
+        lambda: next((one for one in client.masters.list().masters if one.id == "m3" and one.problem), None),
         20.0,
         "the list of masters says what is wrong with m3",
     )
@@ -123,7 +123,7 @@ def check_worker_has_to_accept(cluster: LocalCluster, new_id: str) -> None:
     assert "--accept-cluster" in cluster.process("w1").last_words()
     cluster.restart_with("w1", "--accept-cluster", new_id)
     wait_until(
-        lambda: [view.node.state for view in cluster.client().list_nodes().nodes] == [types_pb2.NODE_STATE_ACTIVE],
+        lambda: [view.node.state for view in cluster.client().nodes.list().nodes] == [types_pb2.NODE_STATE_ACTIVE],
         30.0,
         "the worker is active in the new cluster",
     )
@@ -151,7 +151,7 @@ def test_backup_while_writes_run_and_restore_into_a_new_cluster(cluster: LocalCl
     splitter.finish()
     backup = read_backup(file)
     assert before <= len(backup.state.shards) - SHARDS <= after
-    old_id = cluster.client().get_status().cluster_id
+    old_id = cluster.client().status().cluster_id
     assert backup.header.cluster_id == old_id
 
     for daemon_id in ("w1", *cluster.master_ids):
@@ -180,15 +180,15 @@ def test_leadership_is_handed_to_the_master_that_is_named(
     assert capsys.readouterr().out.startswith(f"{target} leads in term ")
     for master_id in cluster.master_ids:
         # Whoever is asked, and however often: it leads already.
-        assert cluster.client([master_id]).transfer_leadership(target).leader_id == target
+        assert cluster.client([master_id]).masters.transfer(target).leader_id == target
     third = next(master_id for master_id in cluster.master_ids if master_id not in (leader, target))
-    assert cluster.client([third]).transfer_leadership(third).leader_id == third
-    assert cluster.client([leader]).transfer_leadership().leader_id != third
-    assert cluster.client().transfer_leadership(leader_id=third).leader_id != third
+    assert cluster.client([third]).masters.transfer(third).leader_id == third
+    assert cluster.client([leader]).masters.transfer().leader_id != third
+    assert cluster.client().masters.transfer(leader_id=third).leader_id != third
     assert cli_main.run(["--config", config, "masters", "transfer", "m9"]) == 1
     assert "there is no master 'm9'" in capsys.readouterr().err
     with pytest.raises(InvalidRequest, match="use one of m1, m2, m3"):
-        cluster.client().transfer_leadership("m9")
+        cluster.client().masters.transfer("m9")
 
 
 def test_leadership_is_handed_on_under_load(cluster: LocalCluster) -> None:
@@ -197,8 +197,8 @@ def test_leadership_is_handed_on_under_load(cluster: LocalCluster) -> None:
     splitter.start()
     client = cluster.client()
     for _ in range(3):
-        leader = client.get_status().leader_id
-        assert client.transfer_leadership().leader_id != leader
-        wait_until(lambda leader=leader: client.get_status().leader_id != leader, 10.0, "another one leads")  # type: ignore[misc]
+        leader = client.status().leader_id
+        assert client.masters.transfer().leader_id != leader
+        wait_until(lambda leader=leader: client.status().leader_id != leader, 10.0, "another one leads")  # type: ignore[misc]
     splitter.finish()
-    assert len(client.list_shards().shards) == SHARDS + splitter.acknowledged
+    assert len(client.shards.list().shards) == SHARDS + splitter.acknowledged

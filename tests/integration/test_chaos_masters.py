@@ -110,7 +110,7 @@ class Faults:
         target = await self.follower()
         try:
             async with self._clients.client() as client:
-                await client.transfer_leadership(target)
+                await client.masters.transfer(target)
         except CoordinatorError as error:
             # A follower that is behind cannot take over; nothing is promised then.
             log.info("transfer to %s: %s", target, error)

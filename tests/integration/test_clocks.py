@@ -119,14 +119,14 @@ def test_a_master_whose_clock_is_wrong_never_leads(shifted: LocalCluster) -> Non
     assert first != "m3"
     problem = f"the wall clock of master m3 {AHEAD} the other masters', so it refuses to lead: check the time"
     client = shifted.client()
-    wait_until(lambda: [line for line in client.get_status().problems if re.match(problem, line)], 10.0, "m3 is named")
-    found = {master.id: master for master in client.list_masters().masters}
+    wait_until(lambda: [line for line in client.status().problems if re.match(problem, line)], 10.0, "m3 is named")
+    found = {master.id: master for master in client.masters.list().masters}
     assert 9_500 < found["m3"].clock_offset_ms < 10_500
     assert (found["m3"].refuses_to_lead, found["m3"].clocks_known) == (True, 3)
     assert not found["m1"].clock_is_off
     with pytest.raises(Refused, match="wall clock of master m3"):
-        client.transfer_leadership("m3")
-    assert client.transfer_leadership("").leader_id == ({"m1", "m2"} - {first}).pop()
+        client.masters.transfer("m3")
+    assert client.masters.transfer("").leader_id == ({"m1", "m2"} - {first}).pop()
     shifted.kill(second := shifted.wait_leader())
     assert shifted.wait_leader(other_than=second) == first
     log = shifted.process("m3").log.read_text()

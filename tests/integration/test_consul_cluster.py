@@ -64,7 +64,7 @@ def cluster(started: LocalCluster, agent: ConsulAgent) -> LocalCluster:
     wait_until(lambda: passing(agent, "worker-agent") == WORKERS, DEADLINE_S, "three healthy workers in Consul")
     wait_until(lambda: passing(agent, "coordinator") == MASTERS, DEADLINE_S, "three healthy masters in Consul")
     client = started.client()
-    wait_until(lambda: not client.list_moves().moves and not client.plan_rebalance().moves, DEADLINE_S, "rest")
+    wait_until(lambda: not client.moves.list().moves and not client.shards.plan_rebalance().moves, DEADLINE_S, "rest")
     return started
 
 
@@ -93,19 +93,19 @@ def passing(agent: ConsulAgent, query: str) -> set[str]:
 
 def story(client: ClusterClient, after: int = 0) -> list[types_pb2.Event]:
     """The cluster's events, those behind a sequence number only."""
-    return [event for event in client.stream_events(latest=10_000) if event.sequence > after]
+    return [event for event in client.events(latest=10_000) if event.sequence > after]
 
 
 def shard_map(client: ClusterClient) -> list[tuple[int, int, str, tuple[str, ...]]]:
     """Who holds what, with the epochs, in which every change shows."""
-    return [(shard.id, shard.epoch, shard.primary, tuple(shard.in_sync)) for shard in client.list_shards().shards]
+    return [(shard.id, shard.epoch, shard.primary, tuple(shard.in_sync)) for shard in client.shards.list().shards]
 
 
 def wait_launches(client: ClusterClient, count: int) -> None:
     """Waits until the job that is due every second was launched so many more times and succeeded: so many seconds."""
 
     def succeeded() -> set[int]:
-        launches = client.list_launches(job_id="tick", latest=200).launches
+        launches = client.cron.history(job_id="tick", latest=200).launches
         return {one.scheduled_at_unix_ms for one in launches if one.state == types_pb2.LAUNCH_STATE_SUCCEEDED}
 
     before = succeeded()
@@ -124,7 +124,7 @@ def test_nothing_moves_while_consul_is_away_and_when_it_is_back(
     before, last = shard_map(client), story(client)[-1].sequence
     agent.stop()
     wait_launches(client, AWAY_LAUNCHES)
-    assert [problem for problem in client.get_status().problems if "Consul" in problem]
+    assert [problem for problem in client.status().problems if "Consul" in problem]
     if loses_data:
         shutil.rmtree(agent.directory / "data")
     agent.start()
@@ -133,7 +133,7 @@ def test_nothing_moves_while_consul_is_away_and_when_it_is_back(
     wait_launches(client, STILL_LAUNCHES)
     assert [event.message for event in story(client, last) if event.kind in MOVEMENTS] == []
     assert shard_map(client) == before
-    wait_until(lambda: not client.get_status().problems, DEADLINE_S, "nothing is wrong")
+    wait_until(lambda: not client.status().problems, DEADLINE_S, "nothing is wrong")
     cluster.raise_if_dead()
 
 
@@ -152,7 +152,7 @@ def test_a_worker_finds_the_masters_through_consul(cluster: LocalCluster, agent:
     try:
         worker.start()
         wait_until(
-            lambda: any(view.node.id == "w4" and view.primaries for view in client.list_nodes().nodes),
+            lambda: any(view.node.id == "w4" and view.primaries for view in client.nodes.list().nodes),
             DEADLINE_S,
             "w4 carries a share",
         )

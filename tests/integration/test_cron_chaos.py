@@ -144,7 +144,7 @@ class Faults:
         """The owner of some job."""
         while True:
             try:
-                views = (await self._client.list_jobs()).jobs
+                views = (await self._client.cron.list()).jobs
             except CoordinatorError:
                 continue  # The client has waited its own time.
             owners = sorted({view.job.owner for view in views if view.job.owner})
@@ -224,7 +224,7 @@ async def history(client: AsyncClusterClient, job_ids: list[str]) -> list[types_
     """Every launch and every record of the jobs."""
     found: list[types_pb2.Launch] = []
     for job_id in job_ids:
-        found += (await client.list_launches(job_id=job_id, latest=10_000)).launches
+        found += (await client.cron.history(job_id=job_id, latest=10_000)).launches
     return found
 
 
@@ -235,7 +235,7 @@ async def settle(client: AsyncClusterClient, job_ids: list[str], until_s: int) -
         async with asyncio.timeout(SETTLED_S_MAX):
             while True:
                 try:
-                    views = (await client.list_jobs()).jobs
+                    views = (await client.cron.list()).jobs
                     open_now = [f"{v.job.spec.id} is undecided" for v in views if _decided_s(v.job) < until_s - 3]
                     for launch in await history(client, job_ids):
                         is_open = not launch.finished_unix_ms and launch.scheduled_at_unix_ms < until_s * 1_000
@@ -263,7 +263,7 @@ async def chaos(directory: Path, seconds: float, seed: int) -> None:
         await asyncio.to_thread(cluster.wait_ready)
         addresses = [master.grpc_address for master in cluster.config.masters]
         async with AsyncClusterClient(addresses, credentials=cluster.credentials(), timeout_s=20.0) as client:
-            await client.apply_jobs(specs)
+            await client.cron.apply(specs)
             from_s = int(time.time()) + 1
             faults = Faults(cluster, client, seed)
             await faults.run(seconds)

@@ -63,7 +63,7 @@ async def test_an_attempt_that_is_followed_never_started(tmp_path: Path) -> None
         await asyncio.to_thread(cluster.wait_ready)
         addresses = [master.grpc_address for master in cluster.config.masters]
         async with AsyncClusterClient(addresses, credentials=cluster.credentials(), timeout_s=20.0) as client:
-            await client.apply_jobs(specs)
+            await client.cron.apply(specs)
             await asyncio.sleep(LOAD_S)
             seen = read_sink(sink.read_text())
         # Asked to stop, workers end their runs; killed ones would leave them to write on.

@@ -30,13 +30,13 @@ def write(cluster: LocalCluster, count: int = 1) -> list[str]:
     made = [f"job-{uuid.uuid4().hex}" for _ in range(count)]
     client = cluster.client()
     for job_id in made:
-        client.apply_jobs([job(job_id, "x" * 500)])
+        client.cron.apply([job(job_id, "x" * 500)])
     return made
 
 
 def holds(cluster: LocalCluster, master_id: str, wanted: list[str]) -> bool:
     """True when this master alone shows all of these jobs."""
-    shown = cluster.client([master_id]).list_jobs(consistency=STALE).jobs
+    shown = cluster.client([master_id]).cron.list(consistency=STALE).jobs
     return set(wanted) <= {view.job.spec.id for view in shown}
 
 

@@ -7,6 +7,7 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
+from coordinator.client import AsyncClusterClient
 from coordinator.client.state import AsyncStateClient
 from coordinator.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, wait_until
@@ -36,7 +37,8 @@ async def test_a_full_disk_of_a_worker_costs_no_state(tmp_path: Path) -> None:
         cluster.start()
         await asyncio.to_thread(cluster.wait_ready)
         addresses = [master.grpc_address for master in cluster.config.masters]
-        async with AsyncStateClient(addresses, credentials=cluster.credentials(), timeout_s=5.0) as client:
+        async with AsyncClusterClient(addresses, credentials=cluster.credentials(), timeout_s=5.0) as connection:
+            client = connection.state
             assert await written(client, "before") == []
             ballast = fill(full)
             give_up_at_s = time.monotonic() + 60.0
@@ -46,7 +48,7 @@ async def test_a_full_disk_of_a_worker_costs_no_state(tmp_path: Path) -> None:
                 assert time.monotonic() < give_up_at_s, failed[0]
                 rounds += 1
             await asyncio.to_thread(wait_until, lambda: "w1 takes no writes" in problems_of(cluster), 30.0, "told")
-            primaries = {shard.primary for shard in cluster.client().list_shards().shards}
+            primaries = {shard.primary for shard in cluster.client().shards.list().shards}
             assert primaries == {"w2"}
             ballast.unlink()
             await asyncio.to_thread(wait_until, lambda: serves_again(cluster), 60.0, "w1 is primary of some again")
@@ -58,10 +60,10 @@ async def test_a_full_disk_of_a_worker_costs_no_state(tmp_path: Path) -> None:
 
 def problems_of(cluster: LocalCluster) -> str:
     """What `clusterctl status` warns of."""
-    return "; ".join(cluster.client().get_status().problems)
+    return "; ".join(cluster.client().status().problems)
 
 
 def serves_again(cluster: LocalCluster) -> bool:
     """True when every shard has both copies and w1 is primary of some."""
-    shards = cluster.client().list_shards().shards
+    shards = cluster.client().shards.list().shards
     return all(len(shard.in_sync) == 2 for shard in shards) and any(shard.primary == "w1" for shard in shards)

@@ -76,10 +76,10 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 @pytest.fixture(autouse=True)
 def unharmed(cluster: LocalCluster) -> Iterator[None]:
     """After each test the same master leads in the same term, it takes a change, and no memory was eaten."""
-    before = cluster.client().get_status()
+    before = cluster.client().status()
     memory = {master_id: resident_bytes(cluster, master_id) for master_id in cluster.master_ids}
     yield
-    after = cluster.client().get_status()
+    after = cluster.client().status()
     assert (after.leader_id, after.term) == (before.leader_id, before.term)
     cluster.client().change_settings(rebalance_paused=True)
     for master_id, bytes_before in memory.items():
@@ -228,7 +228,7 @@ def test_thousands_of_connections_leave_room_for_masters(cluster: LocalCluster) 
             "the others are closed",
         )
         leader = cluster.wait_leader()
-        figures = next(one for one in cluster.client().list_masters().masters if one.id == leader)
+        figures = next(one for one in cluster.client().masters.list().masters if one.id == leader)
         assert len(figures.connected_peers) == 2
     finally:
         for connection in held:
@@ -250,7 +250,7 @@ async def test_garbage_on_the_grpc_port(cluster: LocalCluster) -> None:
             writer.close()
         silent = [await asyncio.open_connection(*place(address)) for _ in range(200)]
         async with asyncio.timeout(5.0):
-            await asyncio.to_thread(cluster.client([cluster.config.masters[0].id]).get_status)
+            await asyncio.to_thread(cluster.client([cluster.config.masters[0].id]).status)
         for _, writer in silent:
             writer.close()
 

@@ -69,7 +69,7 @@ def test_the_newest_launch_wins_and_its_output_is_followed(tmp_path: Path) -> No
         cluster.start()
         cluster.wait_ready()
         client = cluster.client()
-        client.apply_jobs([job_spec_to_proto(spec)])
+        client.cron.apply([job_spec_to_proto(spec)])
         wait_until(lambda: sink.exists() and sink.read_text(), 60, "the first run")
         with follow(cluster, "--follow") as following:
             assert following.stdout is not None
@@ -78,12 +78,12 @@ def test_the_newest_launch_wins_and_its_output_is_followed(tmp_path: Path) -> No
             rest, errors = following.communicate(timeout=60)
         assert (rest, errors, following.returncode) == (f"end {token}\n", "", 0)
         wait_until(lambda: sink.read_text().count("end") >= 3, 60, "three runs that were stopped")
-        client.set_job_paused("tick", True)
+        client.cron.set_paused("tick", True)
         with contextlib.suppress(Refused):  # The pause may come between two runs.
-            client.cancel_launches("tick", reason="the test is over")
+            client.cron.cancel("tick", reason="the test is over")
 
         def ended() -> list[types_pb2.Launch]:
-            launches = list(client.list_launches(job_id="tick").launches)
+            launches = list(client.cron.history(job_id="tick").launches)
             return launches if all(launch.finished_unix_ms for launch in launches) else []
 
         launches = wait_until(ended, 30, "the end of all launches")[::-1]
@@ -132,10 +132,10 @@ def test_a_killed_worker_leaves_no_run_beside_the_next_attempt(tmp_path: Path) -
     with LocalCluster(tmp_path / "cluster", workers=2, change=short_lease) as cluster:
         cluster.start()
         cluster.wait_ready()
-        cluster.client().apply_jobs([job_spec_to_proto(spec)])
+        cluster.client().cron.apply([job_spec_to_proto(spec)])
 
         def running() -> list[types_pb2.Launch]:
-            found = cluster.client().list_launches(job_id="tick").launches
+            found = cluster.client().cron.history(job_id="tick").launches
             return [launch for launch in found if launch.state == types_pb2.LAUNCH_STATE_RUNNING]
 
         first = wait_until(running, 60, "the first attempt")[0]
@@ -143,7 +143,7 @@ def test_a_killed_worker_leaves_no_run_beside_the_next_attempt(tmp_path: Path) -
         cluster.kill(first.worker)
         lines_then = len(sink.read_text().splitlines())
         wait_until(lambda: any(line[0] == "2" for line in sink.read_text().splitlines()), 60, "the second attempt")
-        cluster.client().set_job_paused("tick", True)
+        cluster.client().cron.set_paused("tick", True)
         # Long enough for a run that was left to show itself: it writes twenty lines a second.
         seen = len(sink.read_text().splitlines())
         wait_until(lambda: len(sink.read_text().splitlines()) > seen + 40, 30, "more of it")

@@ -57,7 +57,7 @@ def get_json(address: str) -> tuple[int, dict[str, Any]]:
 
 def test_every_master_tells_the_same_status(cluster: LocalCluster) -> None:
     """A follower passes the question on, so the answer has the leader's view whichever master is asked."""
-    answers = [cluster.client([master_id]).get_status() for master_id in cluster.master_ids]
+    answers = [cluster.client([master_id]).status() for master_id in cluster.master_ids]
     assert len({(answer.cluster_id, answer.leader_id) for answer in answers}) == 1
     assert {answer.shards for answer in answers} == {SHARDS}
     for answer in answers:
@@ -72,7 +72,7 @@ def test_a_stale_answer_needs_nobody_else(cluster: LocalCluster) -> None:
     for master_id in ("m1", "m2"):
         cluster.kill(master_id)
     client = cluster.client(["m3"], timeout_s=5.0)
-    status = client.get_status(consistency=STALE)
+    status = client.status(consistency=STALE)
     assert status.shards == SHARDS
     assert [master.id for master in status.masters if master.role == "unreachable"] == ["m1", "m2"]
     assert "only 1 of 3 masters answer; nothing can be changed before 2 do" in status.problems
@@ -84,22 +84,22 @@ def test_a_killed_leader_is_replaced_and_nothing_is_forgotten(cluster: LocalClus
     """After kill -9 of the leader another master leads with all that was acknowledged; the old one returns."""
     leader = cluster.wait_leader()
     cluster.client().change_settings(rebalance_paused=True, replicas=3)
-    cluster_id = cluster.client().get_status().cluster_id
+    cluster_id = cluster.client().status().cluster_id
     cluster.kill(leader)
     began_s = time.monotonic()
     successor = cluster.wait_leader(other_than=leader)
     assert time.monotonic() - began_s < 15.0
-    status = cluster.client().get_status()
+    status = cluster.client().status()
     assert status.leader_id == successor != leader
     assert status.cluster_id == cluster_id
     assert (status.settings.rebalance_paused, status.settings.replicas) == (True, 3)
 
     cluster.start([leader])
     client = cluster.client([leader])
-    own = wait_until(lambda: client.get_status(), 20.0, f"{leader} answers again")
+    own = wait_until(lambda: client.status(), 20.0, f"{leader} answers again")
     assert own.cluster_id == cluster_id
     assert wait_until(
-        lambda: all(master.role != "unreachable" for master in client.list_masters().masters),
+        lambda: all(master.role != "unreachable" for master in client.masters.list().masters),
         20.0,
         "all masters answer",
     )
@@ -114,27 +114,27 @@ def test_a_leader_that_hangs_does_not_hold_up_a_follower(cluster: LocalCluster) 
     process_id = cluster.process(leader).process_id
     assert process_id is not None
     os.kill(process_id, signal.SIGSTOP)
-    assert client.get_status().leader_id in followers
+    assert client.status().leader_id in followers
     os.kill(process_id, signal.SIGCONT)
-    wait_until(lambda: not any(master.problem for master in client.list_masters().masters), 20.0, "all masters answer")
-    assert client.get_status().leader_id in followers
+    wait_until(lambda: not any(master.problem for master in client.masters.list().masters), 20.0, "all masters answer")
+    assert client.status().leader_id in followers
 
 
 def test_all_masters_restarted_keep_the_state(cluster: LocalCluster) -> None:
     """Three masters that were all killed at once come back with the same cluster, settings and story."""
     client = cluster.client()
     client.change_settings(replicas=3)
-    split = client.split_shard(7)
-    before = client.get_status()
-    story = [event.message for event in client.stream_events()]
+    split = client.shards.split(7)
+    before = client.status()
+    story = [event.message for event in client.events()]
     for master_id in cluster.master_ids:
         cluster.kill(master_id)
     cluster.start()
     cluster.wait_leader()
-    after = cluster.client().get_status()
+    after = cluster.client().status()
     assert (after.cluster_id, after.shards, after.settings) == (before.cluster_id, SHARDS + 1, before.settings)
-    assert [event.message for event in cluster.client().stream_events()][: len(story)] == story
-    shards = cluster.client().list_shards(shard_ids=[split.lower_shard_id, split.upper_shard_id]).shards
+    assert [event.message for event in cluster.client().events()][: len(story)] == story
+    shards = cluster.client().shards.list(shard_ids=[split.lower_shard_id, split.upper_shard_id]).shards
     assert shards[0].hi == shards[1].lo
 
 
@@ -153,53 +153,53 @@ def test_reads_and_changes_through_every_master(cluster: LocalCluster) -> None:
     """A change through one master is seen by a linearizable read through any other; refusals keep their class."""
     first, second, third = (cluster.client([master_id]) for master_id in cluster.master_ids)
     assert first.change_settings(cron_paused=True).settings.cron_paused
-    assert second.get_status().settings.cron_paused
+    assert second.status().settings.cron_paused
     assert third.change_settings(cron_paused=False).settings.cron_paused is False
-    halves = second.split_shard(1)
-    assert {shard.id for shard in third.list_shards().shards} >= {halves.lower_shard_id, halves.upper_shard_id}
-    assert first.merge_shards(halves.lower_shard_id, halves.upper_shard_id).shard_id
+    halves = second.shards.split(1)
+    assert {shard.id for shard in third.shards.list().shards} >= {halves.lower_shard_id, halves.upper_shard_id}
+    assert first.shards.merge(halves.lower_shard_id, halves.upper_shard_id).shard_id
     with pytest.raises(Refused) as caught:
-        third.drain_node("w9")
+        third.nodes.drain("w9")
     assert caught.value.reason is RefusalReason.NOT_FOUND
     with pytest.raises(Refused) as caught:
-        second.abort_move(4711)
+        second.moves.abort(4711)
     assert caught.value.reason is RefusalReason.NOT_FOUND
 
 
 def test_a_request_that_is_repeated_applies_once(cluster: LocalCluster) -> None:
     """The same request id through two masters splits one shard once, and both answers are equal."""
     first, second = cluster.client(["m1"]), cluster.client(["m2"])
-    assert first.split_shard(3, request_id="split-3") == second.split_shard(3, request_id="split-3")
-    assert first.get_status().shards == SHARDS + 1
+    assert first.shards.split(3, request_id="split-3") == second.shards.split(3, request_id="split-3")
+    assert first.status().shards == SHARDS + 1
 
 
 def test_keys_are_located_in_the_order_of_the_request(cluster: LocalCluster) -> None:
     """Each key is in the range of the shard that is told, and too many keys are refused with the limit."""
     client = cluster.client()
     keys = [f"user-{number}" for number in range(1_000)]
-    response = client.locate_keys(keys)
-    ranges = {shard.id: (shard.lo, shard.hi or 1 << 64) for shard in client.list_shards().shards}
+    response = client.shards.locate(keys)
+    ranges = {shard.id: (shard.lo, shard.hi or 1 << 64) for shard in client.shards.list().shards}
     assert [location.key for location in response.locations] == keys
     for location in response.locations:
         lo, hi = ranges[location.shard_id]
         assert lo <= location.key_hash < hi
     with pytest.raises(InvalidRequest, match="10000"):
-        client.locate_keys(["x"] * 10_001)
+        client.shards.locate(["x"] * 10_001)
     with pytest.raises(InvalidRequest, match="1 to 512 bytes"):
-        client.locate_keys([""])
+        client.shards.locate([""])
 
 
 def test_the_story_is_followed_over_a_change_of_leader(cluster: LocalCluster) -> None:
     """A reader that follows the story sees every sequence once, also when the master that it reads from is killed."""
     client = cluster.client()
-    stream = client.stream_events(from_sequence=1, follow=True)
+    stream = client.events(from_sequence=1, follow=True)
     seen = [next(stream).sequence]
     client.change_settings(rebalance_paused=True)
     seen.append(next(stream).sequence)
     cluster.kill(cluster.wait_leader())
     cluster.wait_leader()
     cluster.client().change_settings(rebalance_paused=False)
-    wanted = [event.sequence for event in cluster.client().stream_events(from_sequence=1)]
+    wanted = [event.sequence for event in cluster.client().events(from_sequence=1)]
     while len(seen) < len(wanted):
         seen.append(next(stream).sequence)
     stream.close()
@@ -297,22 +297,22 @@ def test_sessions_of_real_workers(tmp_path: Path) -> None:
         followers = [master_id for master_id in cluster.master_ids if master_id != status.leader_id]
 
         def connected(client: ClusterClient) -> list[cluster_pb2.NodeView]:
-            views = client.list_nodes().nodes
+            views = client.nodes.list().nodes
             return [view for view in views if view.connected and 0 <= view.heartbeat_age_ms < 5_000]
 
         through_follower = cluster.client([followers[0]])
         wait_until(lambda: len(connected(through_follower)) == 2, 10.0, "both workers are seen through a follower")
-        plan = through_follower.plan_rebalance()
+        plan = through_follower.shards.plan_rebalance()
         assert sum(load.replicas_before for load in plan.loads) == 2 * status.shards
-        assert not through_follower.drain_node("w1", dry_run=True).safe
+        assert not through_follower.nodes.drain("w1", dry_run=True).safe
         with pytest.raises(Refused, match="w1 cannot be drained safely"):
-            through_follower.drain_node("w1")
-        before = {shard.id: list(shard.in_sync) for shard in cluster.client().list_shards().shards}
+            through_follower.nodes.drain("w1")
+        before = {shard.id: list(shard.in_sync) for shard in cluster.client().shards.list().shards}
         cluster.kill(status.leader_id)
         cluster.wait_leader(other_than=status.leader_id)
         wait_until(
             lambda: len(connected(cluster.client(followers))) == 2, 20.0, "both workers have found the new leader"
         )
-        states = {view.node.id: view.node.state for view in cluster.client().list_nodes().nodes}
+        states = {view.node.id: view.node.state for view in cluster.client().nodes.list().nodes}
         assert states == {"w1": types_pb2.NODE_STATE_ACTIVE, "w2": types_pb2.NODE_STATE_ACTIVE}
-        assert {shard.id: list(shard.in_sync) for shard in cluster.client().list_shards().shards} == before
+        assert {shard.id: list(shard.in_sync) for shard in cluster.client().shards.list().shards} == before

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.client.state import AsyncStateClient
+from coordinator.client import AsyncClusterClient
 from coordinator.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.model.errors import CoordinatorError, TooFewReplicas
@@ -29,7 +29,8 @@ async def test_two_workers_may_die_at_once_after_an_acknowledgement(tmp_path: Pa
         cluster.start()
         await asyncio.to_thread(cluster.wait_ready)
         addresses = [master.grpc_address for master in cluster.config.masters]
-        async with AsyncStateClient(addresses, credentials=cluster.credentials(), timeout_s=30.0) as client:
+        async with AsyncClusterClient(addresses, credentials=cluster.credentials(), timeout_s=30.0) as connection:
+            client = connection.state
             is_over = asyncio.Event()
             acknowledged: dict[str, bytes] = {}
 
@@ -60,7 +61,8 @@ async def test_two_workers_may_die_at_once_after_an_acknowledgement(tmp_path: Pa
                 entry = await client.get(user, "number")
                 assert entry is not None
                 assert int(entry.value) >= int(last[user]), f"{user} has lost what was acknowledged"
-        async with AsyncStateClient(addresses, credentials=cluster.credentials(), timeout_s=2.0) as client:
+        async with AsyncClusterClient(addresses, credentials=cluster.credentials(), timeout_s=2.0) as connection:
+            client = connection.state
             # While the masters do not know of the second loss, a write is taken and waits: its outcome is in doubt. No
             # write is acknowledged, and once they know it is refused for good.
             refused: CoordinatorError | None = None

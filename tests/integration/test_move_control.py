@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.v1 import types_pb2
-from coordinator.client import StateClient
+from coordinator.client import ClusterClient
 from coordinator.client.state_types import Put, Read, Write
 from coordinator.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, wait_until
@@ -43,16 +43,17 @@ def test_a_move_is_seen_slowed_down_and_rolled_back(tmp_path: Path) -> None:
             return subprocess.run(line, capture_output=True, text=True, timeout=60, check=True).stdout
 
         def running() -> types_pb2.Move | None:
-            return next(iter(client.list_moves().moves), None)
+            return next(iter(client.moves.list().moves), None)
 
         def copied_bytes() -> int:
-            return sum(item.copied_bytes for item in client.list_moves(with_progress=True).progress)
+            return sum(item.copied_bytes for item in client.moves.list(with_progress=True).progress)
 
         addresses = [master.grpc_address for master in cluster.config.masters]
-        with StateClient(addresses, credentials=cluster.credentials(), timeout_s=20) as state:
+        with ClusterClient(addresses, credentials=cluster.credentials(), timeout_s=20) as connection:
+            state = connection.state
             for outcome in state.execute([Write(user, [Put("value", VALUE)]) for user in USERS]):
                 assert not isinstance(outcome, CoordinatorError), outcome
-            [shard] = client.list_shards().shards
+            [shard] = client.shards.list().shards
             ctl("rebalance", "--copy-rate", "300000")
             ctl("nodes", "drain", shard.primary)
             move = wait_until(running, 20, "the move begins")
@@ -77,9 +78,9 @@ def test_a_move_is_seen_slowed_down_and_rolled_back(tmp_path: Path) -> None:
             assert re.search(r"phase +aborted", ended)
             assert "too slow for me" in ended
             ctl("rebalance", "--copy-rate", "0")
-            wait_until(lambda: client.list_shards().shards[0].primary != shard.primary, 30, "the drain has gone on")
+            wait_until(lambda: client.shards.list().shards[0].primary != shard.primary, 30, "the drain has gone on")
             wait_until(lambda: running() is None, 30, "it is done")
-            workers = [view.node.http_address for view in client.list_nodes().nodes]
+            workers = [view.node.http_address for view in client.nodes.list().nodes]
             assert len(unserved_ms(workers)) == 1, "the old primary tells how long nobody served"
             found = state.execute([Read(user, ["value"]) for user in USERS])
             assert all(not isinstance(one, CoordinatorError) and one.entries[0].value == VALUE for one in found)  # type: ignore[union-attr]

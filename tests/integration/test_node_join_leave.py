@@ -68,7 +68,7 @@ def arguments(cluster: LocalCluster, place: Place) -> list[str]:
 
 def state_of(cluster: LocalCluster, worker_id: str) -> types_pb2.NodeState.ValueType | None:
     """The agreed state of a worker; None when nobody knows it."""
-    views = {view.node.id: view for view in cluster.client().list_nodes().nodes}
+    views = {view.node.id: view for view in cluster.client().nodes.list().nodes}
     return views[worker_id].node.state if worker_id in views else None
 
 
@@ -77,15 +77,15 @@ def begin_run(cluster: LocalCluster, worker_id: str, until: Path) -> str:
     names = [f"slow_{number}" for number in range(9)]
     command = ["/bin/sh", "-c", f"until [ -e {until} ]; do sleep 0.1; done"]
     client = cluster.client()
-    client.apply_jobs(
+    client.cron.apply(
         types_pb2.CronJobSpec(id=name, schedule="@yearly", command=command, retry=types_pb2.RETRY_POLICY_NEVER)
         for name in names
     )
     owned: list[str] = []
     while not owned:
-        owned = [view.job.spec.id for view in client.list_jobs().jobs if view.job.owner == worker_id]
+        owned = [view.job.spec.id for view in client.cron.list().jobs if view.job.owner == worker_id]
         time.sleep(0.05)
-    client.trigger_job(owned[0])
+    client.cron.trigger(owned[0])
     return owned[0]
 
 
@@ -101,7 +101,7 @@ def test_join_and_leave(cluster: LocalCluster, place: Place) -> None:
     assert not place.directory.exists()
     joined = tool("node-join", *options, "--weight", "1", "--zone", "")
     assert joined.returncode == 0, joined.stderr
-    view = next(view for view in cluster.client().list_nodes(node_id="w9").nodes)
+    view = next(view for view in cluster.client().nodes.list(node_id="w9").nodes)
     assert view.node.state == types_pb2.NODE_STATE_ACTIVE
     assert 0.85 * 128 / 3 <= view.replicas <= 1.15 * 128 / 3
     process = place.process()
@@ -123,7 +123,7 @@ def test_join_and_leave(cluster: LocalCluster, place: Place) -> None:
         rest = leaving.stderr.read()
     assert said, rest
     assert leaving.returncode == 0, rest
-    [launch] = cluster.client().list_launches(job_id=job).launches
+    [launch] = cluster.client().cron.history(job_id=job).launches
     assert (launch.worker, launch.state) == ("w9", types_pb2.LAUNCH_STATE_SUCCEEDED)
     assert state_of(cluster, "w9") == types_pb2.NODE_STATE_LEFT
     assert not psutil.pid_exists(process.pid) or process.status() == psutil.STATUS_ZOMBIE
@@ -137,7 +137,7 @@ def test_leave_is_refused_where_copies_would_be_missing(cluster: LocalCluster) -
     done = tool("node-leave", "--id", "w1", "--config", str(cluster.config_path))
     assert done.returncode == 1
     assert done.stderr.startswith("tools/node-leave: w1 cannot leave now")
-    view = next(view for view in cluster.client().list_nodes(node_id="w1").nodes)
+    view = next(view for view in cluster.client().nodes.list(node_id="w1").nodes)
     assert view.node.state == types_pb2.NODE_STATE_ACTIVE
     assert not view.node.drain_requested
     assert cluster.process("w1").process_id is not None
@@ -151,10 +151,10 @@ def test_join_goes_on_after_a_kill_and_takes_a_drain_back(cluster: LocalCluster,
     assert process is not None
     process.kill()
     process.wait(10)
-    cluster.client().drain_node("w9")
+    cluster.client().nodes.drain("w9")
     joined = tool("node-join", *options)
     assert joined.returncode == 0, joined.stderr
-    view = next(view for view in cluster.client().list_nodes(node_id="w9").nodes)
+    view = next(view for view in cluster.client().nodes.list(node_id="w9").nodes)
     assert view.node.state == types_pb2.NODE_STATE_ACTIVE
     assert not view.node.drain_requested
     assert view.replicas > 0

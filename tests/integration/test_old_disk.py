@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.client import StateClient
+from coordinator.client import ClusterClient
 from coordinator.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.model.errors import CoordinatorError
@@ -28,17 +28,17 @@ def test_an_old_disk_that_is_back_first_does_not_win(tmp_path: Path) -> None:
         disk, image = cluster.directory / "data" / "w1", tmp_path / "image"
         addresses = [master.grpc_address for master in cluster.config.masters]
 
-        def connect(timeout_s: float) -> StateClient:
-            return StateClient(addresses, credentials=cluster.credentials(), timeout_s=timeout_s)
+        def connect(timeout_s: float) -> ClusterClient:
+            return ClusterClient(addresses, credentials=cluster.credentials(), timeout_s=timeout_s)
 
         cluster.start()
         cluster.wait_ready()
         with connect(30.0) as client:
             for user in USERS:
-                client.put(user, "mood", b"old")
+                client.state.put(user, "mood", b"old")
             shutil.copytree(disk, image, ignore=shutil.ignore_patterns("*.new"))
             for user in USERS:
-                client.put(user, "mood", b"new")
+                client.state.put(user, "mood", b"new")
         for daemon_id in (*cluster.master_ids, *cluster.worker_ids):
             cluster.kill(daemon_id)
         shutil.rmtree(disk)
@@ -47,10 +47,10 @@ def test_an_old_disk_that_is_back_first_does_not_win(tmp_path: Path) -> None:
         cluster.start([*cluster.master_ids, "w1"])
         cluster.wait_leader()
         with cluster.client() as masters, connect(0.5) as client:
-            while not any("for 4 of its shards" in problem for problem in masters.get_status().problems):
+            while not any("for 4 of its shards" in problem for problem in masters.status().problems):
                 with pytest.raises(CoordinatorError):
-                    client.get(USERS[0], "mood")
+                    client.state.get(USERS[0], "mood")
         cluster.start(["w2"])
         with connect(30.0) as client:
-            entries = [client.get(user, "mood") for user in USERS]
+            entries = [client.state.get(user, "mood") for user in USERS]
         assert [entry and entry.value for entry in entries] == [b"new"] * len(USERS)

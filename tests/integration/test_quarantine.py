@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.v1 import types_pb2
-from coordinator.client import StateClient
+from coordinator.client import ClusterClient
 from coordinator.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 
@@ -32,7 +32,7 @@ def test_a_shard_that_takes_workers_down_stops_moving(tmp_path: Path) -> None:
         client = cluster.client()
 
         def shard() -> types_pb2.Shard:
-            [only] = client.list_shards().shards
+            [only] = client.shards.list().shards
             return only
 
         def is_whole() -> bool:
@@ -40,7 +40,8 @@ def test_a_shard_that_takes_workers_down_stops_moving(tmp_path: Path) -> None:
             return len(now.in_sync) == 2 and not now.joining
 
         addresses = [master.grpc_address for master in cluster.config.masters]
-        with StateClient(addresses, credentials=cluster.credentials(), timeout_s=20) as state:
+        with ClusterClient(addresses, credentials=cluster.credentials(), timeout_s=20) as connection:
+            state = connection.state
             state.put("ann", "name", b"Ann")
             first = shard().primary
             cluster.kill(first)
@@ -54,12 +55,12 @@ def test_a_shard_that_takes_workers_down_stops_moving(tmp_path: Path) -> None:
             assert quarantined.primary == second, "nobody is given it"
             words = f"each primary that was lost within 600 s was its own: {first}, {second}"
             assert words in quarantined.quarantine
-            assert any(words in problem for problem in client.get_status().problems)
+            assert any(words in problem for problem in client.status().problems)
             line = [CLUSTERCTL, "--config", str(cluster.config_path), "shards"]
             number = str(quarantined.id)
             shown = subprocess.run([*line, "show", number], capture_output=True, text=True, timeout=60, check=True)
             assert words in shown.stdout
-            assert not client.list_moves().moves
+            assert not client.moves.list().moves
 
             subprocess.run([*line, "release", number], capture_output=True, text=True, timeout=60, check=True)
             wait_until(lambda: shard().primary == third, 30, "the third one serves")

@@ -38,7 +38,7 @@ def lose_disk(cluster: LocalCluster, master_id: str) -> Path:
 
 def master(cluster: LocalCluster, master_id: str) -> cluster_pb2.Master:
     """What the list of masters says of one."""
-    return next(one for one in cluster.client().list_masters().masters if one.id == master_id)
+    return next(one for one in cluster.client().masters.list().masters if one.id == master_id)
 
 
 def follower_of(cluster: LocalCluster) -> str:
@@ -78,7 +78,7 @@ def test_a_lost_disk_is_replaced(tmp_path: Path, capsys: pytest.CaptureFixture[s
         cluster.wait_leader()
         assert cluster.client().change_settings(replicas=1).settings.replicas == 1
         cluster.start([other])
-        wait_until(lambda: not any(one.problem for one in client.list_masters().masters), 20.0, "all answer")
+        wait_until(lambda: not any(one.problem for one in client.masters.list().masters), 20.0, "all answer")
 
         cluster.kill(lost)
         shutil.rmtree(cluster.directory / "data" / lost)
@@ -90,7 +90,7 @@ def test_a_lost_disk_is_replaced(tmp_path: Path, capsys: pytest.CaptureFixture[s
             20.0,
             "the replaced disk is refused",
         )
-        assert cluster.client().get_status().settings.replicas == 1
+        assert cluster.client().status().settings.replicas == 1
 
 
 def test_a_master_moves_to_another_address(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -130,15 +130,15 @@ def test_a_majority_of_lost_disks_elects_nobody(tmp_path: Path) -> None:
         cluster.start(lost)
         roles = {"learner"}
         wait_until(
-            lambda: {one.role for one in cluster.client().list_masters().masters if one.id in lost} == roles,
+            lambda: {one.role for one in cluster.client().masters.list().masters if one.id in lost} == roles,
             20.0,
             "both are learners",
         )
         with pytest.raises((NoLeader, IndefiniteError)):
             cluster.client(timeout_s=3.0).change_settings(replicas=1, request_id="no majority")
-        assert cluster.client([stays]).get_status(consistency=STALE).settings.replicas == 3
+        assert cluster.client([stays]).status(consistency=STALE).settings.replicas == 3
         with pytest.raises((NoLeader, IndefiniteError, Refused)):
-            cluster.client(timeout_s=3.0).replace_master(lost[0])
+            cluster.client(timeout_s=3.0).masters.replace(lost[0])
 
 
 def test_five_masters_work_as_three_do(tmp_path: Path) -> None:
@@ -152,12 +152,12 @@ def test_five_masters_work_as_three_do(tmp_path: Path) -> None:
         cluster.wait_leader(other_than=leader)
         assert cluster.client().change_settings(cron_paused=True).settings.replicas == 3
         cluster.start([first])
-        wait_until(lambda: cluster.client().replace_master(first).disk_id, 20.0, "it is replaced")
+        wait_until(lambda: cluster.client().masters.replace(first).disk_id, 20.0, "it is replaced")
         cluster.kill(second)
         cluster.wait_leader()
-        assert cluster.client().transfer_leadership(third).leader_id == third
+        assert cluster.client().masters.transfer(third).leader_id == third
         assert cluster.client().change_settings(cron_paused=False).settings.replicas == 3
         cluster.start([leader, second])
         wait_until(
-            lambda: not any(one.problem for one in cluster.client().list_masters().masters), 20.0, "all five answer"
+            lambda: not any(one.problem for one in cluster.client().masters.list().masters), 20.0, "all five answer"
         )

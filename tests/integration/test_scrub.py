@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.client import StateClient
+from coordinator.client import ClusterClient
 from coordinator.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from worker_agent.storage.interface import Digest
@@ -70,10 +70,11 @@ def test_a_flipped_bit_is_found_and_mended(tmp_path: Path, role: str) -> None:
         cluster.wait_ready()
         addresses = [master.grpc_address for master in cluster.config.masters]
         client = cluster.client()
-        with StateClient(addresses, credentials=cluster.credentials()) as state:
+        with ClusterClient(addresses, credentials=cluster.credentials()) as connection:
+            state = connection.state
             state.put(USER, "secret", SECRET)
             shard_id = state.describe_user(USER).shard_id
-            [shard] = client.list_shards(shard_ids=[shard_id]).shards
+            [shard] = client.shards.list(shard_ids=[shard_id]).shards
             [other] = set(shard.in_sync) - {shard.primary}
             victim = shard.primary if role == "primary" else other
             # The other replica applies with the next word of its primary; a row that is not there cannot be hit.
@@ -83,14 +84,14 @@ def test_a_flipped_bit_is_found_and_mended(tmp_path: Path, role: str) -> None:
             def told() -> list[str]:
                 return [
                     event.message
-                    for event in client.stream_events(latest=200)
+                    for event in client.events(latest=200)
                     if f"lost {victim} (its copy is lost" in event.message and "checksum" in event.message
                 ]
 
             wait_until(told, 30, "the story tells of the loss")
 
             def mended() -> bool:
-                [now] = client.list_shards(shard_ids=[shard_id]).shards
+                [now] = client.shards.list(shard_ids=[shard_id]).shards
                 return sorted(now.in_sync) == ["w1", "w2"] and not now.joining and now.epoch > shard.epoch
 
             wait_until(mended, 30, "the copy is made anew")
@@ -112,7 +113,7 @@ def single(config: ClusterConfig) -> ClusterConfig:
 
 def metric(cluster: LocalCluster, worker: str, name: str) -> float:
     """One figure of a worker's /metrics."""
-    [address] = [view.node.http_address for view in cluster.client().list_nodes().nodes if view.node.id == worker]
+    [address] = [view.node.http_address for view in cluster.client().nodes.list().nodes if view.node.id == worker]
     with urllib.request.urlopen(f"http://{address}/metrics", timeout=5) as answer:
         lines = answer.read().decode().splitlines()
     return next(float(line.split()[1]) for line in lines if line.startswith(f"coordinator_worker_{name} "))
@@ -126,14 +127,15 @@ def test_a_damaged_last_copy_is_told_until_it_is_mended(tmp_path: Path) -> None:
         cluster.wait_ready()
         addresses = [master.grpc_address for master in cluster.config.masters]
         client = cluster.client()
-        with StateClient(addresses, credentials=cluster.credentials()) as state:
+        with ClusterClient(addresses, credentials=cluster.credentials()) as connection:
+            state = connection.state
             state.put(USER, "secret", SECRET)
             shard_id = state.describe_user(USER).shard_id
             wait_until(lambda: flip(files_of(cluster, "w1", shard_id)), 10, "the value is in the files")
 
             def told() -> list[str]:
                 last_copy = f"last copy of shard {shard_id}, on w1"
-                return [line for line in client.get_status().problems if last_copy in line]
+                return [line for line in client.status().problems if last_copy in line]
 
             [problem] = wait_until(told, 30, "the status tells of the damage")
             assert "is damaged" in problem

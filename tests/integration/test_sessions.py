@@ -42,7 +42,7 @@ async def master(config: ClusterConfig) -> AsyncIterator[Master]:
         async with AsyncClusterClient([config.masters[0].grpc_address]) as client:
             async with asyncio.timeout(DEADLINE_S):
                 # The first event of every cluster is that it was made.
-                await anext(client.stream_events(from_sequence=1, follow=True))
+                await anext(client.events(from_sequence=1, follow=True))
         yield running
     finally:
         await running.stop()

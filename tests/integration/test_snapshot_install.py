@@ -76,7 +76,7 @@ def test_health_is_answered_while_a_snapshot_is_installed(tmp_path: Path) -> Non
         client = cluster.client()
         made = [f"job-{number}" for number in range(JOBS)]
         for job_id in made:
-            client.apply_jobs([job(job_id, "x" * JOB_BYTES)])
+            client.cron.apply([job(job_id, "x" * JOB_BYTES)])
         kept = tmp_path / "data" / leader / "snapshot.previous"
         wait_until(kept.exists, 20.0, "the log is cut behind two snapshots")
 
@@ -87,7 +87,7 @@ def test_health_is_answered_while_a_snapshot_is_installed(tmp_path: Path) -> Non
         alone = cluster.client([away])
 
         def has_last() -> bool:
-            return len(alone.list_jobs(job_id=made[-1], consistency=STALE).jobs) == 1
+            return len(alone.cron.list(job_id=made[-1], consistency=STALE).jobs) == 1
 
         wait_until(lambda: watch.took_s, 30.0, "it answers")
         wait_until(lambda: chunks_received(address) >= CHUNKS_MIN, 30.0, "chunks come in")

@@ -36,10 +36,10 @@ async def test_load_alone_causes_no_election(tmp_path: Path, capsys: pytest.Capt
     with LocalCluster(tmp_path, masters=3, workers=0) as cluster:
         cluster.start()
         cluster.wait_leader()
-        before = cluster.client().get_status()
+        before = cluster.client().status()
         until_s = time.monotonic() + SECONDS
         await asyncio.gather(*(write(number, until_s) for number in range(CLIENTS)))
-        after = cluster.client().get_status()
+        after = cluster.client().status()
     waits_s.sort()
     figures = f"{len(waits_s)} writes in {SECONDS:g} s, p99 {waits_s[len(waits_s) * 99 // 100] * 1e3:.1f} ms"
     with capsys.disabled():

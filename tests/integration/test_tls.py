@@ -64,7 +64,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 @pytest.fixture(scope="module")
 def ports(cluster: LocalCluster) -> list[tuple[str, Role]]:
     """Every gRPC port of the cluster, with the role of who answers there."""
-    workers = [view.node.grpc_address for view in cluster.client().list_nodes().nodes]
+    workers = [view.node.grpc_address for view in cluster.client().nodes.list().nodes]
     masters = [master.grpc_address for master in cluster.config.masters]
     return [*((one, Role.MASTER) for one in masters), *((one, Role.WORKER) for one in workers)]
 
@@ -203,7 +203,7 @@ async def test_the_whole_table_over_the_wire(cluster: LocalCluster, tmp_path: Pa
     shown = certified(cluster, tmp_path, role, "somebody")
     places = {
         Role.MASTER: cluster.config.masters[0].grpc_address,
-        Role.WORKER: cluster.client().list_nodes().nodes[0].node.grpc_address,
+        Role.WORKER: cluster.client().nodes.list().nodes[0].node.grpc_address,
     }
     for server, address in places.items():
         served = [one for one in ALLOWED if one.startswith(OF_WORKERS) == (server is Role.WORKER)]
@@ -216,7 +216,7 @@ async def test_the_whole_table_over_the_wire(cluster: LocalCluster, tmp_path: Pa
 async def test_a_session_is_for_the_certificates_holder(cluster: LocalCluster, tmp_path: Path) -> None:
     """Shows that a worker cannot open a session under another worker's name."""
     shown = certified(cluster, tmp_path, Role.WORKER, "w7")
-    leader = cluster.client().get_status().leader_id
+    leader = cluster.client().status().leader_id
     address = next(one.grpc_address for one in cluster.config.masters if one.id == leader)
     said = session_pb2.Hello(
         node=types_pb2.Node(id="w1", weight=1.0, incarnation="i"), cluster_name="local", protocol_version=1

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.v1 import types_pb2
+from coordinator.client import AsyncClusterClient
 from coordinator.client.state import AsyncStateClient
 from coordinator.client.state_types import Delete, Put, Read, Request, Write
 from coordinator.config.settings import ClusterConfig
@@ -33,7 +34,7 @@ def one_shard(config: ClusterConfig) -> ClusterConfig:
 
 def users_of_shards(cluster: LocalCluster) -> list[int]:
     """Users of each shard as their primaries told last; fewer than there are shards while some have not."""
-    return sorted(figure.users for figure in cluster.client().list_shards(with_figures=True).figures)
+    return sorted(figure.users for figure in cluster.client().shards.list(with_figures=True).figures)
 
 
 async def do(client: AsyncStateClient, operations: Iterable[Request]) -> None:
@@ -65,7 +66,8 @@ async def test_users_cut_a_shard_and_join_it_again(tmp_path: Path) -> None:
         cluster.start()
         await asyncio.to_thread(cluster.wait_ready)
         addresses = [master.grpc_address for master in cluster.config.masters]
-        async with AsyncStateClient(addresses, credentials=cluster.credentials(), timeout_s=20.0) as client:
+        async with AsyncClusterClient(addresses, credentials=cluster.credentials(), timeout_s=20.0) as connection:
+            client = connection.state
             names = [f"user-{number}" for number in range(USERS_MAX + 1)]
             await do(client, (Write(name, [Put("name", name.encode())]) for name in names[:USERS_MAX]))
 
@@ -79,7 +81,7 @@ async def test_users_cut_a_shard_and_join_it_again(tmp_path: Path) -> None:
             working = asyncio.create_task(work(client, until))
             await client.put(names[-1], "name", b"one too many")
             await asyncio.to_thread(wait_users, USERS_MAX // 2, USERS_MAX // 2 + 1)
-            moves = cluster.client().list_moves(include_ended=True).moves
+            moves = cluster.client().moves.list(include_ended=True).moves
             [cut] = [move for move in moves if move.kind == types_pb2.MOVE_KIND_SPLIT]
             assert cut.phase == types_pb2.MOVE_PHASE_DONE
             assert cut.reason == "1201 users, at most 1200 are wanted"
@@ -94,9 +96,9 @@ async def test_users_cut_a_shard_and_join_it_again(tmp_path: Path) -> None:
             await do(client, (Write(name, [Delete("name"), Delete("seen")]) for name in names[100:]))
             left = 100
             await asyncio.to_thread(wait_users, left)
-            [whole] = cluster.client().list_shards().shards
+            [whole] = cluster.client().shards.list().shards
             # What an operator cuts without a place is cut at the median, too, until it is joined again.
-            await asyncio.to_thread(cluster.client().split_shard, whole.id)
+            await asyncio.to_thread(cluster.client().shards.split, whole.id)
             await asyncio.to_thread(wait_users, left // 2, left // 2)
         assert cluster.stop() == []
 
@@ -114,20 +116,20 @@ def test_membership_moves_shards(tmp_path: Path) -> None:
         client = cluster.client()
 
         def held() -> dict[str, int]:
-            names = [name for shard in client.list_shards().shards for name in shard.in_sync]
+            names = [name for shard in client.shards.list().shards for name in shard.in_sync]
             return {name: names.count(name) for name in ("w1", "w2", "w3")}
 
         def is_still() -> bool:
-            shards = client.list_shards().shards
-            return not client.list_moves().moves and all(len(shard.in_sync) == 2 for shard in shards)
+            shards = client.shards.list().shards
+            return not client.moves.list().moves and all(len(shard.in_sync) == 2 for shard in shards)
 
         assert held() == {"w1": 24, "w2": 24, "w3": 0}
         cluster.add_worker("w3")
         wait_until(lambda: is_still() and 14 <= held()["w3"] <= 18, 60, "the new worker has its third")
-        client.set_node_weight("w3", 0.25)
+        client.nodes.set_weight("w3", 0.25)
         wait_until(lambda: is_still() and 4 <= held()["w3"] <= 8, 60, "it has less with less weight")
-        client.drain_node("w3")
+        client.nodes.drain("w3")
         wait_until(lambda: is_still() and held()["w3"] == 0, 60, "it is empty")
-        reasons = {move.reason for move in client.list_moves(include_ended=True).moves}
+        reasons = {move.reason for move in client.moves.list(include_ended=True).moves}
         assert "w3 is draining" in reasons
         assert cluster.stop() == []

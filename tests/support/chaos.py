@@ -22,9 +22,8 @@ from typing import Any
 from grpc import aio
 
 from coordinator.api.v1 import session_pb2, session_pb2_grpc, types_pb2
-from coordinator.client import STALE, AsyncClusterClient
+from coordinator.client import LINEARIZABLE, STALE, AsyncClusterClient, Consistency
 from coordinator.client.channels import channel_options
-from coordinator.client.client import LINEARIZABLE, Consistency
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.model.errors import CoordinatorError, DefiniteError, Refused
 from coordinator.security.certificates import Identity, Role, issue
@@ -195,10 +194,10 @@ class Clients:
         call: Awaitable[object]
         if key.startswith("node"):
             weight = 2.0 + self._last_number / 1024
-            call = client.set_node_weight(key, weight)
+            call = client.nodes.set_weight(key, weight)
         else:
             value = f"v{self._last_number}"
-            call = client.apply_jobs([job(key, value)])
+            call = client.cron.apply([job(key, value)])
         called = time.monotonic()
         returned = math.inf
         try:
@@ -240,9 +239,9 @@ def job(job_id: str, description: str) -> types_pb2.CronJobSpec:
 async def _value(client: AsyncClusterClient, key: str, consistency: Consistency) -> Value:
     try:
         if key.startswith("node"):
-            nodes = (await client.list_nodes(node_id=key, consistency=consistency)).nodes
+            nodes = (await client.nodes.list(node_id=key, consistency=consistency)).nodes
             return float(nodes[0].node.weight)
-        jobs = (await client.list_jobs(job_id=key, consistency=consistency)).jobs
+        jobs = (await client.cron.list(job_id=key, consistency=consistency)).jobs
         return str(jobs[0].job.spec.description)
     except Refused:
         return None
@@ -251,13 +250,13 @@ async def _value(client: AsyncClusterClient, key: str, consistency: Consistency)
 async def shown_by(address: str, credentials: Credentials | None) -> bytes:
     """All that one master shows of the replicated state, from itself alone, as bytes that can be compared."""
     async with AsyncClusterClient([address], timeout_s=5.0, credentials=credentials) as client:
-        nodes = await client.list_nodes(consistency=STALE)
+        nodes = await client.nodes.list(consistency=STALE)
         parts = [view.node.SerializeToString(deterministic=True) for view in nodes.nodes]
-        shards = await client.list_shards(consistency=STALE)
-        moves = await client.list_moves(include_ended=True, consistency=STALE)
-        jobs = await client.list_jobs(consistency=STALE)
+        shards = await client.shards.list(consistency=STALE)
+        moves = await client.moves.list(include_ended=True, consistency=STALE)
+        jobs = await client.cron.list(consistency=STALE)
         parts += [view.job.SerializeToString(deterministic=True) for view in jobs.jobs]
-        launches = await client.list_launches(latest=1_000, consistency=STALE)
+        launches = await client.cron.history(latest=1_000, consistency=STALE)
         parts += [message.SerializeToString(deterministic=True) for message in (shards, moves, launches)]
-        parts += [event.SerializeToString() async for event in client.stream_events(from_sequence=1)]
+        parts += [event.SerializeToString() async for event in client.events(from_sequence=1)]
     return b"\n".join(parts)

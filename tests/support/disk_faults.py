@@ -60,7 +60,7 @@ def damage_a_log(directory: Path, rng: random.Random) -> str:
 
 def follows(client: ClusterClient, master_id: str) -> bool:
     """True when a master votes and has applied nearly all that any other one knows to be committed."""
-    masters = client.list_masters().masters
+    masters = client.masters.list().masters
     one = next(master for master in masters if master.id == master_id)
     committed = max(master.commit_index for master in masters)
     # Clients write all the time, and the masters are asked one after the other.
@@ -80,7 +80,7 @@ def start_damaged(cluster: LocalCluster, master_id: str) -> str:
         assert ADVICE in said, said
         empty(cluster.directory / "data" / master_id)
         start(cluster, master_id)
-        wait_until(lambda: client.replace_master(master_id).disk_id, DISK_S_MAX, "it is replaced")
+        wait_until(lambda: client.masters.replace(master_id).disk_id, DISK_S_MAX, "it is replaced")
     wait_until(lambda: follows(client, master_id), DISK_S_MAX, f"{master_id} has caught up")
     return said
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
-from coordinator.client import AsyncStateClient
+from coordinator.client import AsyncClusterClient, AsyncStateClient
 from coordinator.config.settings import StateSettings
 from coordinator.model import HASH_SPACE
 from coordinator.model.errors import CoordinatorError
@@ -52,7 +52,11 @@ class Cluster:
     world: World
     master: ScriptedMaster
     workers: list[PlayedWorker]
-    client: AsyncStateClient
+    connection: AsyncClusterClient
+
+    @property
+    def client(self) -> AsyncStateClient:
+        return self.connection.state
 
     @property
     def shards(self) -> list[PlayedShard]:
@@ -74,7 +78,7 @@ async def cluster(*hosts: PlayedHost, settings: StateSettings | None = None) -> 
                     known.primary = worker.node_id
         world = World({worker.node_id: worker.address for worker in workers}, list(shards.values()))
         async with masters(world.answer) as [master]:
-            async with AsyncStateClient([master.address], timeout_s=5.0, rng=random.Random(1)) as client:
+            async with AsyncClusterClient([master.address], timeout_s=5.0, rng=random.Random(1)) as client:
                 yield Cluster(world, master, workers, client)
 
 

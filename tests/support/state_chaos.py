@@ -15,7 +15,7 @@ import random
 import time
 from dataclasses import dataclass, field
 
-from coordinator.client.state import AsyncStateClient
+from coordinator.client import AsyncClusterClient
 from coordinator.client.state_types import Put
 from coordinator.model.errors import CoordinatorError, DefiniteError
 from coordinator.security.credentials import Credentials
@@ -74,7 +74,9 @@ class StateClients:
         self._numbers = itertools.count()
         self._began_s = time.monotonic()
         self._clients = [
-            AsyncStateClient(addresses, credentials=credentials, timeout_s=CALL_S if number < patient else HASTY_CALL_S)
+            AsyncClusterClient(
+                addresses, credentials=credentials, timeout_s=CALL_S if number < patient else HASTY_CALL_S
+            )
             for number in range(patient + hasty)
         ]
         self._patient = patient
@@ -117,12 +119,12 @@ class StateClients:
                     self.history.errors.append(f"{at_s:.2f} s: {key}: {type(error).__name__}: {error}")
             await asyncio.sleep(rng.uniform(0.0, PAUSE_S_MAX))
 
-    async def _write(self, client: AsyncStateClient, register: str) -> None:
+    async def _write(self, client: AsyncClusterClient, register: str) -> None:
         user, key = register.split("/")
         value = f"{next(self._numbers)}".encode()
         called = time.monotonic()
         try:
-            await client.write(user, [Put(key, value), Put(f"{key} again", value)])
+            await client.state.write(user, [Put(key, value), Put(f"{key} again", value)])
         except DefiniteError as error:
             self.history.denied[value] = str(error)
             raise
@@ -131,10 +133,10 @@ class StateClients:
             raise
         self.history.operations.append(Operation(register, True, value, called, time.monotonic()))
 
-    async def _read(self, client: AsyncStateClient, register: str, *, stale: bool) -> None:
+    async def _read(self, client: AsyncClusterClient, register: str, *, stale: bool) -> None:
         user, key = register.split("/")
         called = time.monotonic()
-        found = await client.get_many(user, [key, f"{key} again"], stale=stale)
+        found = await client.state.get_many(user, [key, f"{key} again"], stale=stale)
         value = found[key].value if key in found else None
         if [entry.value for entry in found.values()] != ([] if value is None else [value, value]):
             self.history.torn.append(f"{register}: {found}")

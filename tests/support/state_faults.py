@@ -108,9 +108,9 @@ class Faults:
         """An operator empties a worker, and changes their mind after a while."""
         worker = self._worker()
         async with self.client() as client:
-            await retried(lambda: client.drain_node(worker))
+            await retried(lambda: client.nodes.drain(worker))
             await asyncio.sleep(self._rng.uniform(0.5, 4.0))
-            await retried(lambda: client.undrain_node(worker))
+            await retried(lambda: client.nodes.undrain(worker))
 
     async def join_or_leave(self) -> None:
         """A further worker joins, and its share is on its way to it; the next time it is emptied, and leaves."""
@@ -118,16 +118,16 @@ class Faults:
             await asyncio.to_thread(self._cluster.add_worker, GUEST)
             return
         async with self.client() as client:
-            await retried(lambda: client.drain_node(GUEST))
+            await retried(lambda: client.nodes.drain(GUEST))
         await asyncio.to_thread(leave, self._cluster, GUEST)
 
     async def change_weight(self) -> None:
         """A worker is to have half of its share, and then the whole again: shards move to and fro."""
         worker = self._worker()
         async with self.client() as client:
-            await retried(lambda: client.set_node_weight(worker, 0.5))
+            await retried(lambda: client.nodes.set_weight(worker, 0.5))
             await asyncio.sleep(self._rng.uniform(0.5, 4.0))
-            await retried(lambda: client.set_node_weight(worker, 1.0))
+            await retried(lambda: client.nodes.set_weight(worker, 1.0))
 
     async def kill_leader(self) -> None:
         """kill -9 of the leading master."""
@@ -150,17 +150,17 @@ class Faults:
     async def cut_shard(self) -> None:
         """A shard is cut in two; refused where it moves, or lacks a replica."""
         async with self.client() as client:
-            shards = (await client.list_shards()).shards
-            await retried(lambda: client.split_shard(self._rng.choice(shards).id), attempts=2)
+            shards = (await client.shards.list()).shards
+            await retried(lambda: client.shards.split(self._rng.choice(shards).id), attempts=2)
 
     async def join_shards(self) -> None:
         """Two neighbours that the same workers hold become one, where there are such."""
         async with self.client() as client:
-            shards = sorted((await client.list_shards()).shards, key=lambda shard: shard.lo)
+            shards = sorted((await client.shards.list()).shards, key=lambda shard: shard.lo)
             pairs = [pair for pair in itertools.pairwise(shards) if pair[0].in_sync == pair[1].in_sync]
             if pairs:
                 lower, upper = self._rng.choice(pairs)
-                await retried(lambda: client.merge_shards(lower.id, upper.id), attempts=2)
+                await retried(lambda: client.shards.merge(lower.id, upper.id), attempts=2)
 
     def client(self) -> AsyncClusterClient:
         """An operator's."""
@@ -181,7 +181,7 @@ class Operator:
         self._client = cluster.client()
 
     def _shards(self) -> list[types_pb2.Shard]:
-        return sorted(self._client.list_shards().shards, key=lambda shard: shard.lo)
+        return sorted(self._client.shards.list().shards, key=lambda shard: shard.lo)
 
     def _holds(self, worker_id: str) -> int:
         return sum(worker_id in shard.in_sync for shard in self._shards())
@@ -196,18 +196,18 @@ class Operator:
         """A worker gives half of its shards up."""
         name = self._cluster.worker_ids[0]
         before = self._holds(name)
-        self._client.set_node_weight(name, 0.5)
+        self._client.nodes.set_weight(name, 0.5)
         wait_until(lambda: self._holds(name) < before, WHOLE_S_MAX, f"{name} holds less")
         wait_whole(self._cluster)
-        self._client.set_node_weight(name, 1.0)
+        self._client.nodes.set_weight(name, 1.0)
 
     def drains_a_worker(self) -> None:
         """A worker is emptied, and filled again."""
         name = self._cluster.worker_ids[1]
-        self._client.drain_node(name)
+        self._client.nodes.drain(name)
         wait_until(lambda: not self._holds(name), WHOLE_S_MAX, f"{name} is empty")
         wait_whole(self._cluster)
-        self._client.undrain_node(name)
+        self._client.nodes.undrain(name)
         wait_until(lambda: self._holds(name), WHOLE_S_MAX, f"{name} holds a shard again")
         wait_whole(self._cluster)
 
@@ -217,11 +217,11 @@ class Operator:
         wait_whole(self._cluster)
         for shard in self._shards()[::4]:
             at = (shard.lo + (shard.hi or 1 << 64)) // 2
-            self._client.split_shard(shard.id, at=at)
+            self._client.shards.split(shard.id, at=at)
             wait_until(lambda at=at: any(one.lo == at for one in self._shards()), WHOLE_S_MAX, "it is cut")  # type: ignore[misc]
             wait_whole(self._cluster)
             lower, upper = next(pair for pair in itertools.pairwise(self._shards()) if pair[1].lo == at)
-            self._client.merge_shards(lower.id, upper.id)
+            self._client.shards.merge(lower.id, upper.id)
             wait_until(lambda at=at: all(one.lo != at for one in self._shards()), WHOLE_S_MAX, "it is joined")  # type: ignore[misc]
             wait_whole(self._cluster)
         self._client.change_settings(rebalance_paused=False)
@@ -243,7 +243,7 @@ class Operator:
 
     def has_a_worker_leave(self) -> None:
         """The further worker is emptied, stopped and let go."""
-        self._client.drain_node(GUEST)
+        self._client.nodes.drain(GUEST)
         leave(self._cluster, GUEST)
 
 
@@ -263,11 +263,11 @@ def leave(cluster: LocalCluster, worker_id: str) -> None:
     client = cluster.client()
 
     def is_empty() -> bool:
-        [view] = client.list_nodes(node_id=worker_id).nodes
+        [view] = client.nodes.list(node_id=worker_id).nodes
         return not view.replicas and not view.jobs
 
     def has_left() -> bool:
-        return all(view.node.state == types_pb2.NODE_STATE_LEFT for view in client.list_nodes(node_id=worker_id).nodes)
+        return all(view.node.state == types_pb2.NODE_STATE_LEFT for view in client.nodes.list(node_id=worker_id).nodes)
 
     wait_until(is_empty, WHOLE_S_MAX, f"{worker_id} is empty")
     cluster.stop([worker_id])
@@ -281,10 +281,10 @@ def unfinished(cluster: LocalCluster) -> list[str]:
     shards = [
         f"shard {shard.id} epoch {shard.epoch}: primary {shard.primary}, in sync {list(shard.in_sync)}, joining "
         f"{list(shard.joining)}, absent {list(shard.absent)}"
-        for shard in client.list_shards().shards
+        for shard in client.shards.list().shards
         if len(shard.in_sync) < replicas or shard.joining
     ]
-    return shards + [f"move {move.id}: {move}".replace("\n", " ") for move in client.list_moves().moves]
+    return shards + [f"move {move.id}: {move}".replace("\n", " ") for move in client.moves.list().moves]
 
 
 def wait_whole(cluster: LocalCluster) -> None:
@@ -299,5 +299,5 @@ def wait_whole(cluster: LocalCluster) -> None:
     try:
         wait_until(look, WHOLE_S_MAX, "every shard has its replicas")
     except NotSoInTime as error:
-        nodes = [str(node).replace("\n", " ") for node in cluster.client().list_nodes().nodes]
+        nodes = [str(node).replace("\n", " ") for node in cluster.client().nodes.list().nodes]
         raise AssertionError("\n".join([str(error), *left, *nodes])) from None

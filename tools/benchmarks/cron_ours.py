@@ -93,7 +93,7 @@ class OurCron:
     def apply(self, specs: list[types_pb2.CronJobSpec]) -> None:
         """Makes the jobs."""
         for first in range(0, len(specs), BATCH):
-            self.client.apply_jobs(specs[first : first + BATCH])
+            self.client.cron.apply(specs[first : first + BATCH])
 
     def wait_running(self) -> None:
         """Waits until runs have told the sink."""
@@ -103,18 +103,18 @@ class OurCron:
     def forget(self, jobs: int) -> None:
         """Deletes the jobs, and empties the sink."""
         for number in range(jobs):
-            self.client.delete_job(job_id(number))
+            self.client.cron.delete(job_id(number))
         self.sink.unlink(missing_ok=True)
 
     def launches(self, job: str) -> list[types_pb2.Launch]:
         """What the history keeps of a job."""
-        return list(self.client.list_launches(job_id=job, latest=10_000).launches)
+        return list(self.client.cron.history(job_id=job, latest=10_000).launches)
 
     def runs(self, jobs: int) -> list[Run]:
         """What the runs told; due times are those of the history."""
         offsets = {}
         for number in range(jobs):
-            launches = self.client.list_launches(job_id=job_id(number), latest=1).launches
+            launches = self.client.cron.history(job_id=job_id(number), latest=1).launches
             if launches:
                 first = launches[0]
                 offsets[first.job_id] = (first.due_unix_ms - first.scheduled_at_unix_ms) * NS_PER_MS
@@ -124,8 +124,8 @@ class OurCron:
         """Waits until what was due before `until_s` has ended, or was given up; no longer than `timeout_s`."""
 
         def is_over() -> bool:
-            jobs = self.client.list_jobs().jobs
-            status = self.client.list_launches(latest=10_000).launches
+            jobs = self.client.cron.list().jobs
+            status = self.client.cron.history(latest=10_000).launches
             is_decided = all(view.job.decided_until_unix_ms >= (until_s - 1) * 1_000 for view in jobs)
             return is_decided and all(
                 launch.finished_unix_ms for launch in status if launch.scheduled_at_unix_ms < until_s * 1_000

@@ -159,7 +159,7 @@ async def _measure_ours(emit: Emit, system: OurSystem, size: Size, writes_per_s:
             await asyncio.to_thread(system.wait_whole)
             # Behind the numbers that the ledger knows: the watch's users are its own.
             users = await _users_by_shard(client, size.numbers, WATCH_USERS)
-            watch = PauseWatch(client, watching.client, users)
+            watch = PauseWatch(client, watching.client.state, users)
             async with Timetable(store, ledger, size.numbers, writes_per_s) as timetable:
                 begin_s = time.perf_counter()
                 await asyncio.sleep(size.before_s)
@@ -174,7 +174,7 @@ async def _measure_ours(emit: Emit, system: OurSystem, size: Size, writes_per_s:
                     emit_quantiles(emit, OURS, "pause_ms", "ms", params, watch.pauses_ms)
                 if watch.before_ms:
                     emit_quantiles(emit, OURS, "longest_before_ms", "ms", params, watch.before_ms)
-                workers = [view.node.http_address for view in (await client.list_nodes()).nodes]
+                workers = [view.node.http_address for view in (await client.nodes.list()).nodes]
                 emit_quantiles(emit, OURS, "unserved_ms", "ms", params, await asyncio.to_thread(unserved_ms, workers))
                 emit(OURS, "failed_requests", len(watch.problems), "1", {**params, "of": "watch"})
             else:
@@ -191,7 +191,7 @@ async def _measure_ours(emit: Emit, system: OurSystem, size: Size, writes_per_s:
 async def _move_to_and_fro(client: AsyncClusterClient, watch: PauseWatch, cutovers: int) -> None:
     """Drains the new workers and fills them again, until so many cutovers were watched."""
     while (watched := len(watch.pauses_ms)) < cutovers:
-        for change in (client.drain_node, client.undrain_node):
+        for change in (client.nodes.drain, client.nodes.undrain):
             async with watch:
                 for worker in JOINING:
                     await change(worker)
@@ -206,9 +206,9 @@ async def _wait_moved(client: AsyncClusterClient) -> float:
     while time.perf_counter() < begin_s + MOVES_TIMEOUT_S:
         await asyncio.sleep(POLL_S)
         # With a plan and no moves they rest, for the sake of the clients.
-        if (await client.list_moves()).moves or (await client.plan_rebalance()).moves:
+        if (await client.moves.list()).moves or (await client.shards.plan_rebalance()).moves:
             continue
-        moves = (await client.list_moves(include_ended=True)).moves
+        moves = (await client.moves.list(include_ended=True)).moves
         end_unix_s = max((move.phase_since_unix_ms / 1_000 for move in moves), default=0.0)
         if begin_unix_s < end_unix_s < time.time() - QUIET_S:
             return begin_s + end_unix_s - begin_unix_s
@@ -220,7 +220,7 @@ async def _copies_on(client: AsyncClusterClient, workers: tuple[str, ...], numbe
     users = [user_of(number) for number in range(0, numbers, KEYS_PER_USER)]
     copies: Counter[str] = Counter()
     for first in range(0, len(users), 5_000):
-        for place in (await client.locate_keys(users[first : first + 5_000])).locations:
+        for place in (await client.shards.locate(users[first : first + 5_000])).locations:
             copies.update(place.in_sync)
     return KEYS_PER_USER * sum(copies[worker] for worker in workers)
 
@@ -228,7 +228,7 @@ async def _copies_on(client: AsyncClusterClient, workers: tuple[str, ...], numbe
 async def _users_by_shard(client: AsyncClusterClient, first: int, count: int) -> dict[int, str]:
     """A user of every shard, as far as so many users reach."""
     users = [user_of(first + KEYS_PER_USER * number) for number in range(count)]
-    return {place.shard_id: place.key for place in (await client.locate_keys(users)).locations}
+    return {place.shard_id: place.key for place in (await client.shards.locate(users)).locations}
 
 
 async def _measure_redis(emit: Emit, system: RedisSystem, size: Size, writes_per_s: float, params: Params) -> None:

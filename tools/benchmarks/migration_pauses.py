@@ -93,11 +93,11 @@ class PauseWatch:
         self._watches.clear()
 
     async def _follow(self) -> None:
-        primaries = {shard.id: shard.primary for shard in (await self._client.list_shards()).shards}
+        primaries = {shard.id: shard.primary for shard in (await self._client.shards.list()).shards}
         while True:
             asked_s = time.perf_counter()
             try:
-                moves = {move.id: move for move in (await self._client.list_moves()).moves}
+                moves = {move.id: move for move in (await self._client.moves.list()).moves}
             except CoordinatorError:
                 await asyncio.sleep(POLL_S)
                 continue
@@ -120,7 +120,7 @@ class PauseWatch:
         reads: list[tuple[float, float]] = []
         while not reads or not watched.is_over.is_set():
             reads.append(await self._read(watched.user))
-        now = (await self._client.list_moves(include_ended=True, move_id=watched.move_id)).moves
+        now = (await self._client.moves.list(include_ended=True, move_id=watched.move_id)).moves
         # Not so when the move was rolled back, or when the watch ended before it.
         if any(move.phase in HAS_CUT_OVER for move in now):
             took_ms = [(ended_s - begun_s) * 1_000 for begun_s, ended_s in reads]

@@ -13,6 +13,7 @@ import uuid
 from pathlib import Path
 
 from coordinator.api.v1 import cluster_pb2, cron_pb2, types_pb2
+from coordinator.api.v1.cron_pb2_grpc import CronServiceStub
 from coordinator.client.masters import Link, Masters
 from coordinator.cron.codec import job_spec_to_proto
 from coordinator.cron.model import CronJobSpec
@@ -49,7 +50,7 @@ class OurMember:
 
     def __init__(self, masters: Masters, link: Link) -> None:
         self._masters = masters
-        self._cron = link.cron
+        self._cron = link.stub(CronServiceStub)
         self._cluster = link.cluster
 
     async def write(self, number: int, timeout_s: float) -> None:

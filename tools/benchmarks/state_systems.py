@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Protocol
 
-from coordinator.client.state import AsyncStateClient
+from coordinator.client import AsyncClusterClient
 from coordinator.client.state_types import Entries, Put, Read, Write, Written
 from coordinator.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster
@@ -98,18 +98,18 @@ def key_of(number: int) -> str:
 class OurStore:
     """The state client."""
 
-    def __init__(self, client: AsyncStateClient) -> None:
+    def __init__(self, client: AsyncClusterClient) -> None:
         self.client = client
 
     async def put(self, number: int, value: bytes) -> None:
         try:
-            await self.client.put(user_of(number), key_of(number), value)
+            await self.client.state.put(user_of(number), key_of(number), value)
         except CoordinatorError as error:
             raise NotAcknowledged(f"{type(error).__name__}: {error}") from error
 
     async def get(self, number: int) -> bytes | None:
         try:
-            entry = await self.client.get(user_of(number), key_of(number))
+            entry = await self.client.state.get(user_of(number), key_of(number))
         except CoordinatorError as error:
             raise NotAcknowledged(f"{type(error).__name__}: {error}") from error
         return None if entry is None else entry.value
@@ -119,13 +119,13 @@ class OurStore:
         puts: dict[str, dict[str, Put]] = {}
         for number, value in values:
             puts.setdefault(user_of(number), {})[key_of(number)] = Put(key_of(number), value)
-        for result in await self.client.execute([Write(user, list(of.values())) for user, of in puts.items()]):
+        for result in await self.client.state.execute([Write(user, list(of.values())) for user, of in puts.items()]):
             if not isinstance(result, Written):
                 raise NotAcknowledged(str(result))
 
     async def get_many(self, numbers: Sequence[int]) -> list[bytes | None]:
         found: list[bytes | None] = []
-        for result in await self.client.execute([Read(user_of(number), [key_of(number)]) for number in numbers]):
+        for result in await self.client.state.execute([Read(user_of(number), [key_of(number)]) for number in numbers]):
             if not isinstance(result, Entries):
                 raise NotAcknowledged(str(result))
             found.append(result.entries[0].value if result.entries else None)
@@ -153,10 +153,10 @@ class OurSystem:
     def store(self) -> OurStore:
         return OurStore(self.client())
 
-    def client(self, timeout_s: float = CALL_S) -> AsyncStateClient:
+    def client(self, timeout_s: float = CALL_S) -> AsyncClusterClient:
         """A new client of users' state."""
         addresses = [master.grpc_address for master in self.cluster.config.masters]
-        return AsyncStateClient(addresses, credentials=self.cluster.credentials(), timeout_s=timeout_s)
+        return AsyncClusterClient(addresses, credentials=self.cluster.credentials(), timeout_s=timeout_s)
 
     def close(self) -> None:
         self.cluster.close()
@@ -170,7 +170,7 @@ class OurSystem:
     def held_by(self, victim: str, numbers: Iterable[int]) -> list[int]:
         chosen = list(numbers)
         with self.cluster.client() as client:
-            places = client.locate_keys([user_of(number) for number in chosen]).locations
+            places = client.shards.locate([user_of(number) for number in chosen]).locations
         by_shard = {
             place.shard_id: number for place, number in zip(places, chosen, strict=True) if place.primary == victim
         }

@@ -158,7 +158,7 @@ def reachable(cluster: ClusterConfig, client: ClusterClient) -> str:
     """The leader's id, once it is sure that the right cluster answers. Raises NodeError, CoordinatorError."""
     if cluster.discovery.backend == "consul":
         ask_consul(cluster.discovery.consul, "/v1/status/leader")
-    status = client.get_status()
+    status = client.status()
     if status.cluster_name != cluster.name:
         raise NodeError(
             f"the masters belong to cluster {status.cluster_name!r}, the configuration is of {cluster.name!r}; "
@@ -169,13 +169,13 @@ def reachable(cluster: ClusterConfig, client: ClusterClient) -> str:
 
 def view_of(client: ClusterClient, worker_id: str) -> cluster_pb2.NodeView | None:
     """What the masters know of the worker; None for nothing."""
-    return next((view for view in client.list_nodes().nodes if view.node.id == worker_id), None)
+    return next((view for view in client.nodes.list().nodes if view.node.id == worker_id), None)
 
 
 def explain(client: ClusterClient, place: Place, worker: WorkerSettings, leader: str, runs: bool) -> int:
     """Says what would be done."""
     others = [
-        view.node for view in client.list_nodes().nodes if view.node.state in IN_SERVICE and view.node.id != worker.id
+        view.node for view in client.nodes.list().nodes if view.node.state in IN_SERVICE and view.node.id != worker.id
     ]
     total = worker.weight + sum(node.weight for node in others if not node.drain_requested)
     print(f"the cluster answers; {leader} leads {len(others)} other workers")
@@ -235,10 +235,10 @@ def wait_for_share(client: ClusterClient, place: Place, timeout_s: float, source
                 return f"{place.worker_id} is not in yet"
             if view.node.drain_requested:
                 # Whoever joins a worker wants it to carry something: an earlier, unfinished leave is over.
-                client.undrain_node(place.worker_id)
+                client.nodes.undrain(place.worker_id)
                 return f"{place.worker_id} was being drained; that is taken back"
-            plan = client.plan_rebalance()
-            coming = sum(move.target == place.worker_id for move in client.list_moves().moves)
+            plan = client.shards.plan_rebalance()
+            coming = sum(move.target == place.worker_id for move in client.moves.list().moves)
             planned = sum(move.target == place.worker_id for move in plan.moves)
         except IndefiniteError as error:
             return f"no answer yet: {error}"

@@ -86,7 +86,7 @@ def leave(options: argparse.Namespace) -> int:
         process = place.process(source)
         if view is None or view.node.state == types_pb2.NODE_STATE_LEFT:
             return finish(client, config, place, process, options.dry_run, already=True)
-        answer = client.drain_node(options.id, dry_run=True)
+        answer = client.nodes.drain(options.id, dry_run=True)
         if not answer.safe and not view.node.drain_requested:
             raise NodeError(f"{options.id} cannot leave now: {'; '.join(answer.problems)}")
         runs = f"{view.metrics.running_launches} launches run there"
@@ -101,7 +101,7 @@ def leave(options: argparse.Namespace) -> int:
             print(f"it is safe: {len(answer.moves)} moves would empty it, then{waits} its agent would be stopped")
             print("dry run: nothing was changed")
             return 0
-        client.drain_node(options.id)
+        client.nodes.drain(options.id)
         empty(client, options.id, options.timeout, options.force)
         return finish(client, config, place, process, dry_run=False, already=False)
 
@@ -149,7 +149,7 @@ def finish(
             state = types_pb2.NODE_STATE_LEFT if view is None else view.node.state
             if state == types_pb2.NODE_STATE_DOWN:
                 # It could not say goodbye; it holds nothing, so it can be forgotten.
-                client.remove_node(place.worker_id)
+                client.nodes.remove(place.worker_id)
             if state != types_pb2.NODE_STATE_LEFT:
                 return f"the masters still list {place.worker_id}"
         except IndefiniteError as error:

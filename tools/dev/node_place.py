@@ -15,8 +15,9 @@ from pathlib import Path
 
 import psutil
 
-from coordinator.cli.session import CERTIFICATES_VARIABLE, Session, quickstart_config, state_directory
+from coordinator.cli.session import Session
 from coordinator.client import ClusterClient
+from coordinator.client.locator import CERTIFICATES_VARIABLE, quickstart_config, state_directory
 from coordinator.config.loader import load
 from coordinator.config.settings import ClusterConfig, ConsulSettings
 from coordinator.dev.daemons import STOP_TIMEOUT_S, program, running_with

@@ -30,13 +30,13 @@ def loops_are_owned(stage: Stage) -> str:
     cluster, client = stage.cluster, stage.cluster.client
 
     def owned() -> bool:
-        views = {view.job.spec.id: view.job for view in client.list_jobs().jobs}
+        views = {view.job.spec.id: view.job for view in client.cron.list().jobs}
         return all(
             name in views and len({views[name].owner, *views[name].backups} & set(stage.workers)) == 3 for name in LOOPS
         )
 
     cluster.wait("owners and backups of the fifteen loops", owned)
-    owners = Counter(view.job.owner for view in client.list_jobs().jobs if view.job.spec.id in LOOPS)
+    owners = Counter(view.job.owner for view in client.cron.list().jobs if view.job.spec.id in LOOPS)
     return f"15 loops, 2 backups each; owners: {', '.join(f'{name} {owners[name]}' for name in sorted(owners))}"
 
 
@@ -53,12 +53,12 @@ def job_runs_every_second(stage: Stage) -> str:
         catch_up_limit=60,
         description="writes one line; made by tools/quickstart --check",
     )
-    client.apply_jobs([job_spec_to_proto(spec)])
-    stage.cluster.wait("owner of the job", lambda: bool(client.list_jobs(job_id=JOB).jobs[0].job.owner))
+    client.cron.apply([job_spec_to_proto(spec)])
+    stage.cluster.wait("owner of the job", lambda: bool(client.cron.list(job_id=JOB).jobs[0].job.owner))
     first_ms = next_second_ms() + SECOND_MS
     last_ms = first_ms + 6 * SECOND_MS
     runs = once_a_second(stage, log, first_ms, last_ms)
-    owner = client.list_jobs(job_id=JOB).jobs[0].job.owner
+    owner = client.cron.list(job_id=JOB).jobs[0].job.owner
     elsewhere = [run.worker for run in runs if run.worker != owner]
     stage.require(not elsewhere, f"{len(elsewhere)} launches ran on {elsewhere[:1]}, the owner is {owner}")
     late_ms = [run.started_unix_ms - (run.due_unix_ms or run.scheduled_at_unix_ms) for run in runs]
@@ -86,7 +86,7 @@ def leader_is_killed(stage: Stage) -> str:
     cluster.masters[victim].start()
 
     def back() -> bool:
-        masters = {master.id: master for master in cluster.client.list_masters().masters}
+        masters = {master.id: master for master in cluster.client.masters.list().masters}
         return masters[victim].applied_index >= masters[leader].commit_index - 5 and masters[victim].role == "follower"
 
     back_s = cluster.wait(f"return of {victim}", back)
@@ -108,13 +108,13 @@ def once_a_second(stage: Stage, log: Path, first_ms: int, last_ms: int) -> list[
     def ended() -> bool:
         if time.time() * SECOND_MS < last_ms:
             return False
-        kept = {run.scheduled_at_unix_ms: run for run in client.list_launches(job_id=JOB, latest=200).launches}
+        kept = {run.scheduled_at_unix_ms: run for run in client.cron.history(job_id=JOB, latest=200).launches}
         pending = (types_pb2.LAUNCH_STATE_COMMITTED, types_pb2.LAUNCH_STATE_RUNNING)
         return all(at in kept and kept[at].state not in pending for at in wanted)
 
     stage.cluster.wait(f"launch for each of {len(wanted)} seconds", ended, (last_ms / SECOND_MS - time.time()) + 20)
     launches = [
-        run for run in client.list_launches(job_id=JOB, latest=200).launches if run.scheduled_at_unix_ms in wanted
+        run for run in client.cron.history(job_id=JOB, latest=200).launches if run.scheduled_at_unix_ms in wanted
     ]
     per_second = Counter(run.scheduled_at_unix_ms for run in launches)
     for run in launches:

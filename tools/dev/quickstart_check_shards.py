@@ -28,9 +28,9 @@ def leader_is_elected(stage: Stage) -> str:
     cluster.wait("leader", lambda: bool(cluster.leader()))
     took_s = time.monotonic() - begun_s
     cluster.wait(
-        "answer of all masters", lambda: all(master.leader_id for master in cluster.client.list_masters().masters)
+        "answer of all masters", lambda: all(master.leader_id for master in cluster.client.masters.list().masters)
     )
-    masters = cluster.client.list_masters().masters
+    masters = cluster.client.masters.list().masters
     stage.require(len({(master.leader_id, master.term) for master in masters}) == 1, f"masters disagree: {masters}")
     return f"{cluster.leader()} leads 3 masters in term {masters[0].term}, {took_s:.1f} s after their start"
 
@@ -79,15 +79,15 @@ def every_word_is_located(stage: Stage) -> str:
 def worker_is_killed(stage: Stage) -> str:
     """(g) Shards and jobs of a killed worker move to the others; then it comes back."""
     cluster, client = stage.cluster, stage.cluster.client
-    victim = next(view.job.owner for view in client.list_jobs(job_id="tick").jobs)
+    victim = next(view.job.owner for view in client.cron.list(job_id="tick").jobs)
     had = [shard.id for shard in cluster.shards() if shard.primary == victim]
-    jobs = [view.job.spec.id for view in client.list_jobs().jobs if view.job.owner == victim]
+    jobs = [view.job.spec.id for view in client.cron.list().jobs if view.job.owner == victim]
     begun_s = time.monotonic()
     cluster.workers[victim].kill()
     cluster.wait("new primaries", lambda: all(shard.primary not in ("", victim) for shard in cluster.shards()))
     primaries_s = time.monotonic() - begun_s
     cluster.wait(
-        "new owners of its jobs", lambda: all(view.job.owner not in ("", victim) for view in client.list_jobs().jobs)
+        "new owners of its jobs", lambda: all(view.job.owner not in ("", victim) for view in client.cron.list().jobs)
     )
     jobs_s = time.monotonic() - begun_s
 
@@ -96,11 +96,11 @@ def worker_is_killed(stage: Stage) -> str:
 
     cluster.wait("new copies of its shards", copied)
     copies_s = time.monotonic() - begun_s
-    owner = client.list_jobs(job_id="tick").jobs[0].job.owner
+    owner = client.cron.list(job_id="tick").jobs[0].job.owner
     since_ms = time.time_ns() // 1_000_000
 
     def ran() -> bool:
-        launches = client.list_launches(job_id="tick", latest=10).launches
+        launches = client.cron.history(job_id="tick", latest=10).launches
         good = (types_pb2.LAUNCH_STATE_SUCCEEDED,)
         return any(
             run.worker == owner and run.state in good and run.scheduled_at_unix_ms > since_ms for run in launches
@@ -167,15 +167,15 @@ def worker_leaves(stage: Stage) -> str:
     """(i) A worker is emptied and stopped, while every shard is watched all the time."""
     cluster, client, leaver = stage.cluster, stage.cluster.client, stage.workers[0]
     had = sum(leaver in shard.in_sync for shard in cluster.shards())
-    safe = client.drain_node(leaver, dry_run=True)
+    safe = client.nodes.drain(leaver, dry_run=True)
     stage.require(safe.safe, f"the dry run says that it is not safe: {list(safe.problems)}")
-    story_from = max((event.sequence for event in client.stream_events(latest=1)), default=0) + 1
+    story_from = max((event.sequence for event in client.events(latest=1)), default=0) + 1
     begun_s = time.monotonic()
     with Watch(cluster) as watch:
-        client.drain_node(leaver)
+        client.nodes.drain(leaver)
 
         def emptied() -> bool:
-            view = next(view for view in client.list_nodes(node_id=leaver).nodes)
+            view = next(view for view in client.nodes.list(node_id=leaver).nodes)
             return not (view.replicas or view.joining or view.jobs)
 
         cluster.wait(f"end of the drain of {leaver}", emptied)
@@ -184,13 +184,13 @@ def worker_leaves(stage: Stage) -> str:
         cluster.workers.pop(leaver)
 
         def left() -> bool:
-            return client.list_nodes(node_id=leaver).nodes[0].node.state == types_pb2.NODE_STATE_LEFT
+            return client.nodes.list(node_id=leaver).nodes[0].node.state == types_pb2.NODE_STATE_LEFT
 
         left_s = cluster.wait("agreement that it left", left)
         cluster.wait("rest after it left", cluster.is_at_rest)
     stage.require(watch.looks > 10, f"the shards were looked at only {watch.looks} times")
     stage.require(not watch.faults, f"{len(watch.faults)} times a shard had too few replicas, first {watch.faults[:1]}")
-    moves = copies_before_removals(stage, list(client.stream_events(from_sequence=story_from)))
+    moves = copies_before_removals(stage, list(client.events(from_sequence=story_from)))
     return (
         f"{leaver} gave {had} copies away in {drained_s:.1f} s and was gone {left_s:.1f} s after its stop\n"
         f"{watch.looks} looks at all shards: never fewer than 2 in sync; {moves} moves in the story, each with the new "
@@ -243,7 +243,7 @@ class Watch:
         with self._cluster.new_client(timeout_s=10.0) as client:
             while not self._stop.wait(0.01):
                 try:
-                    answer = client.list_shards()
+                    answer = client.shards.list()
                 except CoordinatorError as error:
                     self.faults.append(f"the shards could not be seen: {error}")
                     continue

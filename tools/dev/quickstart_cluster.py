@@ -149,24 +149,24 @@ class QuickstartCluster:
 
     def leader(self) -> str:
         """Id of the leader; empty while the masters do not agree on one that answers."""
-        masters = self.client.list_masters().masters
+        masters = self.client.masters.list().masters
         return next((master.id for master in masters if master.role == "leader"), "")
 
     def active(self) -> set[str]:
         """Ids of the workers that are in, that the leader hears, and that may receive."""
         return {
             view.node.id
-            for view in self.client.list_nodes().nodes
+            for view in self.client.nodes.list().nodes
             if view.node.state == types_pb2.NODE_STATE_ACTIVE and view.connected and not view.node.suspect_since_unix_ms
         }
 
     def node(self, worker_id: str) -> types_pb2.Node:
         """What the masters have agreed on about a worker; empty when they do not know it."""
-        return next((view.node for view in self.client.list_nodes(node_id=worker_id).nodes), types_pb2.Node())
+        return next((view.node for view in self.client.nodes.list(node_id=worker_id).nodes), types_pb2.Node())
 
     def shards(self) -> list[types_pb2.Shard]:
         """All shards."""
-        return list(self.client.list_shards().shards)
+        return list(self.client.shards.list().shards)
 
     def is_whole(self) -> bool:
         """True when every shard is formed, and has a primary and all its in-sync replicas on workers that serve."""
@@ -179,11 +179,11 @@ class QuickstartCluster:
 
     def is_at_rest(self) -> bool:
         """True when nothing moves, and the planner would not start anything."""
-        return not self.client.list_moves().moves and not self.plan().moves
+        return not self.client.moves.list().moves and not self.plan().moves
 
     def plan(self) -> cluster_pb2.PlanRebalanceResponse:
         """What the planner would do now."""
-        return self.client.plan_rebalance()
+        return self.client.shards.plan_rebalance()
 
     def wait_ready(self, worker_ids: Sequence[str], timeout_s: float = READY_TIMEOUT_S) -> None:
         """Waits until there is a leader, the workers are in, and every shard and job has its owners."""
@@ -193,7 +193,7 @@ class QuickstartCluster:
                 raise QuickstartError(died[0])
             if not set(worker_ids) <= self.active():
                 return False
-            jobs = self.client.list_jobs().jobs
+            jobs = self.client.cron.list().jobs
             return self.is_whole() and all(view.job.owner for view in jobs) and len(jobs) >= len(self.config.cron.jobs)
 
         self.wait("healthy cluster", ready, timeout_s)

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from coordinator.cli.session import quickstart_config
+from coordinator.client.locator import quickstart_config
 from coordinator.config.loader import load, render
 from coordinator.config.settings import ClusterConfig, ConsulSettings, DiscoverySettings, MasterSettings, WorkerSettings
 

@@ -40,7 +40,7 @@ class Stage:
         """Where every word is now."""
         places: dict[str, Place] = {}
         for start in range(0, len(self.words), BATCH_KEYS):
-            answer = self.cluster.client.locate_keys(self.words[start : start + BATCH_KEYS])
+            answer = self.cluster.client.shards.locate(self.words[start : start + BATCH_KEYS])
             for location in answer.locations:
                 places[location.key] = Place.of(location)
         return places

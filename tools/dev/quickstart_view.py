@@ -56,11 +56,11 @@ def screen(cluster: QuickstartCluster, client: ClusterClient) -> str:
 def answers(client: ClusterClient, consistency: Consistency) -> list[str]:
     """Status, workers and latest events."""
     return [
-        status_text(client.get_status(consistency=consistency)),
+        status_text(client.status(consistency=consistency)),
         "",
-        nodes_table(client.list_nodes(consistency=consistency).nodes),
+        nodes_table(client.nodes.list(consistency=consistency).nodes),
         "",
-        *(event_text(event) for event in client.stream_events(latest=EVENTS_SHOWN)),
+        *(event_text(event) for event in client.events(latest=EVENTS_SHOWN)),
     ]
 
 
@@ -84,7 +84,5 @@ def _watch_in_lines(cluster: QuickstartCluster, client: ClusterClient) -> None:
 def news(client: ClusterClient, after_sequence: int) -> list[types_pb2.Event]:
     """The events after a sequence; the latest few when it is 0."""
     if after_sequence == 0:
-        return list(client.stream_events(latest=EVENTS_SHOWN))
-    return [
-        event for event in client.stream_events(from_sequence=after_sequence + 1) if event.sequence > after_sequence
-    ]
+        return list(client.events(latest=EVENTS_SHOWN))
+    return [event for event in client.events(from_sequence=after_sequence + 1) if event.sequence > after_sequence]

@@ -76,5 +76,5 @@ def apply(session: Session, file: Path, dry_run: bool, prune: bool) -> None:
       clusterctl cron apply jobs.toml --prune --dry-run
     """
     jobs = [job_spec_to_proto(job) for job in load_jobs(file)]
-    answer = session.client().apply_jobs(jobs, dry_run=dry_run, prune=prune)
+    answer = session.client().cron.apply(jobs, dry_run=dry_run, prune=prune)
     session.show(answer, lambda: applied_text(answer, dry_run))

@@ -40,7 +40,7 @@ def list_jobs(session: Session) -> None:
       clusterctl cron list
       clusterctl cron list -o json | jq -r '.jobs[] | select(.job.owner == "") | .job.spec.id'
     """
-    answer = session.client().list_jobs()
+    answer = session.client().cron.list()
     session.show(answer, lambda: jobs_text(answer))
 
 
@@ -58,7 +58,7 @@ def show_job(session: Session, job: str, next_count: int) -> None:
       clusterctl cron show loop_01
       clusterctl cron show loop_01 -o yaml > loop_01.yaml    to edit it, and `cron apply` it
     """
-    answer = session.client().list_jobs(job_id=job, next=next_count)
+    answer = session.client().cron.list(job_id=job, next=next_count)
     view = next((item for item in answer.jobs if item.job.spec.id == job), None)
     if view is None:
         raise Refused(RefusalReason.NOT_FOUND, f"no job is called {job!r}; `clusterctl cron list` names them")
@@ -81,7 +81,7 @@ def delete(session: Session, job: str) -> None:
     Example:
       clusterctl cron delete nightly_report
     """
-    answer = session.client().delete_job(job)
+    answer = session.client().cron.delete(job)
     session.show(answer, lambda: f"{job} is forgotten")
 
 
@@ -94,7 +94,7 @@ def _set_paused(session: Session, job: str, all_jobs: bool, paused: bool) -> Non
         said = "all schedules are paused" if paused else "all schedules go on, but those of jobs paused by themselves"
         session.show(answer, lambda: said)
         return
-    changed = session.client().set_job_paused(job, paused)
+    changed = session.client().cron.set_paused(job, paused)
     session.show(changed, lambda: f"{job} is paused" if paused else f"{job} is launched by its schedule again")
 
 
@@ -151,10 +151,10 @@ def cancel(session: Session, job: str, at: int | None, reason: str) -> None:
     """
     client = session.client()
     if at is None:
-        answer = client.cancel_launches(job, reason=reason)
+        answer = client.cron.cancel(job, reason=reason)
     else:
         # People name seconds, as the history does; a launch by hand has milliseconds.
-        kept = client.list_launches(job_id=job, latest=LAUNCHES_MAX, since_unix_ms=at // 1_000 * 1_000).launches
+        kept = client.cron.history(job_id=job, latest=LAUNCHES_MAX, since_unix_ms=at // 1_000 * 1_000).launches
         exact = [one for one in kept if one.scheduled_at_unix_ms // 1_000 == at // 1_000]
         if not exact:
             raise Refused(
@@ -163,7 +163,7 @@ def cancel(session: Session, job: str, at: int | None, reason: str) -> None:
             )
         answer = cron_pb2.CancelLaunchesResponse()
         for one in [one for one in exact if one.state in OPEN] or exact[:1]:
-            told = client.cancel_launches(job, scheduled_at_unix_ms=one.scheduled_at_unix_ms, reason=reason)
+            told = client.cron.cancel(job, scheduled_at_unix_ms=one.scheduled_at_unix_ms, reason=reason)
             answer.launches.extend(told.launches)
     session.show(answer, lambda: f"told to stop, or dropped:\n{launches_table(answer.launches)}")
 
@@ -178,7 +178,7 @@ def trigger(session: Session, job: str) -> None:
     Example:
       clusterctl cron trigger loop_01 && clusterctl cron history loop_01
     """
-    answer = session.client().trigger_job(job)
+    answer = session.client().cron.trigger(job)
     at = answer.scheduled_at_unix_ms
     session.show(answer, lambda: f"{job} is launched, as of {local_time(at)}; see `clusterctl cron history {job}`")
 
@@ -199,7 +199,7 @@ def keep(session: Session, launches: int | None, days: float | None) -> None:
     """
     client = session.client()
     if launches is None and days is None:
-        settings = client.get_status().settings
+        settings = client.status().settings
     else:
         kept_s = None if days is None else days * DAY_S
         settings = client.change_settings(launches_kept=launches, launches_kept_s=kept_s).settings
@@ -209,11 +209,11 @@ def keep(session: Session, launches: int | None, days: float | None) -> None:
 
 def no_longer_kept(client: ClusterClient, job: str, since_unix_ms: int) -> str:
     """Says where the history of a job, or of all, begins later than was asked for; empty when it does not."""
-    settings = client.get_status().settings
+    settings = client.status().settings
     kept = settings.launches_kept
     begins: dict[str, int] = {}
-    for name in [job] if job else [view.job.spec.id for view in client.list_jobs().jobs]:
-        launches = client.list_launches(
+    for name in [job] if job else [view.job.spec.id for view in client.cron.list().jobs]:
+        launches = client.cron.history(
             job_id=name, latest=min(kept, LAUNCHES_MAX), since_unix_ms=since_unix_ms, consistency=STALE
         ).launches
         if len(launches) == kept:  # All that is kept is later than that.
@@ -253,7 +253,7 @@ def history(
       clusterctl cron history loop_01 -n 1 --output-of-runs
     """
     latest = latest or (LATEST_DEFAULT if since is None else LAUNCHES_MAX)
-    answer = session.client().list_launches(job_id=job, latest=latest, missed=missed, since_unix_ms=since or 0)
+    answer = session.client().cron.history(job_id=job, latest=latest, missed=missed, since_unix_ms=since or 0)
 
     def text() -> str:
         parts = [launches_table(answer.launches)]

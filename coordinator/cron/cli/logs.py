@@ -23,14 +23,14 @@ def find_launch(session: Session, job: str, at: int | None) -> types_pb2.Launch:
     """The launch at a time, to the second as people name it; else the latest that has begun, or else is to begin."""
     client = session.client()
     if at is None:
-        launches = client.list_launches(job_id=job, latest=LAUNCHES_MAX).launches
+        launches = client.cron.history(job_id=job, latest=LAUNCHES_MAX).launches
         given = [launch for launch in launches if launch.worker or launch.earlier_attempts]
         # The very latest may be one that its worker holds until it is due (control/ahead.py).
         found = [it for it in given if it.started_unix_ms or it.output or it.earlier_attempts] or given
         missing = f"{job} has no launch that ran; `clusterctl cron history {job}` says why"
     else:
         since = at // 1_000 * 1_000
-        launches = client.list_launches(job_id=job, latest=LAUNCHES_MAX, since_unix_ms=since).launches
+        launches = client.cron.history(job_id=job, latest=LAUNCHES_MAX, since_unix_ms=since).launches
         found = [launch for launch in launches if launch.scheduled_at_unix_ms // 1_000 == at // 1_000]
         missing = f"{job} has no launch scheduled at {local_time(at)}; `clusterctl cron history {job}` names them"
     if not found:
@@ -89,7 +89,7 @@ def logs(session: Session, job: str, at: int | None, attempt: int | None, follow
       clusterctl cron logs loop_01 --at "2026-11-23 19:55:00+00:00" --attempt 1
     """
     launch, printer = find_launch(session, job, at), Printer(session.output)
-    pieces = session.client().read_output(job, launch.scheduled_at_unix_ms, attempt=attempt or 0, follow=follow)
+    pieces = session.client().cron.logs(job, launch.scheduled_at_unix_ms, attempt=attempt or 0, follow=follow)
     try:
         for piece in pieces:
             printer.show(piece)

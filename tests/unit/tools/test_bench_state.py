@@ -8,6 +8,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import cast
 
 import pytest
@@ -167,6 +168,8 @@ class FakeCluster:
     """A leader whose one move is in a phase that the test sets, and users' state whose reads take as long."""
 
     def __init__(self) -> None:
+        self.shards = SimpleNamespace(list=self.list_shards)
+        self.moves = SimpleNamespace(list=self.list_moves)
         self.phase = types_pb2.MOVE_PHASE_COPYING
         self.read_s = 0.0
 

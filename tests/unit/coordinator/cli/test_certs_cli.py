@@ -14,7 +14,8 @@ import pytest
 
 from coordinator.cli import main as cli_main
 from coordinator.cli.certs import certs_text
-from coordinator.cli.session import CERTIFICATES_VARIABLE, CONFIG_VARIABLE, Session
+from coordinator.cli.session import Session
+from coordinator.client.locator import CERTIFICATES_VARIABLE, CONFIG_VARIABLE
 from coordinator.config.loader import parse, render
 from coordinator.config.settings import ClusterConfig, MasterSettings, SecuritySettings
 from coordinator.model.errors import ConfigError, InvalidRequest
@@ -100,7 +101,7 @@ def test_what_cannot_be_is_one_line(place: Path, capsys: pytest.CaptureFixture[s
 
 def test_a_client_without_a_certificate_is_told_what_to_do(place: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Shows the line when no certificate is found, when there are several, and when the one named is missing."""
-    assert "no certificate to show to the cluster" in failed(capsys, "status")
+    assert "no cluster configuration or client certificate found" in failed(capsys, "status")
     (place / "cluster.toml").write_text(render(CONFIG))
     assert "no operator-*.crt there" in failed(capsys, "status")
     ensure(place / "certificates", "fleet", [(Role.OPERATOR, "ann"), (Role.OPERATOR, "bob"), (Role.READER, "eve")])

@@ -40,8 +40,8 @@ async def test_asks_the_next_master_when_one_is_away() -> None:
     """A master that accepts no connection is passed over without waiting."""
     async with masters(always(STATUS)) as (alive,):
         async with AsyncClusterClient([dead_address(), alive.address]) as client:
-            assert (await client.get_status()).leader_id == "m1"
-            assert (await client.get_status()).leader_id == "m1"
+            assert (await client.status()).leader_id == "m1"
+            assert (await client.status()).leader_id == "m1"
     assert len(alive.requests) == 2
 
 
@@ -51,7 +51,7 @@ async def test_follows_the_hint_to_the_leader() -> None:
         hint = NotLeader("m2 does not lead", "m1", leader.address)
         async with masters(always(hint)) as (follower,):
             async with AsyncClusterClient([follower.address]) as client:
-                assert (await client.get_status()).cluster_name == "test"
+                assert (await client.status()).cluster_name == "test"
     assert (len(follower.requests), len(leader.requests)) == (1, 1)
 
 
@@ -59,7 +59,7 @@ async def test_waits_for_an_election_to_end() -> None:
     """NoLeader is asked again until somebody leads."""
     async with masters(in_turn(NoLeader("none"), NoLeader("none"), NoLeader("none"), STATUS)) as (master,):
         async with AsyncClusterClient([master.address], rng=random.Random(1)) as client:
-            assert (await client.get_status()).leader_id == "m1"
+            assert (await client.status()).leader_id == "m1"
     assert len(master.requests) == 4
 
 
@@ -67,7 +67,7 @@ async def test_a_change_is_retried_under_the_same_request_id() -> None:
     """After an unknown outcome the same request goes out again, so that the machine applies it once."""
     async with masters(in_turn(OutcomeUnknown("the leader changed"), REMOVED)) as (master,):
         async with AsyncClusterClient([master.address]) as client:
-            await client.remove_node("w1")
+            await client.nodes.remove("w1")
     first, second = master.requests
     assert first.request_id == second.request_id != ""
 
@@ -76,9 +76,9 @@ async def test_each_change_has_a_request_id_of_its_own() -> None:
     """Two changes are two requests; the caller's own id is kept where there is one."""
     async with masters(always(REMOVED)) as (master,):
         async with AsyncClusterClient([master.address]) as client:
-            await client.remove_node("w1")
-            await client.remove_node("w1")
-            await client.remove_node("w1", request_id="mine")
+            await client.nodes.remove("w1")
+            await client.nodes.remove("w1")
+            await client.nodes.remove("w1", request_id="mine")
     ids = [request.request_id for request in master.requests]
     assert len(set(ids)) == 3
     assert ids[2] == "mine"
@@ -94,7 +94,7 @@ async def test_a_refusal_stays_a_refusal(error: errors.CoordinatorError) -> None
     async with masters(always(error)) as (master,):
         async with AsyncClusterClient([master.address]) as client:
             with pytest.raises(type(error), match=str(error)):
-                await client.remove_node("w1")
+                await client.nodes.remove("w1")
     assert len(master.requests) == 1
 
 
@@ -104,7 +104,7 @@ async def test_no_master_at_all_is_one_line_with_all_addresses() -> None:
     began_s = time.monotonic()
     async with AsyncClusterClient(addresses, timeout_s=30.0) as client:
         with pytest.raises(Unreachable) as caught:
-            await client.get_status()
+            await client.status()
     assert str(caught.value) == f"no master answers; tried {', '.join(addresses)}"
     assert time.monotonic() - began_s < 10.0
 
@@ -113,7 +113,7 @@ async def test_a_master_that_hangs_does_not_use_up_the_deadline() -> None:
     """Half of the time is kept for the other masters."""
     async with masters(always(None), always(STATUS)) as (hanging, alive):
         async with AsyncClusterClient([hanging.address, alive.address], timeout_s=3.0) as client:
-            assert (await client.get_status()).leader_id == "m1"
+            assert (await client.status()).leader_id == "m1"
     assert len(hanging.requests) == 1
 
 
@@ -122,7 +122,7 @@ async def test_who_waits_when_the_client_is_closed_hears_so() -> None:
     has_come = asyncio.Event()
     async with masters(lambda _: has_come.set()) as (hanging,):
         client = AsyncClusterClient([hanging.address], timeout_s=30.0)
-        waiting = asyncio.create_task(client.get_status())
+        waiting = asyncio.create_task(client.status())
         await has_come.wait()
         await client.close()
         with pytest.raises(errors.IndefiniteError, match="was closed"):
@@ -136,7 +136,7 @@ async def test_the_deadline_holds_and_says_who_was_asked() -> None:
         async with AsyncClusterClient([hanging.address], timeout_s=0.5) as client:
             began_s = time.monotonic()
             with pytest.raises(TimedOut, match=hanging.address):
-                await client.get_status()
+                await client.status()
     assert 0.3 < time.monotonic() - began_s < 3.0
 
 
@@ -145,7 +145,7 @@ async def test_no_leader_for_long_is_told_as_that() -> None:
     async with masters(always(NoLeader("no master leads"))) as (master,):
         async with AsyncClusterClient([master.address], timeout_s=0.5) as client:
             with pytest.raises(NoLeader, match="no master leads"):
-                await client.get_status()
+                await client.status()
 
 
 async def test_what_a_master_says_counts_more_than_that_others_are_away() -> None:
@@ -153,7 +153,7 @@ async def test_what_a_master_says_counts_more_than_that_others_are_away() -> Non
     async with masters(always(NoLeader("no master leads"))) as (alive,):
         async with AsyncClusterClient([alive.address, dead_address()], timeout_s=1.0) as client:
             with pytest.raises(NoLeader, match="no master leads"):
-                await client.get_status()
+                await client.status()
 
 
 async def test_a_change_in_doubt_stays_in_doubt() -> None:
@@ -166,15 +166,15 @@ async def test_a_change_in_doubt_stays_in_doubt() -> None:
         async with masters(in_turn(*said)) as (master,):
             async with AsyncClusterClient([master.address], timeout_s=0.5) as client:
                 with pytest.raises(wanted):
-                    await (client.remove_node("w1") if change else client.list_nodes())
+                    await (client.nodes.remove("w1") if change else client.nodes.list())
 
 
 async def test_a_consistency_travels_with_the_request() -> None:
     """A stale read is asked for as such; the default is linearizable."""
     async with masters(always(STATUS)) as (master,):
         async with AsyncClusterClient([master.address]) as client:
-            await client.get_status(consistency=STALE)
-            await client.get_status()
+            await client.status(consistency=STALE)
+            await client.status()
     stale, default = (request.consistency for request in master.requests)
     assert stale == cluster_pb2.CONSISTENCY_STALE
     assert default == cluster_pb2.CONSISTENCY_LINEARIZABLE
@@ -189,7 +189,7 @@ async def test_a_story_that_is_followed_goes_on_where_it_was_cut() -> None:
     script = in_turn([_events(5, 6), NoLeader("stopping")], [_events(7), NoLeader("stopping")], [_events(8)])
     async with masters(script) as (master,):
         async with AsyncClusterClient([master.address]) as client:
-            stream = client.stream_events(follow=True)
+            stream = client.events(follow=True)
             seen = [(await anext(stream)).sequence for _ in range(4)]
             await stream.aclose()
     assert seen == [5, 6, 7, 8]
@@ -215,7 +215,7 @@ async def test_a_quiet_story_outlives_failures_that_are_far_apart(monkeypatch: p
 
     async with masters(script) as (master,):
         async with AsyncClusterClient([master.address]) as client:
-            stream = client.stream_events(follow=True)
+            stream = client.events(follow=True)
             assert (await anext(stream)).sequence == 7
             await stream.aclose()
 
@@ -225,7 +225,7 @@ async def test_a_story_with_a_hole_ends_with_an_error() -> None:
     behind = Overloaded("this reader fell behind")
     async with masters(in_turn([_events(5), behind], [behind])) as (master,):
         async with AsyncClusterClient([master.address], timeout_s=0.3) as client:
-            stream = client.stream_events(follow=True)
+            stream = client.events(follow=True)
             assert (await anext(stream)).sequence == 5
             with pytest.raises(Overloaded, match="fell behind"):
                 await anext(stream)
@@ -235,7 +235,7 @@ async def test_a_story_that_is_not_followed_ends() -> None:
     """Without follow the stream ends with the present."""
     async with masters(always([_events(1, 2), _events(3)])) as (master,):
         async with AsyncClusterClient([master.address]) as client:
-            assert [event.sequence async for event in client.stream_events(latest=3)] == [1, 2, 3]
+            assert [event.sequence async for event in client.events(latest=3)] == [1, 2, 3]
 
 
 async def test_the_client_without_a_loop_has_the_same_answers() -> None:
@@ -244,7 +244,7 @@ async def test_the_client_without_a_loop_has_the_same_answers() -> None:
 
         def use() -> tuple[str, list[int]]:
             with ClusterClient([status.address]) as client, ClusterClient([story.address]) as reader:
-                return client.get_status().leader_id, [event.sequence for event in reader.stream_events()]
+                return client.status().leader_id, [event.sequence for event in reader.events()]
 
         assert await asyncio.to_thread(use) == ("m1", [1, 2])
 
@@ -307,7 +307,7 @@ async def test_an_unknown_outcome_is_kept_when_the_last_attempt_is_definite(firs
     async with masters(in_turn(first, *[NoLeader("none")] * 100)) as (master,):
         async with AsyncClusterClient([master.address], timeout_s=0.4) as client:
             with pytest.raises(errors.IndefiniteError):
-                await client.remove_node("w1")
+                await client.nodes.remove("w1")
 
 
 async def test_a_read_ends_with_the_reason_of_its_last_attempt() -> None:
@@ -315,4 +315,4 @@ async def test_a_read_ends_with_the_reason_of_its_last_attempt() -> None:
     async with masters(in_turn(OutcomeUnknown("the leader changed"), *[NoLeader("none")] * 100)) as (master,):
         async with AsyncClusterClient([master.address], timeout_s=0.4) as client:
             with pytest.raises(NoLeader):
-                await client.get_status()
+                await client.status()

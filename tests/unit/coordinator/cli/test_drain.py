@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import click
 import pytest
 from click.testing import CliRunner, Result
@@ -27,6 +29,8 @@ class PlayedCluster:
     """Answers as a cluster would whose worker w1 drains, and has these shards and runs of these jobs."""
 
     def __init__(self, *running: str, shards: int = 0) -> None:
+        self.nodes = SimpleNamespace(list=self.list_nodes, drain=self.drain_node)
+        self.cron = SimpleNamespace(list=self.list_jobs, history=self.list_launches)
         self.running = list(running)
         self.shards = shards
         self.counted: int | None = None
@@ -150,6 +154,6 @@ def test_node_leave_stops_no_worker_that_runs_something(capsys: pytest.CaptureFi
 
 def test_the_list_shows_that_a_worker_without_shards_is_not_empty() -> None:
     """A worker that drains has its runs beside its state."""
-    assert "draining, 1 runs" in nodes_table(PlayedCluster("tick").list_nodes().nodes)
-    assert "draining, 2 run " in nodes_table(PlayedCluster("tick", "tick").list_nodes().nodes)
-    assert "run" not in nodes_table(PlayedCluster().list_nodes().nodes)
+    assert "draining, 1 runs" in nodes_table(PlayedCluster("tick").nodes.list().nodes)
+    assert "draining, 2 run " in nodes_table(PlayedCluster("tick", "tick").nodes.list().nodes)
+    assert "run" not in nodes_table(PlayedCluster().nodes.list().nodes)

@@ -13,7 +13,19 @@ import pytest
 
 import coordinator.client
 from coordinator.api.v1 import state_pb2, types_pb2
-from coordinator.client import AsyncStateClient, Delete, Put, Read, Scan, StateClient, Write, Written, state_calls
+from coordinator.client import (
+    AsyncClusterClient,
+    AsyncStateClient,
+    ClusterClient,
+    Delete,
+    Put,
+    Read,
+    Scan,
+    StateClient,
+    Write,
+    Written,
+    state_calls,
+)
 from coordinator.client.shard_map import ShardTable
 from coordinator.client.state_calls import Tries
 from coordinator.client.state_types import Entries, Page
@@ -213,7 +225,7 @@ async def test_who_waits_for_the_masters_hears_that_the_client_was_closed() -> N
         c.client._calls.map._renew = never  # type: ignore[method-assign, assignment]
         reading = asyncio.create_task(c.client.get(ANN, "a"))
         await is_asked.wait()
-        await c.client.close()
+        await c.connection.close()
         with pytest.raises(CoordinatorError, match="closed"):
             await reading
 
@@ -303,7 +315,8 @@ async def test_without_masters_the_last_map_serves() -> None:
 
 async def test_a_client_without_any_master_says_so() -> None:
     """Before the first map nothing can be found: the error is that of the masters."""
-    async with AsyncStateClient(["127.0.0.1:9"], timeout_s=0.5) as client:
+    async with AsyncClusterClient(["127.0.0.1:9"], timeout_s=0.5) as connection:
+        client = connection.state
         with pytest.raises((errors.Unreachable, errors.TimedOut)):
             await client.get(ANN, "a")
 
@@ -313,7 +326,8 @@ async def test_a_silent_machine_of_a_master_keeps_nobody_out() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         async with cluster(one_shard()) as c:
             addresses = [f"127.0.0.1:{silent.getsockname()[1]}", c.master.address]
-            async with AsyncStateClient(addresses, timeout_s=5.0) as client:
+            async with AsyncClusterClient(addresses, timeout_s=5.0) as connection:
+                client = connection.state
                 assert await client.get(ANN, "a") is None
 
 
@@ -388,7 +402,6 @@ def test_doubt_stays_until_it_is_answered(
 # The examples of the documentation
 
 ASYNC_ORDER = ("put", "get", "get_many", "read", "scan", "describe_user", "delete", "write", "execute")
-SYNC_ORDER = ("get", "scan", "put", "write", "execute")
 NAMES = {name: getattr(coordinator.client, name) for name in coordinator.client.__all__}
 
 
@@ -420,20 +433,20 @@ async def test_the_examples_of_the_asynchronous_client_are_true(capsys: pytest.C
             assert got == example.want, example.source
 
 
-async def test_the_examples_of_the_synchronous_client_are_true() -> None:
-    """So do those of the client for programs without an event loop, which any thread may call."""
+async def test_blocking_client_matches_the_examples(capsys: pytest.CaptureFixture[str]) -> None:
+    """The same examples hold for the blocking client once `await` is removed."""
     async with cluster(one_shard()) as c:
 
         def use() -> None:
-            with StateClient([c.master.address]) as state:
-                names: dict[str, Any] = {**NAMES, "state": state}
-                for example in examples(StateClient, SYNC_ORDER):
+            with ClusterClient([c.master.address]) as connection:
+                state = connection.state
+                names: dict[str, Any] = {**NAMES, "state": state, "VersionConflict": VersionConflict}
+                for example in examples(StateClient, ASYNC_ORDER):
+                    example.source = example.source.replace("await ", "").replace("async ", "")
                     value = run_example(example, names)
-                    assert ("" if value is None else f"{value!r}\n") == example.want, example.source
-                assert state.get_many("ann", ["city"])["city"].value == b"Bern"
-                assert state.delete("ann", "city").version == 4
-                assert state.describe_user("ann").keys == 0
-                assert state.scan_page(Scan("ann")).entries == ()
-                assert state.read("ann", ["city"]).entries == ()
+                    assert capsys.readouterr().out + ("" if value is None else f"{value!r}\n") == example.want, (
+                        example.source
+                    )
+                assert state.scan_page(Scan("nobody")).entries == ()
 
         await asyncio.to_thread(use)

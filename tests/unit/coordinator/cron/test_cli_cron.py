@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import click
 import pytest
 from click.testing import CliRunner
@@ -244,6 +246,9 @@ class FakeClient:
     """Answers as a cluster with one job would, and notes what was asked."""
 
     def __init__(self, launches_kept: int = 200) -> None:
+        self.cron = SimpleNamespace(
+            list=self.list_jobs, history=self.list_launches, cancel=self.cancel_launches, set_paused=self.set_job_paused
+        )
         self.asked: list[tuple[str, object]] = []
         self.launches_kept = launches_kept
 
@@ -260,7 +265,7 @@ class FakeClient:
         self.asked.append((job, paused))
         return cron_pb2.SetJobPausedResponse()
 
-    def get_status(self) -> cluster_pb2.GetStatusResponse:
+    def status(self) -> cluster_pb2.GetStatusResponse:
         """Tells the settings."""
         settings = types_pb2.Settings(launches_kept=self.launches_kept, launches_kept_s=30 * 86_400)
         return cluster_pb2.GetStatusResponse(settings=settings)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncGenerator
+from types import SimpleNamespace
 
 import pytest
 import yaml
@@ -12,10 +13,10 @@ import yaml
 from coordinator.api.v1 import cron_pb2, launch_pb2, types_pb2
 from coordinator.cli.main import EXIT_FAILED, explain
 from coordinator.cli.session import Session
-from coordinator.client import run_output
-from coordinator.client.run_output import RunOutputReader, worker_of
 from coordinator.client.workers import WorkerLinks
+from coordinator.cron import output_reader
 from coordinator.cron.cli.logs import Printer, find_launch
+from coordinator.cron.output_reader import RunOutputReader, worker_of
 from coordinator.model.errors import OutcomeUnknown, RefusalReason, Refused, WorkerUnreachable
 
 PIECES = (
@@ -63,6 +64,7 @@ class _Kept:
     """A cluster that keeps these launches."""
 
     def __init__(self, *launches: types_pb2.Launch) -> None:
+        self.cron = SimpleNamespace(history=self.list_launches)
         self._launches = launches
 
     def list_launches(self, **fields: object) -> cron_pb2.ListLaunchesResponse:
@@ -123,7 +125,7 @@ async def test_a_quiet_run_is_followed_across_connections_that_break_hours_apart
     loop, hours = asyncio.get_running_loop(), [0]
     real_time = loop.time
     monkeypatch.setattr(loop, "time", lambda: real_time() + 3_600 * hours[0])
-    monkeypatch.setattr(run_output, "LOOK_S", 0.0)
+    monkeypatch.setattr(output_reader, "LOOK_S", 0.0)
 
     class Quiet(_Attempts):
         async def _attempt(
