@@ -84,6 +84,8 @@ def shard_to_proto(shard: Shard) -> types_pb2.Shard:
         moved_unix_ms=shard.moved_ms,
         formed=shard.is_formed,
         parents=shard.parents,
+        restoring_from=shard.restoring_from,
+        base_sequence=shard.base_sequence,
         lost_primaries=[
             types_pb2.LostPrimary(node_id=lost.node_id, at_unix_ms=lost.at_ms) for lost in shard.lost_primaries
         ],
@@ -105,6 +107,8 @@ def shard_from_proto(message: types_pb2.Shard) -> Shard:
         generation=message.generation,
         moved_ms=WallMs(message.moved_unix_ms),
         is_formed=message.formed,
+        restoring_from=message.restoring_from,
+        base_sequence=message.base_sequence,
         parents=tuple(message.parents),
         lost_primaries=tuple(LostPrimary(lost.node_id, WallMs(lost.at_unix_ms)) for lost in message.lost_primaries),
         quarantine=message.quarantine,

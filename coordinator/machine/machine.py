@@ -26,7 +26,7 @@ from google.protobuf.message import DecodeError
 
 from coordinator.api.v1 import command_pb2
 from coordinator.cron.machine import jobs, launches
-from coordinator.machine import losses, masters, moves, nodes, ranges, split_merge
+from coordinator.machine import losses, masters, moves, nodes, ranges, restoring, split_merge
 from coordinator.machine.draft import Draft
 from coordinator.machine.state import Change, RememberedResult, State, Transition
 from coordinator.model import LogRecord, WallMs
@@ -72,6 +72,7 @@ HANDLERS: dict[str, Callable[[Draft, Any], None]] = {
     "split_shard": split_merge.split_shard,
     "merge_shards": split_merge.merge_shards,
     "reshape": split_merge.reshape,
+    "finish_restore": restoring.finish_restore,
     "form_shards": moves.form_shards,
     "drop_replica": losses.drop_replica,
     "release_shard": losses.release_shard,

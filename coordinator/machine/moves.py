@@ -17,6 +17,7 @@ from dataclasses import replace
 
 from coordinator.api.v1 import command_pb2
 from coordinator.machine.draft import Draft
+from coordinator.machine.restoring import base_sequence_at
 from coordinator.model import Move, MoveKind, MovePhase, NodeState, Shard
 from coordinator.model.errors import RefusalReason, Refused
 
@@ -264,6 +265,8 @@ def assign_shards(draft: Draft, command: command_pb2.AssignShards) -> None:
             node = draft.node(name)
             if node.state is not NodeState.ACTIVE or node.is_suspect:
                 raise precondition(f"worker {name} is {node.state.name.lower()} and cannot receive shard {shard.id}")
+        if shard.restoring_from:
+            shard = replace(shard, base_sequence=base_sequence_at(draft.time_ms))
         draft.put_shard(replace(shard, epoch=1, primary=replicas[0], in_sync=tuple(sorted(replicas))))
     draft.record("shard", "all", f"{len(command.assignments)} shards got their first workers")
 

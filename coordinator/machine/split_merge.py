@@ -144,6 +144,8 @@ def _require_still(draft: Draft, shard: Shard) -> None:
     move = draft.move_on(shard.id)
     if move is not None:
         raise precondition(f"shard {shard.id} is moving (move {move.id}); wait for it, or abort it")
+    if shard.restoring_from:
+        raise precondition(f"shard {shard.id} is being restored; finish with `clusterctl restore FILE --load` first")
     if shard.quarantine:
         raise precondition(
             f"shard {shard.id} is in quarantine: {shard.quarantine}; `clusterctl shards release {shard.id}` ends that"

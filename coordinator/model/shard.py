@@ -43,6 +43,10 @@ class Shard:
     """Losses of workers while they were its primary, the latest last; bounded."""
     quarantine: str = ""
     """Why it is neither moved nor given to further workers; empty when it is not in quarantine."""
+    restoring_from: str = ""
+    """ID of the backup that is being loaded. While it is set, workers refuse ordinary reads and writes."""
+    base_sequence: int = 0
+    """Sequence number at which the first stores start. Every value version in the shard is higher."""
 
     @property
     def replicas(self) -> tuple[str, ...]:

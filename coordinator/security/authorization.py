@@ -45,6 +45,7 @@ ALLOWED: dict[str, frozenset[Role]] = {
     _CLUSTER + "ReplaceMaster": _CHANGES,
     # It hands out everything that the masters know, and a cluster can be made from it.
     _CLUSTER + "Backup": _CHANGES,
+    _CLUSTER + "FinishRestore": _CHANGES,
     _CLUSTER + "StreamEvents": _LOOKS,
     _CRON + "ListJobs": _LOOKS,
     _CRON + "ApplyJobs": _CHANGES,
@@ -60,6 +61,9 @@ ALLOWED: dict[str, frozenset[Role]] = {
     _STATE + "DescribeUser": _STATE_SIZES,
     _STATE + "Execute": _STATE_CONTENTS,
     _STATE + "Pipeline": _STATE_CONTENTS,
+    _STATE + "ListUsers": _STATE_CONTENTS,
+    _STATE + "ExportUsers": frozenset({Role.OPERATOR}),
+    _STATE + "ImportUsers": frozenset({Role.OPERATOR}),
     "/coordinator.api.v1.ReplicationService/Open": frozenset({Role.WORKER}),
     "/coordinator.api.v1.SessionService/Open": frozenset({Role.WORKER}),
     "/grpc.health.v1.Health/Check": _EVERYBODY,

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from copy import deepcopy
 from dataclasses import dataclass, field, replace
+from typing import Self
 
 import immutables
 
@@ -300,9 +302,15 @@ class ModelReader:
     def moment(self) -> AbstractContextManager[None]:
         return nullcontext()
 
-    def users(self, after: str, limit: int) -> list[str]:
+    def keys(self, user: str, limit: int) -> list[str]:
+        return [item.key for item in self.scan(user, "", "", limit)]
+
+    def snapshot(self) -> AbstractContextManager[Self]:
+        return nullcontext(deepcopy(self))
+
+    def users(self, after: str, limit: int, from_hash: int = 0) -> list[str]:
         self.store._check()
-        first = (user_hash(after.encode()), after.encode()) if after else (-1 << 63, b"")
+        first = (user_hash(after.encode()), after.encode()) if after else (from_hash - (1 << 63), b"")
         entries = self.store.disk().entries
         held = [place for place, keys in entries.items() if any(value is not None for _, value in keys.values())]
         return [user.decode() for _, user in sorted(place for place in held if place > first)][:limit]

@@ -6,6 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
+from copy import deepcopy
 
 from grpc import aio
 
@@ -47,12 +48,18 @@ class Rows:
     def moment(self) -> AbstractContextManager[None]:
         return nullcontext()
 
-    def users(self, after: str, limit: int) -> list[str]:
+    def keys(self, user: str, limit: int) -> list[str]:
+        return [item.key for item in self.scan(user, "", "", limit)]
+
+    def snapshot(self) -> AbstractContextManager[Reader]:
+        return nullcontext(deepcopy(self))
+
+    def users(self, after: str, limit: int, from_hash: int = 0) -> list[str]:
         def place(user: str) -> tuple[int, bytes]:
             return key_hash(user), user.encode()
 
         users = sorted((user for user, rows in self.users_of.items() if rows), key=place)
-        return [user for user in users if not after or place(user) > place(after)][:limit]
+        return [user for user in users if place(user) > (place(after) if after else (from_hash, b""))][:limit]
 
     def get(self, user: str, keys: Sequence[str]) -> list[StateItem]:
         rows = self.users_of.get(user, {})
@@ -91,6 +98,7 @@ class PlayedShard:
         self.is_primary = True
         self.is_serving = True
         self.has_ceded = False
+        self.restoring_from = ""
         self.in_sync_count = 2
         self.has_lease = True
         self.age_s: float | None = 0.0

@@ -61,6 +61,10 @@ class ShardView:
     parents: tuple[int, ...] = ()
     """Shards that this one was cut or joined from; their stores are what it is made of where it has none yet."""
     move_id: int = 0
+    restoring_from: str = ""
+    """ID of the backup that is being loaded; empty for a shard that is open to clients."""
+    base_sequence: int = 0
+    """Sequence number at which the shard's first stores start."""
 
 
 # The replica machine

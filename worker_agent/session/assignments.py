@@ -197,6 +197,8 @@ class Hosting:
                 is_sealed=entry.seal,
                 parents=tuple(entry.parents),
                 move_id=entry.move_id,
+                restoring_from=shard.restoring_from,
+                base_sequence=shard.base_sequence,
             )
             self._lines[shard.id] = (entry, view)
         return views, tuple(ignored)

@@ -69,7 +69,8 @@ def find_store(
             merge_stores(parents, place, settings)
         return FoundStore(open_store(*place, settings), is_new=True)
     if may_begin or not view.is_formed:
-        return FoundStore(create_store(*place, settings), is_new=True)
+        base_sequence = 0 if may_begin else view.base_sequence
+        return FoundStore(create_store(*place, settings, base_sequence=base_sequence), is_new=True)
     return None
 
 

@@ -197,8 +197,9 @@ class Shard:
         if shown != self._shown:
             self._shown = shown
             self._context.note(self)
-        if self.is_serving != self._was_serving:
-            self._was_serving = self.is_serving
+        serves_clients = self.is_serving and not self.restoring_from
+        if serves_clients != self._was_serving:
+            self._was_serving = serves_clients
             self._context.on_serving(self, self._was_serving)
 
     def _set_timer(self, wake: Monotonic | None) -> None:
@@ -323,6 +324,18 @@ class Shard:
     @property
     def is_serving(self) -> bool:
         return self._replica is not None and self._replica.is_serving
+
+    @property
+    def lo(self) -> int:
+        return self.view.lo
+
+    @property
+    def hi(self) -> int:
+        return self.view.hi
+
+    @property
+    def restoring_from(self) -> str:
+        return self.view.restoring_from
 
     @property
     def in_sync_count(self) -> int:

@@ -37,6 +37,7 @@ from coordinator.model.errors import (
     TimedOut,
     TooFewReplicas,
 )
+from worker_agent.state import bulk
 from worker_agent.state import writes as user_state
 from worker_agent.state.interface import Elsewhere, HostedShard, ShardHost
 from worker_agent.state.routing import Again, Router, Scope, with_doubt
@@ -116,7 +117,54 @@ class StateCore:
 
         return await self._router.answer(lo, scope, here, None)
 
+    # Whole shards; `scope.is_forwarded` must be set, because these requests cannot be forwarded
+
+    async def list_users(self, request: state_pb2.ListUsersRequest, scope: Scope) -> state_pb2.ListUsersResponse:
+        """Return a page of users from the shard that contains `request.from_hash`."""
+
+        async def here(shard: HostedShard) -> state_pb2.ListUsersResponse:
+            return await self._look(shard, lambda reader: bulk.list_users(request, reader, shard.hi), scope)
+
+        return await self._router.answer(request.from_hash, scope, here, None)
+
+    async def export_users(
+        self, from_hash: int, scope: Scope, send: Callable[[state_pb2.ExportUsersResponse], Awaitable[None]]
+    ) -> None:
+        """Send a snapshot of a shard from `from_hash` on, with every write acknowledged before this call."""
+
+        async def here(shard: HostedShard) -> tuple[HostedShard, Reader]:
+            return shard, await self._look(shard, lambda reader: reader, scope)
+
+        shard, reader = await self._router.answer(from_hash, scope, here, None)
+        try:
+            with _noting_damage(shard), reader.snapshot() as snapshot:
+                for batch in bulk.export_users(snapshot, from_hash, shard.hi):
+                    if shard.reader is None:
+                        raise _stopped(shard)
+                    await send(batch)
+        except Again as again:
+            # Only the client can retry: it has to discard the batches that it has received.
+            raise again.cause from None
+
+    async def import_users(self, request: state_pb2.ImportUsersRequest, scope: Scope) -> None:
+        """Commit a batch of backup data to a shard that is being restored from that backup."""
+
+        async def here(shard: HostedShard) -> None:
+            submitted = [shard.submit(payload) for payload in bulk.import_payloads(request, shard)]
+
+            async def replicated() -> int:
+                return await self._when_copied(shard, max(await asyncio.gather(*submitted), default=0))
+
+            await self._applied(replicated(), scope)
+
+        await self._router.answer(request.from_hash, scope, here, None)
+
     # At once
+
+    def _locate(self, user: str) -> HostedShard | Elsewhere:
+        """Find the user's shard for a fast path. A restoring shard is hidden, so the router refuses the request."""
+        shard = self._host.locate(key_hash(user))
+        return shard if isinstance(shard, Elsewhere) or not shard.restoring_from else Elsewhere()
 
     def try_write(self, request: state_pb2.WriteRequest) -> Submitted | state_pb2.WriteResponse | None:
         """Submits a write when that can be done right now: the future has its version. None: use `write`.
@@ -124,7 +172,7 @@ class StateCore:
         Raises what the write is refused with, when that is certain already.
         """
         user_state.check_write(request, self._settings)
-        shard = self._host.locate(key_hash(request.user))
+        shard = self._locate(request.user)
         if isinstance(shard, Elsewhere) or not shard.is_serving or request.user in self._lines or self._is_short(shard):
             return None
         try:
@@ -147,7 +195,7 @@ class StateCore:
     ) -> Answer | None:
         if request.stale and (stale := self._stale(request.user, look)) is not None:
             return stale
-        shard = self._host.locate(key_hash(request.user))
+        shard = self._locate(request.user)
         if isinstance(shard, Elsewhere) or not shard.may_read() or shard.reader is None:
             return None
         try:
@@ -178,7 +226,7 @@ class StateCore:
 
     def _stale(self, user: str, look: Callable[[Reader], Answer]) -> Answer | None:
         """What this replica has applied, and how old that may be; None when it has nothing to tell."""
-        shard = self._host.locate(key_hash(user))
+        shard = self._locate(user)
         if isinstance(shard, Elsewhere) or shard.reader is None or (age_s := shard.stale_age_s()) is None:
             return None
         try:

@@ -72,6 +72,21 @@ class HostedShard(Protocol):
         ...
 
     @property
+    def lo(self) -> int:
+        """First key hash of the shard's range."""
+        ...
+
+    @property
+    def hi(self) -> int:
+        """First key hash after the shard's range, at most 2^64."""
+        ...
+
+    @property
+    def restoring_from(self) -> str:
+        """ID of the backup that is being loaded. While it is set, only imports may use the shard."""
+        ...
+
+    @property
     def in_sync_count(self) -> int:
         """In-sync replicas by the assignment in force, this one among them."""
         ...

@@ -74,6 +74,8 @@ class Scope:
     """Bytes of the request."""
     may_repeat: bool = True
     """It only reads, or has a request id: doing it again after an unknown outcome does no harm."""
+    is_import: bool = False
+    """The request loads backup data, so it may use a shard that is being restored."""
 
 
 class Again(Exception):
@@ -127,6 +129,9 @@ def direct(found: HostedShard | Elsewhere, scope: Scope, node_id: str) -> Direct
     primary, shard_id = found.primary, found.shard_id
     is_behind = scope.known.shard_id == shard_id != 0 and scope.known.epoch > found.epoch
     if not isinstance(found, Elsewhere):
+        if found.restoring_from and not scope.is_import:
+            message = f"shard {shard_id} is being restored from a backup; see `clusterctl status`"
+            return Hold(Wait.FOR_NEWS, NotPrimary(message, shard_id=shard_id))
         if found.is_serving:  # Also in an older epoch than others know: its leases say whether it may answer.
             return found
         if is_behind:

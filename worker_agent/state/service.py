@@ -16,12 +16,13 @@ from grpc import aio
 from coordinator.api.v1 import state_pb2, state_pb2_grpc
 from coordinator.client.workers import SHARD_METADATA, WorkerLinks
 from coordinator.config.settings import StateSettings
-from coordinator.model.errors import InvalidRequest, Overloaded
+from coordinator.model.errors import InvalidRequest, Overloaded, TimedOut
 from coordinator.runtime.grpc_handlers import registering_once
 from coordinator.security.credentials import Credentials
 from worker_agent.state.core import StateCore
 from worker_agent.state.interface import ShardHost
 from worker_agent.state.operations import (
+    CALL_TIMEOUT_S,
     Operations,
     Outcome,
     Request,
@@ -88,6 +89,36 @@ class StateService(state_pb2_grpc.StateServiceServicer):
     ) -> state_pb2.DescribeUserResponse:
         """How much one user keeps."""
         return await self.core.describe(request, _call_scope(request, context))
+
+    async def ListUsers(self, request: state_pb2.ListUsersRequest, context: Context) -> state_pb2.ListUsersResponse:
+        """List a page of users from one shard."""
+        return await self.core.list_users(request, Scope(give_up_at_s(context.time_remaining()), is_forwarded=True))
+
+    async def ExportUsers(  # type: ignore[override]  # The generated types do not allow `context.write` handlers.
+        self, request: state_pb2.ExportUsersRequest, context: Context
+    ) -> None:
+        """Stream a snapshot of one shard."""
+
+        async def send(batch: state_pb2.ExportUsersResponse) -> None:
+            # An open snapshot blocks checkpoints, so a stalled client must not hold it indefinitely.
+            try:
+                async with asyncio.timeout(CALL_TIMEOUT_S):
+                    await context.write(batch)
+            except TimeoutError:
+                raise TimedOut(f"export aborted: the client read nothing for {CALL_TIMEOUT_S:g} s") from None
+
+        scope = Scope(give_up_at_s(context.time_remaining()), is_forwarded=True)
+        await self.core.export_users(request.from_hash, scope, send)
+
+    async def ImportUsers(
+        self, request: state_pb2.ImportUsersRequest, context: Context
+    ) -> state_pb2.ImportUsersResponse:
+        """Load backup data into a shard that is being restored."""
+        scope = Scope(
+            give_up_at_s(context.time_remaining()), is_forwarded=True, size=request.ByteSize(), is_import=True
+        )
+        await self.core.import_users(request, scope)
+        return state_pb2.ImportUsersResponse()
 
     async def Execute(self, request: state_pb2.ExecuteRequest, context: Context) -> state_pb2.ExecuteResponse:
         """Many operations, each with an outcome of its own."""

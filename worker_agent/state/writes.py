@@ -30,6 +30,8 @@ from worker_agent.storage.interface import Reader, StateItem
 MUTATIONS_MAX = 1_000
 WRITE_BYTES_MAX = 8 << 20
 """Keys and values of one write: it travels to the replicas in one message of at most 16 MiB, with others."""
+DELETE_USER_KEYS_MAX = WRITE_BYTES_MAX // KEY_BYTES_MAX
+"""Deleting a user is one log record that names every key. This many (16,384) always fit."""
 KEYS_READ_MAX = 1_000
 SCAN_ITEMS_DEFAULT = 100
 SCAN_ITEMS_MAX = 1_000
@@ -123,6 +125,9 @@ def judge(request: state_pb2.WriteRequest, reader: Reader, overlay: Overlay, set
         for write in pending:
             if write.request_id == request.request_id:
                 return SameAs(write)
+    if request.delete_user:
+        # Pending writes may add keys that the applied rows do not show yet.
+        return WaitFor(tuple(pending)) if pending else _delete_user(request, reader)
     conditional = [mutation for mutation in request.mutations if mutation.HasField("expected_version")]
     if conditional:
         touching = tuple(write for write in pending if any(mutation.key in write.keys for mutation in conditional))
@@ -140,6 +145,17 @@ def judge(request: state_pb2.WriteRequest, reader: Reader, overlay: Overlay, set
         if excess := _excess(request, reader, settings):
             return Refuse(excess)
     return Accept(_effects(request).SerializeToString(), write)
+
+
+def _delete_user(request: state_pb2.WriteRequest, reader: Reader) -> Accept | Refuse:
+    keys = reader.keys(request.user, DELETE_USER_KEYS_MAX + 1)
+    if len(keys) > DELETE_USER_KEYS_MAX:
+        message = f"cannot delete a user with more than {DELETE_USER_KEYS_MAX} keys atomically; delete some keys first"
+        return Refuse(Refused(RefusalReason.PRECONDITION, message))
+    effects = [replication_pb2.Effect(key=key) for key in keys]
+    record = replication_pb2.Effects(user=request.user, effects=effects, request_id=request.request_id)
+    write = PendingWrite(request.user, request.request_id, frozenset(keys), keys_put=0, bytes_put=0)
+    return Accept(record.SerializeToString(), write)
 
 
 def _conflict(user: str, conditional: Sequence[state_pb2.Mutation], reader: Reader) -> VersionConflict | None:
@@ -230,7 +246,9 @@ def check_write(request: state_pb2.WriteRequest, settings: StateSettings) -> Non
     """Raises InvalidRequest for a write that is wrong whatever the state is."""
     check_user(request.user)
     count = len(request.mutations)
-    if not 1 <= count <= MUTATIONS_MAX:
+    if request.delete_user and count:
+        raise InvalidRequest("delete_user cannot be combined with mutations; send two writes")
+    if not request.delete_user and not 1 <= count <= MUTATIONS_MAX:
         raise InvalidRequest(f"a write has 1 to {MUTATIONS_MAX} mutations, this one has {count}")
     total = 0
     seen: set[str] = set()

@@ -109,9 +109,16 @@ class Reader(Protocol):
         """All that is asked inside is as of one moment; for a few calls, without an `await` between them."""
         ...
 
-    def users(self, after: str, limit: int) -> list[str]:
-        """Users with at least one key, in the order of their hashes, from behind `after` on (empty for the first ones),
-        at most `limit`."""
+    def snapshot(self) -> AbstractContextManager[Reader]:
+        """Open a separate reader that does not see later writes. It may be held across an `await`."""
+        ...
+
+    def users(self, after: str, limit: int, from_hash: int = 0) -> list[str]:
+        """Return up to `limit` users that have keys, in hash order: after the user `after`, else from `from_hash`."""
+        ...
+
+    def keys(self, user: str, limit: int) -> list[str]:
+        """Return up to `limit` keys of a user, without their values."""
         ...
 
     def scan(self, user: str, from_key: str, prefix: str, limit: int) -> list[StateItem]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 from worker_agent.storage.codec import from_stored, request_digest, row_digest, size_digest, to_stored, user_hash
@@ -22,6 +22,7 @@ _SCAN = (
     "SELECT key, version, value, digest FROM entries"
     " WHERE hash = ? AND user = ? AND key >= ? AND key < ? AND value IS NOT NULL ORDER BY key LIMIT ?"
 )
+_KEYS = "SELECT key FROM entries WHERE hash = ? AND user = ? AND length(value) IS NOT NULL ORDER BY key LIMIT ?"
 _SIZE = "SELECT keys, bytes, digest, proof FROM users WHERE hash = ? AND user = ?"
 _USERS = "SELECT user, keys, bytes, digest, proof FROM users WHERE (hash, user) > (?, ?) ORDER BY hash, user LIMIT ?"
 _REQUEST = "SELECT version, time_ms, digest FROM requests WHERE hash = ? AND user = ? AND request_id = ?"
@@ -47,6 +48,21 @@ class StoreReader:
         finally:
             with told(self._path):
                 self._connection.execute("COMMIT")
+
+    @contextmanager
+    def snapshot(self) -> Iterator[StoreReader]:
+        """Open a separate reader that does not see later writes. The write-ahead log grows until it is closed."""
+        with told(self._path):
+            reader = StoreReader(self._path)
+        with closing(reader), reader.moment():
+            reader.applied()  # SQLite takes the snapshot at the first read.
+            yield reader
+
+    def keys(self, user: str, limit: int) -> list[str]:
+        """Return up to `limit` keys of a user, without their values."""
+        name = user.encode()
+        with told(self._path):
+            return [key.decode() for (key,) in self._connection.execute(_KEYS, (user_hash(name), name, limit))]
 
     def get(self, user: str, keys: Sequence[str]) -> list[StateItem]:
         """The keys that exist, in the order asked."""
@@ -100,10 +116,10 @@ class StoreReader:
         if size_digest(user, keys, size_bytes, from_stored(digest)) != from_stored(proof):
             raise damaged(self._path, f"the size of user {user!r} does not match its checksum")
 
-    def users(self, after: str, limit: int) -> list[str]:
-        """Users with at least one key, in the order of their hashes, from behind `after` on, at most `limit`."""
+    def users(self, after: str, limit: int, from_hash: int = 0) -> list[str]:
+        """Return up to `limit` users that have keys, in hash order: after the user `after`, else from `from_hash`."""
         name = after.encode()
-        where = (user_hash(name), name) if after else (to_stored(0), b"")
+        where = (user_hash(name), name) if after else (to_stored(from_hash), b"")
         users: list[str] = []
         with told(self._path):
             for user, *size in self._connection.execute(_USERS, (*where, limit)).fetchall():

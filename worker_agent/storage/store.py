@@ -74,13 +74,15 @@ REQUESTS_FORGOTTEN_MAX = 1_000
 """In one call, besides as many as it added."""
 
 
-def create_store(path: Path, shard_id: int, lo: int, hi: int, settings: StoreSettings = DEFAULT_SETTINGS) -> ShardStore:
-    """Makes an empty store, complete as of sequence 0, and opens it. Raises FileExistsError, StoreFull, OSError."""
+def create_store(
+    path: Path, shard_id: int, lo: int, hi: int, settings: StoreSettings = DEFAULT_SETTINGS, *, base_sequence: int = 0
+) -> ShardStore:
+    """Create and open an empty store, complete as of `base_sequence`. Raises FileExistsError, StoreFull, OSError."""
     if path.exists():
         raise FileExistsError(f"{path} is there already; open it, or delete it first")
     new_path = beside(path, "new")
     with told(path):
-        close_made(make_database(new_path, new_meta(shard_id, lo, hi)))
+        close_made(make_database(new_path, replace(new_meta(shard_id, lo, hi), applied=base_sequence)))
         publish(new_path, path)
     return open_store(path, shard_id, lo, hi, settings)
 

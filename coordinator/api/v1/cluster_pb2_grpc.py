@@ -105,6 +105,11 @@ class ClusterServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.PlanRebalanceRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.PlanRebalanceResponse.FromString,
                 _registered_method=True)
+        self.FinishRestore = channel.unary_unary(
+                '/coordinator.api.v1.ClusterService/FinishRestore',
+                request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.FinishRestoreRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.FinishRestoreResponse.FromString,
+                _registered_method=True)
         self.ChangeSettings = channel.unary_unary(
                 '/coordinator.api.v1.ClusterService/ChangeSettings',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.ChangeSettingsRequest.SerializeToString,
@@ -244,6 +249,13 @@ class ClusterServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def FinishRestore(self, request, context):
+        """Open a shard to clients after a backup has been loaded into it. Idempotent.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ChangeSettings(self, request, context):
         """Replace the settings that operators change.
         """
@@ -365,6 +377,11 @@ def add_ClusterServiceServicer_to_server(servicer, server):
                     servicer.PlanRebalance,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.PlanRebalanceRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.PlanRebalanceResponse.SerializeToString,
+            ),
+            'FinishRestore': grpc.unary_unary_rpc_method_handler(
+                    servicer.FinishRestore,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.FinishRestoreRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.FinishRestoreResponse.SerializeToString,
             ),
             'ChangeSettings': grpc.unary_unary_rpc_method_handler(
                     servicer.ChangeSettings,
@@ -781,6 +798,33 @@ class ClusterService:
             '/coordinator.api.v1.ClusterService/PlanRebalance',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.PlanRebalanceRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.PlanRebalanceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FinishRestore(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.ClusterService/FinishRestore',
+            coordinator_dot_api_dot_v1_dot_cluster__pb2.FinishRestoreRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_cluster__pb2.FinishRestoreResponse.FromString,
             options,
             channel_credentials,
             insecure,

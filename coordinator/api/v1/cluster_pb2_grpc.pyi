@@ -65,6 +65,8 @@ class ClusterServiceStub:
     """End the quarantine of a shard."""
     PlanRebalance: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.PlanRebalanceRequest, _cluster_pb2.PlanRebalanceResponse]
     """What the planner would do now, and what it would do to the balance."""
+    FinishRestore: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.FinishRestoreRequest, _cluster_pb2.FinishRestoreResponse]
+    """Open a shard to clients after a backup has been loaded into it. Idempotent."""
     ChangeSettings: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ChangeSettingsRequest, _cluster_pb2.ChangeSettingsResponse]
     """Replace the settings that operators change."""
     ListMoves: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ListMovesRequest, _cluster_pb2.ListMovesResponse]
@@ -113,6 +115,8 @@ class ClusterServiceAsyncStub(ClusterServiceStub):
     """End the quarantine of a shard."""
     PlanRebalance: _aio.UnaryUnaryMultiCallable[_cluster_pb2.PlanRebalanceRequest, _cluster_pb2.PlanRebalanceResponse]  # type: ignore[assignment]
     """What the planner would do now, and what it would do to the balance."""
+    FinishRestore: _aio.UnaryUnaryMultiCallable[_cluster_pb2.FinishRestoreRequest, _cluster_pb2.FinishRestoreResponse]  # type: ignore[assignment]
+    """Open a shard to clients after a backup has been loaded into it. Idempotent."""
     ChangeSettings: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ChangeSettingsRequest, _cluster_pb2.ChangeSettingsResponse]  # type: ignore[assignment]
     """Replace the settings that operators change."""
     ListMoves: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ListMovesRequest, _cluster_pb2.ListMovesResponse]  # type: ignore[assignment]
@@ -242,6 +246,14 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.PlanRebalanceResponse, _abc.Awaitable[_cluster_pb2.PlanRebalanceResponse]]:
         """What the planner would do now, and what it would do to the balance."""
+
+    @_abc_1.abstractmethod
+    def FinishRestore(
+        self,
+        request: _cluster_pb2.FinishRestoreRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.FinishRestoreResponse, _abc.Awaitable[_cluster_pb2.FinishRestoreResponse]]:
+        """Open a shard to clients after a backup has been loaded into it. Idempotent."""
 
     @_abc_1.abstractmethod
     def ChangeSettings(

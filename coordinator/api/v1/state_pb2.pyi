@@ -69,12 +69,15 @@ class WriteRequest(_message.Message):
     MUTATIONS_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     IS_FORWARDED_FIELD_NUMBER: _builtins.int
+    DELETE_USER_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """The user, 1 to 512 bytes of UTF-8."""
     request_id: _builtins.str
     """Makes a retry apply once; empty for none. Unique per user for as long as results are remembered."""
     is_forwarded: _builtins.bool
     """True when another worker has passed it on already: it is not passed on again."""
+    delete_user: _builtins.bool
+    """Deletes all keys of the user atomically. `mutations` must be empty."""
     @_builtins.property
     def mutations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Mutation]:
         """The changes; a key stands there once at most."""
@@ -86,10 +89,11 @@ class WriteRequest(_message.Message):
         mutations: _abc.Iterable[Global___Mutation] | None = ...,
         request_id: _builtins.str = ...,
         is_forwarded: _builtins.bool = ...,
+        delete_user: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_forwarded", b"is_forwarded", "mutations", b"mutations", "request_id", b"request_id", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete_user", b"delete_user", "is_forwarded", b"is_forwarded", "mutations", b"mutations", "request_id", b"request_id", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -630,3 +634,196 @@ class PipelineResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PipelineResponse: _TypeAlias = PipelineResponse  # noqa: Y015
+
+@_typing.final
+class ListUsersRequest(_message.Message):
+    """Requests a page of users, ordered by key hash and then by name. An empty request starts the listing."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FROM_HASH_FIELD_NUMBER: _builtins.int
+    AFTER_USER_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    from_hash: _builtins.int
+    """Lowest key hash to list. It selects the shard."""
+    after_user: _builtins.str
+    """If set, the page starts after this user."""
+    limit: _builtins.int
+    """Maximum number of users, up to 1,000; 0 means 1,000."""
+    def __init__(
+        self,
+        *,
+        from_hash: _builtins.int = ...,
+        after_user: _builtins.str = ...,
+        limit: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_user", b"after_user", "from_hash", b"from_hash", "limit", b"limit"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListUsersRequest: _TypeAlias = ListUsersRequest  # noqa: Y015
+
+@_typing.final
+class ListUsersResponse(_message.Message):
+    """A page of users. It can be empty even if more pages follow."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USERS_FIELD_NUMBER: _builtins.int
+    NEXT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def users(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Users that have at least one key."""
+
+    @_builtins.property
+    def next(self) -> Global___ListUsersRequest:
+        """The request for the next page; not set after the last page."""
+
+    def __init__(
+        self,
+        *,
+        users: _abc.Iterable[_builtins.str] | None = ...,
+        next: Global___ListUsersRequest | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["next", b"next"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next", b"next", "users", b"users"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListUsersResponse: _TypeAlias = ListUsersResponse  # noqa: Y015
+
+@_typing.final
+class UserItems(_message.Message):
+    """Keys of one user. A large user spans several consecutive messages."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USER_FIELD_NUMBER: _builtins.int
+    ITEMS_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
+    """The user."""
+    @_builtins.property
+    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___Item]:
+        """Items in key order."""
+
+    def __init__(
+        self,
+        *,
+        user: _builtins.str = ...,
+        items: _abc.Iterable[Global___Item] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["items", b"items", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UserItems: _TypeAlias = UserItems  # noqa: Y015
+
+@_typing.final
+class ExportUsersRequest(_message.Message):
+    """Requests all users from a key hash to the end of the shard that contains it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FROM_HASH_FIELD_NUMBER: _builtins.int
+    from_hash: _builtins.int
+    """Lowest key hash to export."""
+    def __init__(
+        self,
+        *,
+        from_hash: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_hash", b"from_hash"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ExportUsersRequest: _TypeAlias = ExportUsersRequest  # noqa: Y015
+
+@_typing.final
+class ExportUsersResponse(_message.Message):
+    """One batch of an export."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USERS_FIELD_NUMBER: _builtins.int
+    THROUGH_HASH_FIELD_NUMBER: _builtins.int
+    through_hash: _builtins.int
+    """Set only in the last batch: the highest key hash that the export covers."""
+    @_builtins.property
+    def users(self) -> _containers.RepeatedCompositeFieldContainer[Global___UserItems]:
+        """Users ordered by key hash."""
+
+    def __init__(
+        self,
+        *,
+        users: _abc.Iterable[Global___UserItems] | None = ...,
+        through_hash: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_through_hash", b"_through_hash", "through_hash", b"through_hash"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_through_hash", b"_through_hash", "through_hash", b"through_hash", "users", b"users"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__through_hash: _TypeAlias = _typing.Literal["through_hash"]  # noqa: Y015
+    _WhichOneofArgType__through_hash: _TypeAlias = _typing.Literal["_through_hash", b"_through_hash"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__through_hash) -> _WhichOneofReturnType__through_hash | None: ...
+
+Global___ExportUsersResponse: _TypeAlias = ExportUsersResponse  # noqa: Y015
+
+@_typing.final
+class ImportUsersRequest(_message.Message):
+    """One batch of backup data for one shard."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_ID_FIELD_NUMBER: _builtins.int
+    FROM_HASH_FIELD_NUMBER: _builtins.int
+    BACKUP_ID_FIELD_NUMBER: _builtins.int
+    USERS_FIELD_NUMBER: _builtins.int
+    shard_id: _builtins.int
+    """The shard."""
+    from_hash: _builtins.int
+    """First key hash of the shard."""
+    backup_id: _builtins.str
+    """Must match the shard's `restoring_from`."""
+    @_builtins.property
+    def users(self) -> _containers.RepeatedCompositeFieldContainer[Global___UserItems]:
+        """The data. Items get new versions."""
+
+    def __init__(
+        self,
+        *,
+        shard_id: _builtins.int = ...,
+        from_hash: _builtins.int = ...,
+        backup_id: _builtins.str = ...,
+        users: _abc.Iterable[Global___UserItems] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_id", b"backup_id", "from_hash", b"from_hash", "shard_id", b"shard_id", "users", b"users"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImportUsersRequest: _TypeAlias = ImportUsersRequest  # noqa: Y015
+
+@_typing.final
+class ImportUsersResponse(_message.Message):
+    """The batch is committed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImportUsersResponse: _TypeAlias = ImportUsersResponse  # noqa: Y015

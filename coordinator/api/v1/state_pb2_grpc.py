@@ -66,6 +66,21 @@ class StateServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_state__pb2.PipelineRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_state__pb2.PipelineResponse.FromString,
                 _registered_method=True)
+        self.ListUsers = channel.unary_unary(
+                '/coordinator.api.v1.StateService/ListUsers',
+                request_serializer=coordinator_dot_api_dot_v1_dot_state__pb2.ListUsersRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_state__pb2.ListUsersResponse.FromString,
+                _registered_method=True)
+        self.ExportUsers = channel.unary_stream(
+                '/coordinator.api.v1.StateService/ExportUsers',
+                request_serializer=coordinator_dot_api_dot_v1_dot_state__pb2.ExportUsersRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_state__pb2.ExportUsersResponse.FromString,
+                _registered_method=True)
+        self.ImportUsers = channel.unary_unary(
+                '/coordinator.api.v1.StateService/ImportUsers',
+                request_serializer=coordinator_dot_api_dot_v1_dot_state__pb2.ImportUsersRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_state__pb2.ImportUsersResponse.FromString,
+                _registered_method=True)
 
 
 class StateServiceServicer:
@@ -117,6 +132,27 @@ class StateServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListUsers(self, request, context):
+        """Lists a page of users from one shard. Only the primary answers; the call is not forwarded.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ExportUsers(self, request, context):
+        """Streams a snapshot of one shard for a backup. Only the primary answers; the call is not forwarded.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ImportUsers(self, request, context):
+        """Loads backup data into a shard that is being restored. Idempotent. Only the primary answers; the call is not forwarded.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_StateServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -149,6 +185,21 @@ def add_StateServiceServicer_to_server(servicer, server):
                     servicer.Pipeline,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_state__pb2.PipelineRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_state__pb2.PipelineResponse.SerializeToString,
+            ),
+            'ListUsers': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListUsers,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_state__pb2.ListUsersRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_state__pb2.ListUsersResponse.SerializeToString,
+            ),
+            'ExportUsers': grpc.unary_stream_rpc_method_handler(
+                    servicer.ExportUsers,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_state__pb2.ExportUsersRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_state__pb2.ExportUsersResponse.SerializeToString,
+            ),
+            'ImportUsers': grpc.unary_unary_rpc_method_handler(
+                    servicer.ImportUsers,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_state__pb2.ImportUsersRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_state__pb2.ImportUsersResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -315,6 +366,87 @@ class StateService:
             '/coordinator.api.v1.StateService/Pipeline',
             coordinator_dot_api_dot_v1_dot_state__pb2.PipelineRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_state__pb2.PipelineResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListUsers(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.StateService/ListUsers',
+            coordinator_dot_api_dot_v1_dot_state__pb2.ListUsersRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_state__pb2.ListUsersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ExportUsers(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/coordinator.api.v1.StateService/ExportUsers',
+            coordinator_dot_api_dot_v1_dot_state__pb2.ExportUsersRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_state__pb2.ExportUsersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ImportUsers(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.StateService/ImportUsers',
+            coordinator_dot_api_dot_v1_dot_state__pb2.ImportUsersRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_state__pb2.ImportUsersResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -50,6 +50,12 @@ class StateServiceStub:
     order. The first answer is empty: from then on operations are taken. A stream that breaks leaves open what became of
     those that were not answered.
     """
+    ListUsers: _grpc.UnaryUnaryMultiCallable[_state_pb2.ListUsersRequest, _state_pb2.ListUsersResponse]
+    """Lists a page of users from one shard. Only the primary answers; the call is not forwarded."""
+    ExportUsers: _grpc.UnaryStreamMultiCallable[_state_pb2.ExportUsersRequest, _state_pb2.ExportUsersResponse]
+    """Streams a snapshot of one shard for a backup. Only the primary answers; the call is not forwarded."""
+    ImportUsers: _grpc.UnaryUnaryMultiCallable[_state_pb2.ImportUsersRequest, _state_pb2.ImportUsersResponse]
+    """Loads backup data into a shard that is being restored. Idempotent. Only the primary answers; the call is not forwarded."""
 
 @_typing.type_check_only
 class StateServiceAsyncStub(StateServiceStub):
@@ -73,6 +79,12 @@ class StateServiceAsyncStub(StateServiceStub):
     order. The first answer is empty: from then on operations are taken. A stream that breaks leaves open what became of
     those that were not answered.
     """
+    ListUsers: _aio.UnaryUnaryMultiCallable[_state_pb2.ListUsersRequest, _state_pb2.ListUsersResponse]  # type: ignore[assignment]
+    """Lists a page of users from one shard. Only the primary answers; the call is not forwarded."""
+    ExportUsers: _aio.UnaryStreamMultiCallable[_state_pb2.ExportUsersRequest, _state_pb2.ExportUsersResponse]  # type: ignore[assignment]
+    """Streams a snapshot of one shard for a backup. Only the primary answers; the call is not forwarded."""
+    ImportUsers: _aio.UnaryUnaryMultiCallable[_state_pb2.ImportUsersRequest, _state_pb2.ImportUsersResponse]  # type: ignore[assignment]
+    """Loads backup data into a shard that is being restored. Idempotent. Only the primary answers; the call is not forwarded."""
 
 class StateServiceServicer(metaclass=_abc_1.ABCMeta):
     """Served by every worker, for the shards that it is primary of; what belongs elsewhere it passes on, or refuses with the place
@@ -129,5 +141,29 @@ class StateServiceServicer(metaclass=_abc_1.ABCMeta):
         order. The first answer is empty: from then on operations are taken. A stream that breaks leaves open what became of
         those that were not answered.
         """
+
+    @_abc_1.abstractmethod
+    def ListUsers(
+        self,
+        request: _state_pb2.ListUsersRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_state_pb2.ListUsersResponse, _abc.Awaitable[_state_pb2.ListUsersResponse]]:
+        """Lists a page of users from one shard. Only the primary answers; the call is not forwarded."""
+
+    @_abc_1.abstractmethod
+    def ExportUsers(
+        self,
+        request: _state_pb2.ExportUsersRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_state_pb2.ExportUsersResponse], _abc.AsyncIterator[_state_pb2.ExportUsersResponse]]:
+        """Streams a snapshot of one shard for a backup. Only the primary answers; the call is not forwarded."""
+
+    @_abc_1.abstractmethod
+    def ImportUsers(
+        self,
+        request: _state_pb2.ImportUsersRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_state_pb2.ImportUsersResponse, _abc.Awaitable[_state_pb2.ImportUsersResponse]]:
+        """Loads backup data into a shard that is being restored. Idempotent. Only the primary answers; the call is not forwarded."""
 
 def add_StateServiceServicer_to_server(servicer: StateServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -427,6 +427,8 @@ class Shard(_message.Message):
     MOVED_UNIX_MS_FIELD_NUMBER: _builtins.int
     FORMED_FIELD_NUMBER: _builtins.int
     PARENTS_FIELD_NUMBER: _builtins.int
+    RESTORING_FROM_FIELD_NUMBER: _builtins.int
+    BASE_SEQUENCE_FIELD_NUMBER: _builtins.int
     LOST_PRIMARIES_FIELD_NUMBER: _builtins.int
     QUARANTINE_FIELD_NUMBER: _builtins.int
     id: _builtins.int
@@ -447,6 +449,10 @@ class Shard(_message.Message):
     """True once every first replica has said that its store is made; nothing is served before, and a store that is missing
     afterwards is a loss.
     """
+    restoring_from: _builtins.str
+    """ID of the backup that is being loaded into the shard. While it is set, the shard refuses ordinary reads and writes."""
+    base_sequence: _builtins.int
+    """Sequence number at which the shard's first stores start. Every value version in the shard is higher."""
     quarantine: _builtins.str
     """Why the shard is quarantined: it is neither moved nor given to further workers. Empty when it is not."""
     @_builtins.property
@@ -484,12 +490,14 @@ class Shard(_message.Message):
         moved_unix_ms: _builtins.int = ...,
         formed: _builtins.bool = ...,
         parents: _abc.Iterable[_builtins.int] | None = ...,
+        restoring_from: _builtins.str = ...,
+        base_sequence: _builtins.int = ...,
         lost_primaries: _abc.Iterable[Global___LostPrimary] | None = ...,
         quarantine: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "epoch", b"epoch", "formed", b"formed", "generation", b"generation", "hi", b"hi", "id", b"id", "in_sync", b"in_sync", "joining", b"joining", "lo", b"lo", "lost_primaries", b"lost_primaries", "moved_unix_ms", b"moved_unix_ms", "parents", b"parents", "primary", b"primary", "quarantine", b"quarantine"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "base_sequence", b"base_sequence", "epoch", b"epoch", "formed", b"formed", "generation", b"generation", "hi", b"hi", "id", b"id", "in_sync", b"in_sync", "joining", b"joining", "lo", b"lo", "lost_primaries", b"lost_primaries", "moved_unix_ms", b"moved_unix_ms", "parents", b"parents", "primary", b"primary", "quarantine", b"quarantine", "restoring_from", b"restoring_from"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

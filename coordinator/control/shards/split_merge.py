@@ -178,6 +178,7 @@ class ReshapeControl:
             and node.is_serving
             and is_whole
             and shard.may_change
+            and not shard.restoring_from
             and not shard.parents
             and shard.id not in self._state.move_of_shard
             and now >= self._rests.get(shard.id, (now, 0.0))[0]

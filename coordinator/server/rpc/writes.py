@@ -103,6 +103,13 @@ class ClusterWrites:
         lower_shard_id, upper_shard_id = await self._created(applied, context)
         return cluster_pb2.SplitShardResponse(lower_shard_id=lower_shard_id, upper_shard_id=upper_shard_id)
 
+    async def FinishRestore(
+        self, request: cluster_pb2.FinishRestoreRequest, context: Call
+    ) -> cluster_pb2.FinishRestoreResponse:
+        finish = command_pb2.FinishRestore(shard_id=request.shard_id, backup_id=request.backup_id)
+        await self._master.submit(command_pb2.Command(finish_restore=finish), "", context)
+        return cluster_pb2.FinishRestoreResponse()
+
     async def MergeShards(
         self, request: cluster_pb2.MergeShardsRequest, context: Call
     ) -> cluster_pb2.MergeShardsResponse:

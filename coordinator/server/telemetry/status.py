@@ -73,7 +73,9 @@ def fill_status(response: cluster_pb2.GetStatusResponse, state: State, around: S
         response.nodes_by_state[node.state.name.lower()] += 1
     response.shards = len(shards)
     response.shards_short_of_replicas = sum(is_short(shard, state) for shard in shards)
-    response.shards_unavailable = sum(is_unavailable(shard, state) or not shard.is_formed for shard in shards)
+    response.shards_unavailable = sum(
+        is_unavailable(shard, state) or not shard.is_formed or bool(shard.restoring_from) for shard in shards
+    )
     response.moves = len(state.moves)
     response.jobs = len(state.jobs)
     response.jobs_without_owner = sum(not job.owner for job in state.jobs.values())
@@ -91,6 +93,7 @@ def problems(state: State, around: Surroundings) -> list[str]:
         *_file_problems(around.masters),
         *_lost_problems(around.lost_copies),
         *_damage_problems(around.damaged_copies),
+        *_restore_problems(state),
         *_shard_problems(state),
         *_node_problems(state, around),
         *_job_problems(state, around.now_ms),
@@ -180,6 +183,17 @@ def _damage_problems(damaged_copies: Sequence[DamagedCopy]) -> list[str]:
     if len(damaged_copies) > NAMES_SHOWN:
         found.append(f"the last copies of {len(damaged_copies) - NAMES_SHOWN} more shards are damaged")
     return found
+
+
+def _restore_problems(state: State) -> list[str]:
+    by_backup: dict[str, list[Shard]] = {}
+    for shard in sorted((one for one in state.shards.values() if one.restoring_from), key=lambda one: one.id):
+        by_backup.setdefault(shard.restoring_from, []).append(shard)
+    return [
+        f"{_count(shards, 'shard')} unavailable until backup {backup_id} is loaded: {_ids(shards)}; "
+        "start or resume the load with `clusterctl restore FILE --load`"
+        for backup_id, shards in by_backup.items()
+    ]
 
 
 def _shard_problems(state: State) -> list[str]:

@@ -184,12 +184,14 @@ def test_the_whole_table() -> None:
     changes = {"DrainNode", "UndrainNode", "RemoveNode", "SetNodeWeight", "SplitShard", "MergeShards"}
     changes |= {"ReleaseShard"}
     changes |= {"ChangeSettings", "AbortMove", "ApplyJobs", "DeleteJob", "SetJobPaused", "TransferLeadership", "Backup"}
-    changes |= {"ReplaceMaster", "CancelLaunches"}
+    changes |= {"ReplaceMaster", "CancelLaunches", "FinishRestore"}
     for method in authorization.ALLOWED:
         name = method.rsplit("/", 1)[1]
         for role in Role:
             if name == "Open":
                 expected = role is Role.WORKER
+            elif name in ("ExportUsers", "ImportUsers"):
+                expected = role is Role.OPERATOR
             elif "StateService" in method:
                 is_content = name != "DescribeUser"
                 expected = role is not Role.MASTER and (role is not Role.READER or not is_content)
