@@ -1,4 +1,4 @@
-"""clusterctl config: whether a configuration can be used."""
+"""clusterctl config: validate a configuration file."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from coordinator.model.errors import ConfigError
 
 
 def summary(path: Path, config: ClusterConfig) -> str:
-    """What a good configuration says, in a few words."""
+    """Summarize a valid configuration in one line."""
     masters = ", ".join(f"{master.id} at {master.grpc_address}" for master in config.masters)
     return (
-        f"{path}: good; cluster {config.name!r}, masters {masters or 'none'}, "
+        f"{path}: valid; cluster {config.name!r}, masters {masters or 'none'}, "
         f"{config.placement.shards} shards with {config.placement.replicas} replicas, "
         f"{len(config.cron.jobs)} cron jobs, {config.discovery.backend} discovery"
     )
@@ -32,9 +32,10 @@ def config() -> None:
 @click.argument("file", type=click.Path(path_type=Path))
 @pass_session
 def check(session: Session, file: Path) -> int:
-    """Check a cluster.toml: unknown names, wrong types, values that contradict each other.
+    """Check a cluster.toml for unknown keys, invalid values and conflicting options.
 
-    Says for each fault the line, the value, and what would be right. Asks no cluster.
+    Applies CLUSTER__SECTION__KEY environment overrides and reports every error with its line or variable. Does not
+    contact the cluster.
 
     \b
     Example:
@@ -52,5 +53,5 @@ def check(session: Session, file: Path) -> int:
             return paragraph(summary(file, found))
         return "\n".join(f"error: {problem}" for problem in problems)
 
-    session.show({"file": str(file), "good": found is not None, "problems": list(problems)}, text)
+    session.show({"file": str(file), "valid": found is not None, "problems": list(problems)}, text)
     return 0 if found is not None else 1

@@ -1,0 +1,1 @@
+"""Load, validate and write cluster.toml. `settings` declares the options; `loader` is the entry point."""

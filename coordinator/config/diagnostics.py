@@ -1,96 +1,68 @@
-"""What is wrong with a configuration, gathered so that a person sees all of it at once, each fault with its line."""
+"""Collect configuration errors so that all are reported at once, each with its source location."""
 
-from __future__ import annotations
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any
 
-import json
-import math
-from collections.abc import Mapping
-
-from coordinator.config.toml_lines import Path
-
-SHOWN_CHARACTERS_MAX = 60
-SECRETS: frozenset[Path] = frozenset({("discovery", "consul", "token")})
-"""Values that never appear in a message."""
+from coordinator.config.toml import KeyPath, format_key, format_value, key_lines
+from coordinator.model.errors import ConfigError
 
 
-def dotted(path: Path) -> str:
-    """A path as people write it: `cron.jobs[3].schedule`."""
-    text = ""
-    for name in path:
-        if isinstance(name, int):
-            text += f"[{name}]"
-            continue
-        is_bare = name != "" and all(character.isalnum() or character in "_-" for character in name)
-        text += ("." if text else "") + (name if is_bare and name.isascii() else json.dumps(name, ensure_ascii=False))
-    return text
+@dataclass
+class Report:
+    """The values read from one document and the errors found in them."""
 
+    source: str = ""
+    """File name; empty for settings built in code."""
+    text: str = field(default="", repr=False)
+    """TOML text, for line numbers; empty for other formats."""
+    variables: dict[KeyPath, str] = field(default_factory=dict)
+    """Name of the environment variable that set each overridden key."""
+    values: dict[KeyPath, Any] = field(default_factory=dict, repr=False)
+    """Values that messages may show. Invariant: contains no secret option."""
+    _errors: dict[KeyPath, tuple[int, str]] = field(default_factory=dict)
 
-def show(value: object) -> str:
-    """A value as it stands in TOML, shortened."""
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    if isinstance(value, float) and math.isfinite(value):
-        text = f"{value:.10g}"
-        return text if any(mark in text for mark in ".e") else text + ".0"
-    if isinstance(value, str):
-        text = json.dumps(value, ensure_ascii=False)
-    elif isinstance(value, list | tuple):
-        text = "[" + ", ".join(show(element) for element in value) + "]"
-    elif isinstance(value, dict):
-        text = "{" + ", ".join(f"{name} = {show(element)}" for name, element in value.items()) + "}"
-    else:
-        text = str(value)
-    return text if len(text) <= SHOWN_CHARACTERS_MAX else text[: SHOWN_CHARACTERS_MAX - 4] + " ..."
+    @cached_property
+    def _lines(self) -> dict[KeyPath, int]:
+        return key_lines(self.text)
 
+    def is_valid(self, *paths: KeyPath) -> bool:
+        """Return whether the paths and their parent tables are free of errors so far."""
+        return not any(path[: depth + 1] in self._errors for path in paths for depth in range(len(path)))
 
-def number(value: float) -> str:
-    """A number for a sentence, without the dust of binary fractions: 0.1, not 0.09999999999999999."""
-    return f"{value:.10g}"
+    def reject(self, path: KeyPath, message: str, *related: KeyPath) -> None:
+        """Record the error `key = value MESSAGE`.
 
+        Does nothing if `path` or a `related` option already has an error, so one mistake yields one message.
+        """
+        if not self.is_valid(path, *related):
+            return
+        candidates = (path, *related, *(path[:depth] for depth in reversed(range(len(path)))))
+        origin = next((key for key in candidates if key in self.variables or key in self._lines), ())
+        line = self._lines.get(origin, 1)
+        location = self.variables.get(origin) or (f"{self.source}:{line}" if self.text else self.source)
+        message = f"{self._assignment(path)} {message}".replace("\n", " ")
+        self._errors[path] = line, f"{location}: {message}" if location else message
 
-def or_list(names: list[str]) -> str:
-    """`"a", "b" or "c"`."""
-    quoted = [f'"{name}"' for name in names]
-    return quoted[0] if len(quoted) == 1 else f"{', '.join(quoted[:-1])} or {quoted[-1]}"
+    def describe(self, path: KeyPath) -> str:
+        """Return `key = value (origin)`, to name the other option in a conflict."""
+        if path in self.variables:
+            return f"{self._assignment(path)} (from {self.variables[path]})"
+        return self._assignment(path) + (f" (line {self._lines[path]})" if path in self._lines else "")
 
-
-class Findings:
-    """The faults found so far. `source` and `lines` are empty for a configuration that was built in code."""
-
-    def __init__(self, source: str = "", lines: Mapping[Path, int] | None = None) -> None:
-        self._source = source
-        self._lines = lines if lines is not None else {}
-        self._refused: set[Path] = set()
-        self._problems: list[tuple[int, str]] = []
-
-    def refuse(self, path: Path, message: str, *also: Path) -> None:
-        """Notes a fault of `path`. Where the file does not hold that key, the line is that of the first of `also`."""
-        self._refused.add(path)
-        line = next((self._lines[place] for place in (path, *also) if place in self._lines), 0)
-        ancestor = path
-        while not line and ancestor:
-            ancestor = ancestor[:-1]
-            line = self._lines.get(ancestor, 0)
-        where = f"{self._source}:{line or 1}: " if self._source else ""
-        self._problems.append((line, where + message.replace("\n", " ")))
-
-    def is_sound(self, *paths: Path) -> bool:
-        """True when none of the paths, nor what holds them, was refused: only then may they be compared."""
-        if not self._refused:
-            return True
-        return not any(path[:length] in self._refused for path in paths for length in range(1, len(path) + 1))
-
-    def named(self, path: Path, value: object) -> str:
-        """`key = value`, the value hidden where it is a secret, with a remark where the file does not say it."""
-        is_secret = path in SECRETS or "environment" in path
-        text = f"{dotted(path)} = {'(hidden)' if is_secret else show(value)}"
-        return text if path in self._lines or not self._source else f"{text} (the default)"
-
-    def named_at(self, path: Path, value: object) -> str:
-        """`key = value (line 10)`: for the other value of a conflict."""
-        text = self.named(path, value)
-        return f"{text} (line {self._lines[path]})" if path in self._lines else text
+    def _assignment(self, path: KeyPath) -> str:
+        if path not in self.values:
+            return format_key(path)
+        value = format_value(self.values[path])
+        value = value if len(value) <= 60 else f"{value[:56]} ..."
+        is_default = self.text and path not in self._lines and path not in self.variables
+        return f"{format_key(path)} = {value}" + (" (the default)" if is_default else "")
 
     def problems(self) -> list[str]:
-        """All faults in the order of their lines, one line of text each."""
-        return [text for _, text in sorted(self._problems, key=lambda problem: problem[0])]
+        """Return one message per error, in line order."""
+        return [message for _, message in sorted(self._errors.values(), key=lambda error: error[0])]
+
+    def raise_if_invalid(self) -> None:
+        """Raise ConfigError if any error was recorded."""
+        if self._errors:
+            raise ConfigError(self.problems())

@@ -1,60 +1,31 @@
-"""cluster.toml: from the file to typed, checked settings, and back.
+"""Load and render the cluster configuration.
 
-`load` gathers every fault and reports each in one line: file, line, key, value, and what would be right. What the
-file may hold follows from the classes in config.py; what the values may be is in configuration/limits.py and rules.py.
+Environment variables take precedence over the file, and the file over the defaults. A `ConfigError` lists every error
+with its location, key, value and remedy.
 """
-
-from __future__ import annotations
 
 import dataclasses
 import hashlib
-import os
 import pathlib
 import re
 import tomllib
 
-from coordinator.config.addresses import check_address, is_loopback
-from coordinator.config.diagnostics import Findings
-from coordinator.config.fields import check_id
-from coordinator.config.job_rules import check_job_spec
-from coordinator.config.parse import parse_cluster
-from coordinator.config.render import changed_options, describe_defaults, render_cluster
-from coordinator.config.rules import check_cluster
-from coordinator.config.settings import (
-    ClusterConfig,
-    ConsulSettings,
-    LoggingSettings,
-    MasterSettings,
-    WorkerSettings,
-)
-from coordinator.config.toml_lines import key_lines
+from coordinator.config.diagnostics import Report
+from coordinator.config.environment import apply_overrides, override_values
+from coordinator.config.reader import Reader
+from coordinator.config.rules import check_daemons
+from coordinator.config.schema import Table, format_table, list_options, to_table
+from coordinator.config.settings import ClusterConfig, ConsulSettings, LoggingSettings, MasterSettings, WorkerSettings
 from coordinator.model.errors import ConfigError
+from coordinator.model.options import check_id
 
-__all__ = [
-    "changed_options",
-    "check_address",
-    "check_id",
-    "check_job_spec",
-    "describe_defaults",
-    "is_loopback",
-    "load",
-    "master_settings",
-    "parse",
-    "render",
-    "shared_digest",
-    "validate",
-    "worker_settings",
-]
-
-TOKEN_VARIABLE = "CONSUL_HTTP_TOKEN"
+# The plain options of ClusterConfig are in [cluster]; each of its other fields is a section.
+_CLUSTER_OPTIONS = [option for option in list_options(ClusterConfig) if not option.table_class]
+_SECTIONS = [option for option in list_options(ClusterConfig) if option.table_class]
 
 
 def load(path: pathlib.Path) -> ClusterConfig:
-    """The settings of a file. Raises ConfigError with one line per fault.
-
-    A relative `data_directory` or `security.directory` is taken from the file's folder. The environment's
-    CONSUL_HTTP_TOKEN comes before the file's token, as it does for Consul's own tools.
-    """
+    """Read a file, apply environment overrides and resolve directories relative to the file. Raises ConfigError."""
     try:
         content = path.read_bytes()
     except FileNotFoundError:
@@ -62,66 +33,65 @@ def load(path: pathlib.Path) -> ClusterConfig:
     except OSError as error:
         raise ConfigError([f"{path}: cannot be read: {error.strerror}"]) from None
     try:
-        # An editor of Windows may have put a byte order mark in front.
+        # Some Windows editors write a byte order mark.
         text = content.decode("utf-8-sig")
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
         byte = content[error.start]
         raise ConfigError([f"{path}:{line}: is not UTF-8: found the byte {byte:#04x}; save it as UTF-8"]) from None
-    config = parse(text, str(path))
-    consul = config.discovery.consul
-    token = os.environ.get(TOKEN_VARIABLE)
-    if token:
-        consul = dataclasses.replace(consul, token=token)
-    folder = path.parent.resolve()
+    config = parse(text, str(path), use_environment=True)
+    parent = path.parent.resolve()
     return dataclasses.replace(
         config,
-        data_directory=str(folder / config.data_directory),
-        security=dataclasses.replace(config.security, directory=str(folder / config.security.directory)),
-        discovery=dataclasses.replace(config.discovery, consul=consul),
+        data_directory=str(parent / config.data_directory),
+        security=dataclasses.replace(config.security, directory=str(parent / config.security.directory)),
     )
 
 
-def parse(text: str, source: str) -> ClusterConfig:
-    """The settings of a text; `source` names it in messages. Raises ConfigError with one line per fault."""
+def parse(text: str, source: str, *, use_environment: bool = False) -> ClusterConfig:
+    """Parse TOML text. `source` is the file name to use in errors. Raises ConfigError."""
     try:
         document = tomllib.loads(text)
     except (ValueError, RecursionError) as error:
-        # Beside TOMLDecodeError: a number of thousands of digits, or brackets nested thousands deep.
+        # Huge numbers and deeply nested arrays do not raise TOMLDecodeError.
         raise ConfigError([_syntax_problem(text, source, error)]) from None
-    findings = Findings(source, key_lines(text))
-    config = parse_cluster(findings, document)
-    check_cluster(findings, config)
-    if problems := findings.problems():
-        raise ConfigError(problems)
-    return config
+    report = Report(source, text + "\n")
+    if use_environment:
+        apply_overrides(document, report)
+    return _read(document, report)
 
 
 def validate(config: ClusterConfig) -> None:
-    """Holds a configuration that was built in code to the rules of one from a file. Raises ConfigError."""
-    findings = Findings()
-    check_cluster(findings, config)
-    if problems := findings.problems():
-        raise ConfigError(problems)
+    """Check a configuration built in code against the same rules as a file. Raises ConfigError."""
+    _read(_to_document(config), Report())
 
 
 def render(config: ClusterConfig, *, complete: bool = False) -> str:
-    """The text of a file that `load` reads as this configuration: what differs from the defaults, or every option.
+    """Return `config` as TOML, without default values unless `complete`. Secrets from the environment are omitted."""
+    return "\n".join(format_table(_to_document(config, complete))).lstrip() + "\n"
 
-    A token that the environment gave is left out: whoever may read it finds it there.
-    """
-    consul = config.discovery.consul
-    if consul.token and consul.token == os.environ.get(TOKEN_VARIABLE):
-        discovery = dataclasses.replace(config.discovery, consul=dataclasses.replace(consul, token=""))
-        config = dataclasses.replace(config, discovery=discovery)
-    return render_cluster(config, complete=complete)
+
+def _read(document: Table, report: Report) -> ClusterConfig:
+    reader = Reader(report)
+    values = reader.read_options(_CLUSTER_OPTIONS, document.get("cluster", {}), ("cluster",))
+    config = ClusterConfig(**values, **reader.read_options(_SECTIONS, document, (), extra_keys=["cluster"]))
+    reader.compare_options()
+    check_daemons(config, report)
+    report.raise_if_invalid()
+    return config
+
+
+def _to_document(config: ClusterConfig, complete: bool = False) -> Table:
+    table = to_table(config, complete=complete, omit_secrets=override_values())
+    cluster = {option.key: table.pop(option.key, option.default) for option in _CLUSTER_OPTIONS}
+    return {"cluster": cluster, **table}
 
 
 def shared_digest(config: ClusterConfig) -> str:
-    """Digest of what all masters must have alike, the cron jobs among it; two files that mean the same have the same.
+    """Hash the settings that all masters must agree on, including cron jobs.
 
-    Left out is what each process may choose, what only workers read, and the masters' addresses: where one has moved to
-    the others know from the log, and files follow when it suits people.
+    Per-process and worker settings are excluded. So are the masters' addresses: the Raft log is authoritative for
+    those, and files may be updated later.
     """
     shared = dataclasses.replace(
         config,
@@ -134,24 +104,24 @@ def shared_digest(config: ClusterConfig) -> str:
         worker=WorkerSettings(),
         workers=(),
     )
-    return hashlib.sha256(render_cluster(shared).encode()).hexdigest()[:16]
+    return hashlib.sha256(repr(to_table(shared)).encode()).hexdigest()[:16]
 
 
 def worker_settings(config: ClusterConfig, worker_id: str) -> WorkerSettings:
-    """The settings of one worker: its own, or the defaults of [worker]. Raises ConfigError for an id that cannot be."""
+    """Return a worker's settings, or the [worker] defaults if it is unlisted. Raises ConfigError for a bad id."""
     for worker in config.workers:
         if worker.id == worker_id:
             return worker
     if advice := check_id(worker_id):
-        raise ConfigError([f"{worker_id!r} cannot be a worker's id; {advice}"])
+        raise ConfigError([f"{worker_id!r} is not a valid worker id; {advice}"])
     ids = [master.id for master in config.masters] + [worker.id for worker in config.workers]
     if taken := [other for other in ids if other.casefold() == worker_id.casefold()]:
-        raise ConfigError([f"the id {worker_id} is taken by {taken[0]} of the configuration; use another"])
+        raise ConfigError([f"the id {worker_id} is taken by {taken[0]} in the configuration; use another"])
     return dataclasses.replace(config.worker, id=worker_id)
 
 
 def master_settings(config: ClusterConfig, master_id: str) -> MasterSettings:
-    """The settings of one master. Raises ConfigError for an id that the table does not have."""
+    """Return a master's settings. Raises ConfigError for an unknown id."""
     for master in config.masters:
         if master.id == master_id:
             return master
@@ -160,7 +130,7 @@ def master_settings(config: ClusterConfig, master_id: str) -> MasterSettings:
 
 
 def _syntax_problem(text: str, source: str, error: Exception) -> str:
-    """One line for a text that is not TOML."""
+    """Format a TOML syntax error as `file:line: reason`."""
     message = str(error)
     place = re.search(r"\s*\(at (?:line (\d+), column (\d+)|end of document)\)", message)
     line = int(place[1]) if place and place[1] else max(1, len(text.splitlines()))

@@ -1,254 +1,291 @@
-"""Settings: what the cluster must agree on, and what one process may choose, as separate types.
+"""The options of cluster.toml. See `coordinator.model.options` for how to declare one.
 
-`ClusterConfig` is what `config_file.load` makes of cluster.toml. Every field has its default here and nowhere else; the
-reference cluster.toml states the same values, and a test compares the two. Durations are seconds (`_s`), sizes bytes.
+A feature declares its section in its own `settings.py` and adds one field to `ClusterConfig`. Parsing, validation and
+environment overrides follow from that field. Run `python -m tools.dev.generate` to update cluster.toml.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
+from typing import Annotated, Literal
 
-from coordinator.cron.model import CronJobSpec
+from coordinator.config.addresses import check_address
+from coordinator.config.diagnostics import Report
+from coordinator.config.toml import KeyPath
+from coordinator.cron.settings import CronSettings
+from coordinator.model.options import (
+    DAY_S,
+    DIRECTORY,
+    IMPORT_PATH,
+    NAME,
+    OPTIONAL_NAME,
+    Check,
+    Compare,
+    Inherits,
+    Range,
+    StringMap,
+    TableName,
+    matches,
+)
+
+ADDRESS = Check(check_address)
+WORKER_ADDRESS = Check(lambda address: check_address(address, port_min=0))
+SERVICE_NAME = matches(
+    r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?", "is not a service name; use 1 to 63 letters, digits and hyphens"
+)
 
 
 @dataclass(frozen=True, slots=True)
 class MasterSettings:
-    """One master: where it answers. Every master and worker must have the same table."""
+    """Addresses of one master. Every daemon needs the same list of masters."""
 
-    id: str
-    grpc_address: str
-    """host:port for clients and workers."""
-    peer_address: str
-    """host:port for the other masters."""
-    http_address: str
-    """host:port for health and metrics."""
+    id: Annotated[str, TableName()]
+    grpc_address: Annotated[str, ADDRESS]
+    """gRPC address for clients and workers."""
+    peer_address: Annotated[str, ADDRESS]
+    """Raft address for the other masters."""
+    http_address: Annotated[str, ADDRESS]
+    """Address of /health and /metrics."""
 
 
 @dataclass(frozen=True, slots=True)
 class RaftSettings:
-    """Consensus among the masters. All masters must agree."""
+    """Consensus among the masters."""
 
-    election_timeout_s_min: float = 0.3
-    election_timeout_s_max: float = 0.6
-    append_period_s: float = 0.05
-    """How often the leader sends a heartbeat; at most a third of election_timeout_s_min."""
-    leader_fallback_s: float = 3.0
-    """A leader that no majority has answered for so long steps down."""
-    command_bytes_max: int = 1 << 20
-    """Largest command."""
-    proposals_max: int = 10_000
-    """Proposals in flight at one master before it refuses more."""
-    propose_timeout_s: float = 10.0
-    """Default deadline of a proposal."""
-    snapshot_entries: int = 20_000
-    """Log entries after which a snapshot is written and the log cut."""
-    clock_offset_warn_s: float = 0.5
-    """A master whose wall clock differs so much from the other masters' is named in the log and by `status`."""
-    clock_offset_max_s: float = 5.0
-    """One that differs so much refuses to lead; above clock_offset_warn_s."""
+    election_timeout_s_min: Annotated[float, Range(0.05, 60)] = 0.3
+    """A master starts an election after a random time without a leader. This is the shortest such time."""
+    election_timeout_s_max: Annotated[float, Range(0.05, 120), Compare("greater than", "election_timeout_s_min")] = 0.6
+    """Longest election timeout. About twice the minimum avoids split votes."""
+    append_period_s: Annotated[float, Range(0.005, 20), Compare("at most", "election_timeout_s_min", 1 / 3)] = 0.05
+    """Interval between the leader's heartbeats."""
+    leader_fallback_s: Annotated[float, Range(0.1, 600), Compare("at least", "election_timeout_s_max")] = 3.0
+    """The leader steps down after this long without hearing from a majority."""
+    command_bytes_max: Annotated[int, Range(1 << 10, 1 << 23)] = 1 << 20
+    """Largest command. It must fit in half of a 16 MiB peer frame."""
+    proposals_max: Annotated[int, Range(1, 1_000_000)] = 10_000
+    """Proposals in flight at one master before it rejects more."""
+    propose_timeout_s: Annotated[float, Range(0.1, 600)] = 10.0
+    """Default deadline of a proposal. After it, the outcome is reported as unknown."""
+    snapshot_entries: Annotated[int, Range(100, 100_000_000)] = 20_000
+    """Log entries between snapshots. Each snapshot compacts the log."""
+    clock_offset_warn_s: Annotated[float, Range(0.01, 86_400)] = 0.5
+    """Warn when a master's clock is this far from the median of the others. Schedules follow the leader's clock."""
+    clock_offset_max_s: Annotated[float, Range(0.02, 86_400), Compare("greater than", "clock_offset_warn_s")] = 5.0
+    """A master whose clock is this far off gives up leadership and refuses to lead."""
 
 
 @dataclass(frozen=True, slots=True)
 class ConsulSettings:
-    """How to reach Consul."""
+    """Used when the discovery backend is "consul". The ranges reflect Consul's own limits."""
 
-    address: str = "127.0.0.1:8500"
-    scheme: str = "http"
+    address: Annotated[str, ADDRESS] = "127.0.0.1:8500"
+    """HTTP address of the local Consul agent."""
+    scheme: Literal["http", "https"] = "http"
+    """Protocol of that address."""
     token: str = field(default="", repr=False)
-    """ACL token; also read from the environment variable CONSUL_HTTP_TOKEN. Never logged."""
+    """ACL token; CONSUL_HTTP_TOKEN overrides it. It needs service:write on the two services below, and service:read and
+    node:read on all."""
     datacenter: str = ""
-    coordinator_service: str = "coordinator"
-    worker_service: str = "worker-agent"
-    check_interval_s: float = 2.0
-    """How often Consul asks a daemon's /health."""
-    check_timeout_s: float = 1.0
-    deregister_critical_after_s: float = 3600.0
-    """Consul forgets a daemon that was critical for so long; Consul's own minimum is 60."""
-    poll_wait_s: float = 30.0
-    """How long one blocking query waits for news."""
+    """Datacenter to query; empty for the agent's own."""
+    coordinator_service: Annotated[str, SERVICE_NAME] = "coordinator"
+    """Service name of the masters."""
+    worker_service: Annotated[str, SERVICE_NAME] = "worker-agent"
+    """Service name of the workers."""
+    check_interval_s: Annotated[float, Range(1, 3600)] = 2.0
+    """Interval between Consul's health checks of a daemon."""
+    check_timeout_s: Annotated[float, Range(0.05, 3600), Compare("at most", "check_interval_s")] = 1.0
+    """Timeout of a health check."""
+    deregister_critical_after_s: Annotated[float, Range(60, 365 * DAY_S)] = 3600.0
+    """Consul deregisters a daemon that has been critical for this long."""
+    poll_wait_s: Annotated[float, Range(1, 600)] = 30.0
+    """How long a blocking query waits for a change."""
+
+    def check(self, report: Report, path: KeyPath) -> None:
+        """Require distinct service names."""
+        if self.worker_service == self.coordinator_service:
+            other = (*path, "coordinator_service")
+            report.reject((*path, "worker_service"), f"must differ from {report.describe(other)}", other)
 
 
 @dataclass(frozen=True, slots=True)
 class DiscoverySettings:
     """How masters and workers find each other."""
 
-    backend: str = "embedded"
-    """"embedded" (the masters table below) or "consul"."""
+    backend: Literal["embedded", "consul"] = "embedded"
+    """"embedded" uses the [masters] tables. With "consul", daemons register in Consul and look each other up there."""
     consul: ConsulSettings = field(default_factory=ConsulSettings)
 
 
 @dataclass(frozen=True, slots=True)
 class SecuritySettings:
-    """Who may talk to whom. All masters, workers and clients must agree."""
+    """Authentication on all gRPC and peer ports."""
 
-    mode: str = "mtls"
-    """"mtls": every gRPC and peer port asks for a certificate of the cluster's authority. "plaintext": none asks
-    for anything, so everybody who can connect may do everything; only for loopback addresses."""
-    directory: str = "certificates"
-    """Where a daemon or client finds authority.crt and its own ROLE-ID.crt and .key; relative to the configuration
-    file."""
+    mode: Literal["mtls", "plaintext"] = "mtls"
+    """"mtls" requires a certificate from the cluster's CA, whose role sets the caller's permissions; see `clusterctl
+    certs`. "plaintext" gives every caller full access and is only allowed on loopback addresses."""
+    directory: Annotated[str, DIRECTORY] = "certificates"
+    """Location of authority.crt, ROLE-ID.crt and ROLE-ID.key, relative to the configuration file. No daemon needs the
+    CA key, authority.key, so keep it elsewhere."""
 
 
 @dataclass(frozen=True, slots=True)
 class SessionSettings:
-    """Sessions of workers with the leader. All masters must agree."""
+    """Worker sessions with the leader."""
 
-    heartbeat_s: float = 0.5
-    session_lease_s: float = 10.0
-    """At least three heartbeats."""
-    suspect_s: float = 1.5
-    """A worker not heard for so long loses its primaries; at least two heartbeats, less than the lease."""
-    lease_margin: float = 1.25
-    """The leader counts a lease so many times longer than the worker does; at least 1.25."""
+    heartbeat_s: Annotated[float, Range(0.01, 60)] = 0.5
+    """Interval between a worker's heartbeats."""
+    session_lease_s: Annotated[float, Range(0.1, 3600), Compare("at least", "heartbeat_s", 3)] = 10.0
+    """How long a worker may act without hearing from the leader."""
+    suspect_s: Annotated[
+        float, Range(0.02, 3600), Compare("at least", "heartbeat_s", 2), Compare("less than", "session_lease_s")
+    ] = 1.5
+    """The primaries of a worker fail over after it has been silent for this long."""
+    lease_margin: Annotated[float, Range(1.25, 10)] = 1.25
+    """The grantor of a lease waits this many times its duration, to allow for clock drift."""
 
 
 @dataclass(frozen=True, slots=True)
 class PlacementSettings:
-    """Where shards and jobs belong. All masters must agree."""
+    """Placement of shards and cron jobs on workers."""
 
-    shards: int = 64
-    """Shards that a new cluster is cut into. Each costs its workers a little all the time, and every move a lot."""
-    replicas: int = 2
-    """Workers that hold each shard, in a new cluster; later `clusterctl rebalance --replicas` changes it."""
-    tokens_per_weight: int = 256
-    """Points on the ring per unit of weight."""
-    load_bound: float = 1.10
-    """No worker takes more than so many times its fair share (Mirrokni et al. 2018); above 1."""
-    cron_backups: int = 2
-    """Backups per cron job."""
-    moves_max: int = 16
-    """Moves at once in the cluster."""
-    moves_in_max: int = 4
-    """Moves at once into one worker."""
-    moves_out_max: int = 4
-    """Moves at once out of one worker."""
-    moves_yield_ms: float = 250.0
-    """A worker whose users' writes take longer on average takes part in fewer moves at once; 0 for never."""
-    round_key_share_max: float = 0.25
-    """Share of the key space that may be moving at once for balance."""
-    hold_s: float = 30.0
-    """How long the place of a lost worker is kept before its shards are copied elsewhere."""
-    dwell_s: float = 60.0
-    """How long a moved shard stays before balance may move it again."""
-    users_max: int = 1_200
-    """A shard with more users is cut in two, unless it has so much data that it would stop for long."""
-    merge_below_users: int = 400
-    """Two neighbours with fewer users together become one shard; 0 for never. At most half of users_max."""
-    merge_after_s: float = 600.0
-    """How long they must have been so small."""
-    reshapes_max: int = 1
-    """Cuts and joins of shards at once in the cluster."""
-    memory_percent_max: float = 80.0
-    """A worker whose machine uses more of its memory gives shards to workers with room; 100 for never."""
+    shards: Annotated[int, Range(1, 65_536)] = 64
+    """Initial shard count, and the lower limit for automatic merges. Eight per worker balance well; more cost CPU
+    time."""
+    replicas: Annotated[int, Range(1, 7)] = 2
+    """Initial number of replicas per shard. Change it later with `clusterctl rebalance --replicas`."""
+    tokens_per_weight: Annotated[int, Range(1, 4096)] = 256
+    """Hash ring tokens per unit of worker weight."""
+    load_bound: Annotated[float, Range(1.001, 10)] = 1.10
+    """No worker is assigned more than this multiple of its fair share."""
+    cron_backups: Annotated[int, Range(0, 10)] = 2
+    """Backup workers per cron job."""
+    moves_max: Annotated[int, Range(1, 10_000)] = 16
+    """Concurrent shard moves in the cluster. Repairs only wait for other repairs."""
+    moves_in_max: Annotated[int, Range(1, 10_000), Compare("at most", "moves_max")] = 4
+    """Concurrent moves to one worker."""
+    moves_out_max: Annotated[int, Range(1, 10_000), Compare("at most", "moves_max")] = 4
+    """Concurrent moves from one worker."""
+    moves_yield_ms: Annotated[float, Range(0, 60_000)] = 250.0
+    """Throttle a worker's moves, except repairs, while its mean write latency exceeds this; 0 disables throttling."""
+    round_key_share_max: Annotated[float, Range(0.0001, 1)] = 0.25
+    """Fraction of the key space that rebalancing may move at once."""
+    hold_s: Annotated[float, Range(0, 7 * DAY_S)] = 30.0
+    """How long to wait for a lost worker before copying its shards elsewhere. A shard with one copy left is repaired
+    immediately. If all replicas stopped together, the first to return waits this long (30 s at most) for a second."""
+    dwell_s: Annotated[float, Range(0, 7 * DAY_S)] = 60.0
+    """Time before rebalancing may move the same shard again."""
+    users_max: Annotated[int, Range(2, 1_000_000_000)] = 1_200
+    """Split a shard that has more users. Requests wait during a split or merge, so shards over 256 MiB are only changed
+    by `clusterctl shards split` and `merge`."""
+    merge_below_users: Annotated[int, Range(0, 500_000_000), Compare("at most", "users_max", 1 / 2)] = 400
+    """Merge two adjacent shards that together have fewer users; 0 disables merging."""
+    merge_after_s: Annotated[float, Range(0, 7 * DAY_S)] = 600.0
+    """How long two shards must stay that small before they merge."""
+    reshapes_max: Annotated[int, Range(1, 100)] = 1
+    """Concurrent splits and merges in the cluster."""
+    memory_percent_max: Annotated[float, Range(1, 100)] = 80.0
+    """Move shards, one at a time, off a worker whose machine uses more memory; 100 disables this."""
 
 
 @dataclass(frozen=True, slots=True)
 class MoveSettings:
-    """Deadlines of moves. All masters must agree."""
+    """Deadlines of shard moves, and quarantine."""
 
-    copy_deadline_s: float = 3600.0
-    """A copy that takes longer is rolled back."""
-    copy_stall_s: float = 20.0
-    """So is one whose receiver has taken nothing for so long; other workers come first for a while."""
-    cede_deadline_s: float = 5.0
-    """An old primary that does not cede within this has its move rolled back."""
-    quarantine_workers: int = 3
-    """A shard that alone explains why workers were lost, so many different ones, is quarantined; 0 for never."""
-    quarantine_window_s: float = 600.0
-    """Within so many seconds."""
+    copy_deadline_s: Annotated[float, Range(0.1, 7 * DAY_S)] = 3600.0
+    """Roll back a move whose copy takes longer."""
+    copy_stall_s: Annotated[float, Range(0.1, 7 * DAY_S)] = 20.0
+    """Roll back a move whose target accepts no data for this long, not counting throttling. Other targets are then
+    preferred for a minute."""
+    cede_deadline_s: Annotated[float, Range(0.05, 3600), Compare("at most", "copy_deadline_s")] = 5.0
+    """Roll back a move whose old primary takes longer to hand off."""
+    quarantine_workers: Annotated[int, Range(0, 7)] = 3
+    """Quarantine a shard that is the only common cause of this many workers failing; 0 disables quarantine. The shard
+    is not placed on further workers until `clusterctl shards release`."""
+    quarantine_window_s: Annotated[float, Range(1, DAY_S)] = 600.0
+    """Period over which those failures are counted."""
 
 
 @dataclass(frozen=True, slots=True)
 class StateSettings:
-    """Users' state and its replication. All masters and workers must agree."""
+    """User state and its replication.
 
-    replica_lease_s: float = 1.5
-    """How long a replica lets its primary answer reads without asking; a promoted replica waits it out. Below
-    session.session_lease_s."""
-    lagging_s: float = 3.0
-    """An in-sync replica that has not acknowledged what it was sent for so long is taken out. Writes wait that long."""
-    opening_s: float = 8.0
-    """The same for one that says that it is still opening its store, where it is longer."""
-    min_in_sync: int = 1
-    """Writes of a shard with fewer in-sync replicas are refused, and acknowledged only on so many."""
-    user_keys_max: int = 10_000
-    """Keys that one user may keep."""
-    user_bytes_max: int = 67_108_864
-    """Bytes of keys and values that one user may keep."""
-    value_bytes_max: int = 1_048_576
-    """Largest value; at most user_bytes_max."""
-    remembered_s: float = 3600.0
-    """How long a write's request id is remembered: a retry within that time applies once."""
-    log_records_kept: int = 10_000
-    """Records that a shard's log keeps, for replicas that come back."""
-    forget_s: float = 300.0
-    """How long a worker keeps the files of a shard that it gave up."""
-    scrub_s: float = 86_400.0
-    """How long a worker takes to check all that its shards have on disk, again and again; 0 for never."""
+    Failover takes about 3 s. If process pauses stay below 0.3 s, you can halve that: set
+    session.heartbeat_s = 0.2, session.suspect_s = 0.6, and both replica_lease_s and lagging_s to 0.5.
+    """
 
-
-@dataclass(frozen=True, slots=True)
-class CronSettings:
-    """Cron jobs. All masters must agree."""
-
-    launches_kept: int = 200
-    """Launches that are kept per job."""
-    launches_kept_s: float = 7_776_000.0
-    """How long they are kept; the latest of a job always is."""
-    catch_up_per_s: float = 10.0
-    """Launches per second that all catch-ups together start at most."""
-    order_timeout_s: float = 5.0
-    """A launch whose worker did not confirm the start for so long goes to a backup."""
-    commit_ahead_s: float = 0.5
-    """So long before it is due, or a tenth more, a launch is committed and ordered; it starts when it is due."""
-    jobs: tuple[CronJobSpec, ...] = ()
-    """Jobs of the configuration: applied when a leader starts, unless the API has changed them since."""
+    replica_lease_s: Annotated[float, Range(0.05, 600), Compare("less than", "session.session_lease_s")] = 1.5
+    """How long a primary may serve reads without contacting a replica. A new primary waits for this lease to expire."""
+    lagging_s: Annotated[float, Range(0.05, 600)] = 3.0
+    """Remove an in-sync replica that has not acknowledged a write for this long; writes wait until then. Low values
+    remove healthy replicas on overloaded machines."""
+    opening_s: Annotated[float, Range(0.05, 600)] = 8.0
+    """The same timeout for a replica that is still opening its store. Keep it below the client timeout of 10 s."""
+    min_in_sync: Annotated[int, Range(1, 7), Compare("at most", "placement.replicas")] = 1
+    """In-sync replicas required to accept and acknowledge a write. With 2, every acknowledged write survives the
+    permanent loss of a worker. With 1, writes continue when a single copy is left."""
+    user_keys_max: Annotated[int, Range(1, 10_000_000)] = 10_000
+    """Keys per user."""
+    user_bytes_max: Annotated[int, Range(1 << 10, 1 << 40)] = 67_108_864
+    """Total size of one user's keys and values."""
+    value_bytes_max: Annotated[int, Range(1, 1 << 22), Compare("at most", "user_bytes_max")] = 1_048_576
+    """Largest value. It shares a 16 MiB message with the rest of its batch."""
+    remembered_s: Annotated[float, Range(1, 30 * DAY_S)] = 3600.0
+    """How long request ids are kept to deduplicate retried writes, up to 100,000 per shard."""
+    log_records_kept: Annotated[int, Range(1, 10_000_000)] = 10_000
+    """Log records kept per shard, up to 16 MiB, so that a returning replica can catch up without a full copy."""
+    forget_s: Annotated[float, Range(0, 30 * DAY_S)] = 300.0
+    """How long a worker keeps the files of a shard it no longer hosts."""
+    scrub_s: Annotated[float, Range(0, 366 * DAY_S)] = 86_400.0
+    """Time for one background pass over all checksums; 0 disables scrubbing. Corrupt replicas are copied again."""
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerSettings:
-    """One worker: what this process chooses for itself."""
+    """Worker settings. [worker] holds the defaults; a [workers.ID] table overrides them for one worker."""
 
-    id: str = ""
-    zone: str = ""
-    weight: float = 1.0
-    grpc_address: str = "127.0.0.1:0"
-    http_address: str = "127.0.0.1:0"
-    labels: tuple[tuple[str, str], ...] = ()
-    launches_max: int = 32
-    """Launches that run at once; orders beyond are declined."""
-    output_bytes_max: int = 1_024
-    """Last bytes of a launch's output that are reported."""
-    run_output_bytes_max: int = 1_048_576
-    """Bytes of a run's output that the worker keeps for `clusterctl cron logs`: its beginning and its end."""
-    runs_output_bytes_max: int = 268_435_456
-    """Bytes of all runs' outputs that the worker keeps; the oldest go first."""
-    stop_grace_s: float = 5.0
-    """Time between asking a run to stop and killing it; what the application's on_released may take."""
-    application: str = ""
-    """A class that is told which shards this worker serves, "package.module:Class"; empty for none."""
+    id: Annotated[str, TableName()] = ""
+    zone: Annotated[str, OPTIONAL_NAME] = ""
+    """Failure domain; empty for none. The replicas of a shard are spread across zones."""
+    weight: Annotated[float, Range(0.01, 1000)] = 1.0
+    """Share of the load relative to other workers."""
+    grpc_address: Annotated[str, WORKER_ADDRESS] = "127.0.0.1:0"
+    """gRPC address; port 0 picks a free port. Across machines, give each worker a reachable host and a fixed port."""
+    http_address: Annotated[str, WORKER_ADDRESS] = "127.0.0.1:0"
+    """Address of /health and /metrics, which are unauthenticated; port 0 picks a free port."""
+    labels: StringMap = ()
+    """Labels that jobs can require, such as { disk = "nvme" }."""
+    launches_max: Annotated[int, Range(1, 10_000)] = 32
+    """Concurrent cron launches, including those dispatched early. Others go to another worker or wait for a slot."""
+    output_bytes_max: Annotated[int, Range(0, 65_536), Compare("at most", "raft.command_bytes_max", 1 / 4)] = 1_024
+    """Tail of a launch's output stored in the history. It must fit in the Raft command that ends the launch."""
+    run_output_bytes_max: Annotated[int, Range(0, 1 << 30)] = 1_048_576
+    """Output kept per run for `clusterctl cron logs`. Longer output loses its middle."""
+    runs_output_bytes_max: Annotated[int, Range(0, 1 << 40)] = 268_435_456
+    """Output kept for all runs together. The oldest is deleted first."""
+    stop_grace_s: Annotated[float, Range(0, 3600)] = 5.0
+    """Time between asking a run to stop and killing it. Also the time limit of the application's on_released."""
+    application: Annotated[str, IMPORT_PATH] = ""
+    """"package.module:Class" to notify of the shards this worker serves; empty for none. See worker_agent/README.md."""
 
 
 @dataclass(frozen=True, slots=True)
 class LoggingSettings:
-    """Logs of one process, to standard error."""
+    """Daemon logs, written to standard error."""
 
-    level: str = "info"
-    """"debug", "info", "warning" or "error"."""
-    format: str = "text"
-    """"text" or "json"."""
+    level: Literal["debug", "info", "warning", "error"] = "info"
+    """Lowest level to log."""
+    format: Literal["text", "json"] = "text"
+    """Format of each log line."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterConfig:
-    """Everything that cluster.toml says."""
+    """The whole configuration."""
 
-    name: str = "cluster"
-    """Daemons of clusters with other names are refused."""
-    data_directory: str = "data"
-    """Each daemon keeps its files in a folder of its own id below this; relative to the configuration file."""
+    name: Annotated[str, NAME] = "cluster"
+    """Cluster name. Daemons reject peers from a cluster with a different name."""
+    data_directory: Annotated[str, DIRECTORY] = "data"
+    """Parent of each daemon's own data directory, relative to the configuration file."""
     masters: tuple[MasterSettings, ...] = ()
-    """Sorted by id; one, three or five."""
+    """Sorted by id."""
     raft: RaftSettings = field(default_factory=RaftSettings)
     discovery: DiscoverySettings = field(default_factory=DiscoverySettings)
     security: SecuritySettings = field(default_factory=SecuritySettings)
@@ -259,6 +296,5 @@ class ClusterConfig:
     cron: CronSettings = field(default_factory=CronSettings)
     logging: LoggingSettings = field(default_factory=LoggingSettings)
     worker: WorkerSettings = field(default_factory=WorkerSettings)
-    """Defaults of every worker."""
-    workers: tuple[WorkerSettings, ...] = ()
-    """Workers with settings of their own, sorted by id; what they leave out comes from `worker`."""
+    workers: Annotated[tuple[WorkerSettings, ...], Inherits("worker")] = ()
+    """Sorted by id."""

@@ -4,9 +4,22 @@ from __future__ import annotations
 
 import enum
 from dataclasses import dataclass, field
+from typing import Annotated
 
 from coordinator.model.clock import NEVER_MS, WallMs
 from coordinator.model.keys import key_hash
+from coordinator.model.options import (
+    DAY_S,
+    IMPORT_PATH,
+    NAME,
+    NO_NUL,
+    Alias,
+    Compare,
+    Range,
+    StringMap,
+)
+
+PRIORITY_CLASSES = {"high": 3, "medium": 4, "low": 5} | {f"p{number}": number for number in range(7)}
 
 REDACTED = "<redacted>"
 """Replaces the values of a job's environment in API responses. Invariant: never stored as a value."""
@@ -70,36 +83,68 @@ class LaunchTrigger(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class CronJobSpec:
-    """What a job is and when it runs; written by people. Fields and units as in `CronJobSpec` of types.proto."""
+    """A cron job definition."""
 
-    id: str
+    id: Annotated[str, NAME]
+    """Unique job name."""
     schedule: str
+    """"minute hour day month weekday", optionally preceded by seconds; "@hourly", "@daily", "@weekly", "@monthly" or
+    "@yearly"; or an interval such as "@every 1h30m", counted from the Unix epoch."""
     time_zone: str = "UTC"
-    priority_class: int = 5
+    """IANA time zone of the schedule."""
+    priority_class: Annotated[int, Alias("priority", PRIORITY_CLASSES)] = 5
+    """Priority class. "high" is p3, "medium" is p4 and "low" is p5."""
     command: tuple[str, ...] = ()
-    python: str = ""
-    environment: tuple[tuple[str, str], ...] = field(default=(), repr=False)
-    secret_files: tuple[tuple[str, str], ...] = ()
-    secret_variables: tuple[tuple[str, str], ...] = ()
-    timeout_s: float = 300.0
-    working_directory: str = ""
-    user: str = ""
-    memory_bytes_max: int = 0
-    processor_s_max: float = 0.0
-    open_files_max: int = 0
-    required_labels: tuple[tuple[str, str], ...] = ()
-    jitter_s: float = 0.0
+    """Program and arguments to run. Set exactly one of command and python."""
+    python: Annotated[str, IMPORT_PATH] = ""
+    """"package.module:function" to call in the worker's Python environment. An integer result is the exit status."""
+    environment: StringMap = field(default=(), repr=False)
+    """Extra environment variables. The API redacts the values, but the masters store them and backups contain them."""
+    secret_files: StringMap = ()
+    """Variables read from files on the worker at each start, so the masters never see the values: { API_KEY =
+    "/run/secrets/key" }."""
+    secret_variables: StringMap = ()
+    """Variables copied from the worker's own environment: { API_KEY = "BILLING_API_KEY" }."""
+    timeout_s: Annotated[float, Range(0.1, 30 * DAY_S)] = 300.0
+    """Stop a run that takes longer."""
+    working_directory: Annotated[str, NO_NUL] = ""
+    """Working directory, absolute or relative to the worker's."""
+    user: Annotated[str, NO_NUL] = ""
+    """Operating system user to run as; empty for the worker's own. Switching requires a worker running as root."""
+    memory_bytes_max: Annotated[int, Range(0, 1 << 44)] = 0
+    """Memory limit per process; 0 for none."""
+    processor_s_max: Annotated[float, Range(0, 30 * DAY_S)] = 0.0
+    """CPU time limit per process; 0 for none."""
+    open_files_max: Annotated[int, Range(0, 1_048_576)] = 0
+    """Open file limit per process; 0 for none."""
+    required_labels: StringMap = ()
+    """Labels that a worker needs to own, back up or run the job."""
+    jitter_s: Annotated[float, Range(0, DAY_S)] = 0.0
+    """Upper limit of a fixed start delay derived from the job id. It spreads out jobs that share a schedule."""
     overlap: OverlapPolicy = OverlapPolicy.SKIP
-    overlap_limit: int = 10
+    """What to do if the previous run is still active. "cancel_previous" waits for that run to stop."""
+    overlap_limit: Annotated[int, Range(1, 1000)] = 10
+    """Most concurrent runs with "allow", or waiting runs with "queue". Further launches are skipped."""
     catch_up: CatchUpPolicy = CatchUpPolicy.LATEST
-    catch_up_window_s: float = 3600.0
-    catch_up_limit: int = 10
-    start_deadline_s: float = 60.0
+    """Which scheduled times to launch after an outage made them miss start_deadline_s."""
+    catch_up_window_s: Annotated[float, Range(0.1, 366 * DAY_S)] = 3600.0
+    """How far back "all" looks. "latest" has no age limit."""
+    catch_up_limit: Annotated[int, Range(1, 1000)] = 10
+    """Most launches that "all" makes."""
+    start_deadline_s: Annotated[float, Range(0.1, 30 * DAY_S)] = 60.0
+    """How late a launch may start. Waiting for an earlier run or for its turn in a catch-up does not count."""
     retry: RetryPolicy = RetryPolicy.ON_LOST
-    attempts_max: int = 3
-    retry_backoff_s: float = 1.0
-    retry_backoff_s_max: float = 300.0
+    """"on_lost" retries when the worker is lost; "on_failure" also retries failures and timeouts. With "never", a
+    launch starts at most once."""
+    attempts_max: Annotated[int, Range(1, 100)] = 3
+    """Total attempts per scheduled time."""
+    retry_backoff_s: Annotated[float, Range(0.01, DAY_S)] = 1.0
+    """Delay before the first retry. It doubles each time, with 10% jitter. Attempts that never started retry at
+    once."""
+    retry_backoff_s_max: Annotated[float, Range(0.01, DAY_S), Compare("at least", "retry_backoff_s")] = 300.0
+    """Longest delay between attempts."""
     description: str = ""
+    """Free-form description."""
 
     @property
     def jitter_ms(self) -> int:

@@ -13,9 +13,9 @@ from dataclasses import replace
 from typing import Protocol
 
 from coordinator.api.v1 import cluster_pb2, command_pb2, cron_pb2, cron_pb2_grpc, types_pb2
-from coordinator.config.loader import changed_options, check_job_spec
 from coordinator.config.settings import ClusterConfig
 from coordinator.cron.codec import job_spec_from_proto, job_to_proto, launch_to_proto
+from coordinator.cron.job_specs import changed_options, check_job_spec
 from coordinator.cron.launches.job_workers import serving_workers, why_none_serves
 from coordinator.cron.model import CronJob, CronJobSpec, Launch, LaunchState
 from coordinator.cron.schedule.parser import compile_schedule, format_wall

@@ -26,8 +26,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from coordinator.config.fields import check_id
 from coordinator.model.errors import ConfigError, InvalidRequest
+from coordinator.model.options import check_id
 
 SCHEME = "coordinator"
 AUTHORITY_NAME = "authority"

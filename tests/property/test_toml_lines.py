@@ -9,7 +9,7 @@ from typing import Any
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from coordinator.config.toml_lines import Path, key_lines
+from coordinator.config.toml import KeyPath, key_lines
 
 TEXT = st.text(st.sampled_from("ab\"'\\#[]{}=,.\n\t é"), max_size=12)
 NAMES = st.one_of(st.text("abAB09_-", min_size=1, max_size=6), TEXT)
@@ -91,9 +91,9 @@ def documents(draw: st.DrawFn) -> str:
     return newline.join(parts) if newline == "\n" or "\n" not in "".join(parts) else "\n".join(parts)
 
 
-def paths_of(value: Any, path: Path = ()) -> set[Path]:
+def paths_of(value: Any, path: KeyPath = ()) -> set[KeyPath]:
     """Every key and element below a value, as tomllib reads it."""
-    found: set[Path] = set()
+    found: set[KeyPath] = set()
     items = value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ()
     for name, inner in items:
         found |= {(*path, name)} | paths_of(inner, (*path, name))

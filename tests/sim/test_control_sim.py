@@ -10,8 +10,9 @@ from dataclasses import replace
 import pytest
 
 from coordinator.api.v1 import command_pb2
-from coordinator.config.settings import ClusterConfig, CronSettings, MoveSettings, PlacementSettings, SessionSettings
+from coordinator.config.settings import ClusterConfig, MoveSettings, PlacementSettings, SessionSettings
 from coordinator.cron.model import CronJobSpec, LaunchState
+from coordinator.cron.settings import CronSettings
 from coordinator.model import NodeState
 from tests.sim.control.world import Faults, World
 

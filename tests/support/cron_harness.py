@@ -7,7 +7,6 @@ from collections.abc import Callable
 from typing import Any
 
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
-from coordinator.config.settings import CronSettings
 from coordinator.control.interface import (
     Action,
     Applied,
@@ -27,6 +26,7 @@ from coordinator.control.timers import Gathered
 from coordinator.cron.codec import job_spec_to_proto
 from coordinator.cron.model import CronJobSpec, Launch, LaunchState
 from coordinator.cron.scheduler.controller import CronControl
+from coordinator.cron.settings import CronSettings
 from coordinator.machine.machine import apply
 from coordinator.machine.state import Change, State
 from coordinator.machine.validate import validate, validate_step

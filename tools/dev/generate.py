@@ -1,4 +1,4 @@
-"""Makes the typed Python code of the API from proto/; `--check` says whether the committed code is up to date."""
+"""Generate the API code from proto/, and the option reference in cluster.toml from the settings classes."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
+
+from tools.dev.reference_config import update_reference
 
 ROOT = Path(__file__).resolve().parents[2]
 GENERATED = Path("coordinator/api/v1")
@@ -61,11 +63,17 @@ def main(arguments: list[str]) -> int:
             return 1
         fresh, committed = read_generated(Path(scratch)), read_generated(ROOT)
     found = differences(committed, fresh)
+    reference = ROOT / "cluster.toml"
+    current = reference.read_text(encoding="utf-8")
+    updated = update_reference(current)
     if options.check:
+        if current != updated:
+            print("cluster.toml differs from the settings classes; edit those and run tools/generate", file=sys.stderr)
         for line in found:
             print(f"{GENERATED.as_posix()}/{line}; run tools/generate", file=sys.stderr)
         print(f"{GENERATED.as_posix()}: {len(fresh)} generated files, {len(found)} differ from proto/")
-        return 1 if found else 0
+        return 1 if found or current != updated else 0
+    reference.write_text(updated, encoding="utf-8")
     for name in committed.keys() - fresh.keys():
         (ROOT / GENERATED / name).unlink()
     for name, content in fresh.items():

@@ -16,7 +16,8 @@ from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.cli.formatting import duration, percent
 from coordinator.cli.progress import Progress, wait_until
 from coordinator.client import ClusterClient
-from coordinator.config.loader import is_loopback, load, render, validate, worker_settings
+from coordinator.config.addresses import is_loopback
+from coordinator.config.loader import load, render, validate, worker_settings
 from coordinator.config.settings import ClusterConfig, WorkerSettings
 from coordinator.dev.daemons import DaemonError
 from coordinator.model.errors import ConfigError, CoordinatorError, IndefiniteError

@@ -15,12 +15,10 @@ from typing import Any
 
 import yaml
 
-from coordinator.config.diagnostics import Findings
-from coordinator.config.job_rules import check_job_list
-from coordinator.config.parse import parse_settings
-from coordinator.config.settings import CronSettings
-from coordinator.config.toml_lines import key_lines
+from coordinator.config.diagnostics import Report
+from coordinator.config.reader import read_settings
 from coordinator.cron.model import CronJobSpec
+from coordinator.cron.settings import JobList
 from coordinator.model.errors import ConfigError
 
 FORM = "write a list called `jobs`, each with `id`, `schedule`, and `command` or `python`"
@@ -52,14 +50,10 @@ def jobs_of(data: object, source: str, toml: str | None = None) -> list[CronJobS
     path, entries = _find(data, source)
     if not isinstance(entries, list):
         raise ConfigError([f"{source}: has no jobs; {FORM}"])
-    # Only of TOML is it known which line a value is in; elsewhere the path of the value has to do.
-    findings = Findings(source, key_lines(toml)) if toml is not None else Findings()
+    report = Report(source, toml or "")
     table = {"jobs": [_with_keys_of_file(entry) for entry in entries]}
-    jobs: tuple[CronJobSpec, ...] = parse_settings(findings, table, CronSettings, path).jobs
-    check_job_list(findings, (*path, "jobs"), jobs)
-    problems = findings.problems()
-    if problems:
-        raise ConfigError(problems if toml is not None else [f"{source}: {problem}" for problem in problems])
+    jobs = read_settings(JobList, table, report, path).jobs
+    report.raise_if_invalid()
     return list(jobs)
 
 

@@ -26,7 +26,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from coordinator.api.v1 import command_pb2, session_pb2
-from coordinator.config.settings import CronSettings
 from coordinator.control.in_flight import Ended, InFlight
 from coordinator.control.interface import Action, SendLaunch, StopLaunch, Tokens
 from coordinator.control.timers import Moment, Timers
@@ -41,6 +40,7 @@ from coordinator.cron.launches.worker_slots import WorkerSlots
 from coordinator.cron.model import CronJob, Launch, LaunchState, LaunchTrigger
 from coordinator.cron.scheduler.commit_ahead import is_ahead, start_in_ms
 from coordinator.cron.scheduler.overlap import may_begin, superseded
+from coordinator.cron.settings import CronSettings
 from coordinator.machine.state import LaunchChanged, LaunchKey, State
 from coordinator.model import Monotonic, WallMs
 

@@ -30,7 +30,6 @@ import heapq
 from collections.abc import Iterable, Sequence
 
 from coordinator.api.v1 import command_pb2
-from coordinator.config.settings import CronSettings
 from coordinator.control.in_flight import InFlight
 from coordinator.control.interface import (
     Action,
@@ -60,6 +59,7 @@ from coordinator.cron.scheduler.job_watch import JobWatch
 from coordinator.cron.scheduler.missed import TURN_S, PassedRecorder
 from coordinator.cron.scheduler.overlap import Verdict, judge
 from coordinator.cron.scheduler.slots import ON_TIME_MS, Slots, split_late
+from coordinator.cron.settings import CronSettings
 from coordinator.machine.state import JobChanged, LaunchChanged, LaunchKey, NodeChanged, SettingsChanged, State
 from coordinator.model import Monotonic, WallMs
 from coordinator.model.errors import InvalidRequest

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable
 
 from coordinator import __version__
 from coordinator.api.v1 import cluster_pb2, command_pb2, snapshot_pb2
-from coordinator.config.loader import check_address
+from coordinator.config.addresses import check_address
 from coordinator.machine.backup import encode_backup
 from coordinator.model import AdmittedMaster
 from coordinator.model.errors import InvalidRequest, Overloaded, RefusalReason, Refused

@@ -8,9 +8,10 @@ from functools import lru_cache
 from pathlib import Path
 
 from coordinator.config import loader
-from coordinator.config.settings import ClusterConfig, CronSettings, SessionSettings
+from coordinator.config.settings import ClusterConfig, SessionSettings
 from coordinator.cron.codec import job_spec_from_proto, job_spec_to_proto
 from coordinator.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
+from coordinator.cron.settings import CronSettings
 
 YEAR_FROM_MS = 1_772_323_200_000
 """2026-03-01T00:00:00Z: the changes of clocks lie well within the year that begins here."""

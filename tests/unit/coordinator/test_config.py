@@ -3,19 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
-import enum
-import tomllib
 from pathlib import Path
-from typing import get_type_hints
 
 import pytest
 
-from coordinator.config.addresses import is_loopback
-from coordinator.config.limits import CHOICES, RANGES
+from coordinator.config.addresses import check_address, is_loopback
 from coordinator.config.loader import (
-    check_address,
-    check_job_spec,
-    describe_defaults,
     load,
     master_settings,
     parse,
@@ -24,7 +17,7 @@ from coordinator.config.loader import (
     validate,
     worker_settings,
 )
-from coordinator.config.parse import SECTIONS
+from coordinator.config.schema import list_options
 from coordinator.config.settings import (
     ClusterConfig,
     ConsulSettings,
@@ -33,9 +26,12 @@ from coordinator.config.settings import (
     MasterSettings,
     WorkerSettings,
 )
+from coordinator.cron.job_specs import check_job_spec
 from coordinator.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
 from coordinator.dev.local_cluster import make_config
 from coordinator.model.errors import ConfigError
+from coordinator.model.options import Range
+from tools.dev.reference_config import update_reference
 
 REFERENCE = Path(__file__).resolve().parents[3] / "cluster.toml"
 
@@ -62,25 +58,12 @@ def valid_config() -> ClusterConfig:
 
 
 def test_reference_names_every_option_with_its_default() -> None:
-    """The reference file has each option of the settings classes, with the default that the classes have."""
-    document = tomllib.loads(REFERENCE.read_text())
-    defaults = describe_defaults()
-    for dotted, default in defaults.items():
-        path = dotted.split(".")
-        place: object = document["cron"]["jobs"][0] if path[:2] == ["cron", "jobs"] else document
-        for name in path[2:] if path[:2] == ["cron", "jobs"] else path:
-            assert isinstance(place, dict)
-            if name == "command":
-                # Exclusive with `python`, so it can only stand in the comment.
-                assert 'command = ["program"' in REFERENCE.read_text()
-                break
-            assert name in place, f"cluster.toml lacks {dotted}"
-            place = place[name]
-        else:
-            if path[-1] in ("python", "priority"):
-                continue
-            expected = default.name.lower() if isinstance(default, enum.Enum) else default
-            assert (tuple(place) if isinstance(place, dict) else place) == expected, dotted
+    """The reference file is up to date, and loading it yields the defaults."""
+    text = REFERENCE.read_text()
+    assert update_reference(text) == text
+    config = parse(text, "cluster.toml")
+    cron = dataclasses.replace(config.cron, jobs=())
+    assert dataclasses.replace(config, masters=(), cron=cron) == ClusterConfig()
 
 
 def test_http_listens_on_loopback_unless_told_otherwise() -> None:
@@ -92,19 +75,6 @@ def test_http_listens_on_loopback_unless_told_otherwise() -> None:
         addresses = [one.http_address for one in config.masters] + [one.http_address for one in workers]
         assert all(map(is_loopback, addresses))
     assert is_loopback(WorkerSettings("w").http_address)
-
-
-def test_reference_explains_every_option() -> None:
-    """Each option of the reference file stands below a comment, or below another option that shares its comment."""
-    previous, inside_jobs, unexplained = "", False, []
-    for line in REFERENCE.read_text().splitlines():
-        inside_jobs = inside_jobs or 'id = "loop_02"' in line
-        is_option = "=" in line and not line.startswith("#")
-        if is_option and not inside_jobs and not previous.startswith("#") and "=" not in previous:
-            unexplained.append(line)
-        previous = line
-    addresses = [line for line in unexplained if not line.startswith(("grpc_address", "id ="))]
-    assert addresses == []
 
 
 def test_reference_is_the_quickstart_table() -> None:
@@ -119,103 +89,109 @@ def test_reference_is_the_quickstart_table() -> None:
     assert config.cron.jobs[13].schedule == "0 0 * * 0"
 
 
-def test_every_number_has_a_range_and_every_choice_exists() -> None:
-    """No number of any settings class is without limits, and no limit is for a field that does not exist."""
-    for kind in {*SECTIONS.values(), ConsulSettings, CronJobSpec}:
-        hints = {field.name: get_type_hints(kind)[field.name] for field in dataclasses.fields(kind)}
-        numbers = {name for name, hint in hints.items() if hint in (int, float)}
-        assert numbers == set(RANGES.get(kind, {})), kind
-        assert set(CHOICES.get(kind, {})) <= {name for name, hint in hints.items() if hint is str}, kind
+def test_every_number_has_a_range() -> None:
+    """Every numeric option is bounded."""
+    pending = list(list_options(ClusterConfig))
+    for option in pending:
+        if option.table_class:
+            pending.extend(list_options(option.table_class))
+        elif option.type in (int, float):
+            assert option.find(Range) or option.choices, option.name
 
 
 CONFLICTS = [
     pytest.param(
         "[raft]\nelection_timeout_s_min = 0.3\nappend_period_s = 0.2",
-        "cluster.toml:7: raft.append_period_s = 0.2 is more than a third of "
-        "raft.election_timeout_s_min = 0.3 (line 6); use at most 0.1",
+        "cluster.toml:7: raft.append_period_s = 0.2 must be at most 0.1 because "
+        "raft.election_timeout_s_min = 0.3 (line 6)",
         id="append-period",
     ),
     pytest.param(
         "[raft]\nelection_timeout_s_min = 0.12",
-        "cluster.toml:6: raft.append_period_s = 0.05 (the default) is more than a third of "
-        "raft.election_timeout_s_min = 0.12 (line 6); use at most 0.04",
+        "cluster.toml:6: raft.append_period_s = 0.05 (the default) must be at most 0.04 because "
+        "raft.election_timeout_s_min = 0.12 (line 6)",
         id="append-period-by-default",
     ),
     pytest.param(
         "[raft]\nelection_timeout_s_max = 0.3",
-        "cluster.toml:6: raft.election_timeout_s_max = 0.3 is not above "
-        "raft.election_timeout_s_min = 0.3 (the default); use about 0.6",
+        "cluster.toml:6: raft.election_timeout_s_max = 0.3 must be greater than 0.3 because "
+        "raft.election_timeout_s_min = 0.3 (the default)",
         id="election-timeouts",
     ),
     pytest.param(
-        "[raft]\nleader_fallback_s = 0.5", "cluster.toml:6: raft.leader_fallback_s = 0.5 is below", id="fallback"
+        "[raft]\nleader_fallback_s = 0.5",
+        "cluster.toml:6: raft.leader_fallback_s = 0.5 must be at least 0.6",
+        id="fallback",
     ),
     pytest.param(
         "[raft]\nclock_offset_max_s = 0.4",
-        "cluster.toml:6: raft.clock_offset_max_s = 0.4 is not above "
-        "raft.clock_offset_warn_s = 0.5 (the default); use about 5, so that people hear of it before",
+        "cluster.toml:6: raft.clock_offset_max_s = 0.4 must be greater than 0.5 because "
+        "raft.clock_offset_warn_s = 0.5 (the default)",
         id="clocks",
     ),
     pytest.param(
         "[raft]\ncommand_bytes_max = 100_000\n[worker]\noutput_bytes_max = 30_000",
-        "cluster.toml:8: worker.output_bytes_max = 30000 is more than a quarter of "
-        "raft.command_bytes_max = 100000 (line 6); use at most 25000",
+        "cluster.toml:8: worker.output_bytes_max = 30000 must be at most 25000 because "
+        "raft.command_bytes_max = 100000 (line 6)",
         id="output",
     ),
     pytest.param(
         "[raft]\ncommand_bytes_max = 100_000\n[workers.w1]\noutput_bytes_max = 30_000",
-        "cluster.toml:8: workers.w1.output_bytes_max = 30000 is more than a quarter of",
+        "cluster.toml:8: workers.w1.output_bytes_max = 30000 must be at most 25000 because",
         id="output-of-one",
     ),
     pytest.param(
         "[session]\nheartbeat_s = 0.5\nsession_lease_s = 1.4\nsuspect_s = 1.2\n[state]\nreplica_lease_s = 1",
-        "cluster.toml:7: session.session_lease_s = 1.4 is less than three times "
-        "session.heartbeat_s = 0.5 (line 6); use at least 1.5",
+        "cluster.toml:7: session.session_lease_s = 1.4 must be at least 1.5 because session.heartbeat_s = 0.5 (line 6)",
         id="lease",
     ),
     pytest.param(
         "[session]\nsuspect_s = 0.9",
-        "cluster.toml:6: session.suspect_s = 0.9 is less than twice session.heartbeat_s = 0.5 (the default)",
+        "cluster.toml:6: session.suspect_s = 0.9 must be at least 1 because session.heartbeat_s = 0.5 (the default)",
         id="suspect-heartbeats",
     ),
     pytest.param(
         "[session]\nsuspect_s = 10",
-        "cluster.toml:6: session.suspect_s = 10.0 is not below session.session_lease_s = 10.0 (the default)",
+        "cluster.toml:6: session.suspect_s = 10.0 must be less than 10 because "
+        "session.session_lease_s = 10.0 (the default)",
         id="suspect-lease",
     ),
     pytest.param(
         "[session]\nlease_margin = 1.2", "session.lease_margin = 1.2 is too small; use 1.25 to 10", id="margin"
     ),
-    pytest.param("[placement]\nload_bound = 1", "placement.load_bound = 1.0 is too small", id="load-bound"),
+    pytest.param("[placement]\nload_bound = 1", "placement.load_bound = 1 is too small", id="load-bound"),
     pytest.param(
         "[placement]\nmoves_in_max = 20",
-        "placement.moves_in_max = 20 is above placement.moves_max = 16 (the default); use at most 16",
+        "placement.moves_in_max = 20 must be at most 16 because placement.moves_max = 16 (the default)",
         id="moves",
     ),
     pytest.param(
         "[state]\nreplica_lease_s = 10",
-        "cluster.toml:6: state.replica_lease_s = 10.0 is not below session.session_lease_s = 10.0 (the default)",
+        "cluster.toml:6: state.replica_lease_s = 10.0 must be less than 10 because "
+        "session.session_lease_s = 10.0 (the default)",
         id="replica-lease",
     ),
     pytest.param(
         "[state]\nmin_in_sync = 3",
-        "cluster.toml:6: state.min_in_sync = 3 is above placement.replicas = 2 (the default), so that every write "
-        "would be refused; use at most 2",
+        "cluster.toml:6: state.min_in_sync = 3 must be at most 2 because placement.replicas = 2 (the default)",
         id="min-in-sync",
     ),
     pytest.param(
         "[state]\nuser_bytes_max = 2000",
-        "state.value_bytes_max = 1048576 (the default) is above state.user_bytes_max = 2000 (line 6)",
+        "state.value_bytes_max = 1048576 (the default) must be at most 2000 because "
+        "state.user_bytes_max = 2000 (line 6)",
         id="value-bytes",
     ),
-    pytest.param("[moves]\ncopy_deadline_s = 2", "moves.cede_deadline_s = 5.0 (the default) is above", id="cede"),
+    pytest.param(
+        "[moves]\ncopy_deadline_s = 2", "moves.cede_deadline_s = 5.0 (the default) must be at most 2", id="cede"
+    ),
     pytest.param(
         "[discovery.consul]\ncheck_timeout_s = 3",
-        "discovery.consul.check_timeout_s = 3.0 is above discovery.consul.check_interval_s = 2.0",
+        "discovery.consul.check_timeout_s = 3.0 must be at most 2 because discovery.consul.check_interval_s = 2.0",
         id="check-timeout",
     ),
     pytest.param(
-        '[discovery.consul]\nworker_service = "coordinator"', "is also the name of the masters", id="service-names"
+        '[discovery.consul]\nworker_service = "coordinator"', "must differ from discovery.consul", id="service-names"
     ),
     pytest.param(
         '[workers.w1]\ngrpc_address = "localhost:7151"',
@@ -228,7 +204,7 @@ CONFLICTS = [
         'workers.w2.http_address = "127.0.0.1:9000" (the default) is taken by workers.w1.http_address',
         id="inherited-port",
     ),
-    pytest.param("[workers.M1]\nweight = 2", "workers.M1 has the id of masters.m1, and its data folder", id="one-id"),
+    pytest.param("[workers.M1]\nweight = 2", "workers.M1 has the same id as masters.m1 (line 1)", id="one-id"),
 ]
 
 
@@ -241,31 +217,33 @@ def test_conflicts_name_both_values(text: str, expected: str) -> None:
 
 
 SINGLE_FAULTS = [
-    pytest.param("[raft]\nelection_timeout_min = 1", "unknown key raft.election_timeout_min; did you mean", id="key"),
-    pytest.param("[rafft]", "cluster.toml:5: unknown section rafft; did you mean raft?", id="section"),
     pytest.param(
-        "[raft]\nproposals_max = 1.5", "proposals_max = 1.5 is a number with a fraction; use a whole", id="whole"
+        "[raft]\nelection_timeout_min = 1", "raft.election_timeout_min is not a known key; did you mean", id="key"
     ),
-    pytest.param("[raft]\nproposals_max = true", "proposals_max = true is a yes or no; use a whole", id="bool"),
-    pytest.param("[raft]\nproposals_max = 0", "proposals_max = 0 is too small; use 1 to 1000000 proposals", id="range"),
-    pytest.param("[raft]\nappend_period_s = nan", "is not a finite number; use a number", id="nan"),
-    pytest.param("[raft]\nappend_period_s = 1979-05-27", "is a date or time; use a number", id="date"),
-    pytest.param("raft = 3", "raft = 3 is a whole number; make it a table: [raft]", id="section-type"),
-    pytest.param("[cluster]\nname = 3", "cluster.name = 3 is a whole number; use text in quotes", id="text"),
-    pytest.param('[cluster]\nname = "a b"', 'cluster.name = "a b" is not a name; use 1 to 63 letters', id="name"),
-    pytest.param('[cluster]\ndata_directory = ""', 'cluster.data_directory = "" is not a folder', id="folder"),
+    pytest.param("[rafft]", "cluster.toml:5: rafft is not a known section; did you mean raft?", id="section"),
+    pytest.param("[raft]\nproposals_max = 1.5", "proposals_max = 1.5 must be an integer", id="whole"),
+    pytest.param("[raft]\nproposals_max = true", "proposals_max = true must be an integer", id="bool"),
+    pytest.param("[raft]\nproposals_max = 0", "proposals_max = 0 is too small; use 1 to 1000000", id="range"),
+    pytest.param("[raft]\nappend_period_s = nan", "must be a finite number", id="nan"),
+    pytest.param("[raft]\nappend_period_s = 1979-05-27", "must be a finite number", id="date"),
+    pytest.param("raft = 3", "raft must be a table", id="section-type"),
+    pytest.param("[cluster]\nname = 3", "cluster.name = 3 must be a quoted string", id="text"),
+    pytest.param('[cluster]\nname = "a b"', 'cluster.name = "a b" is not a valid name; use 1 to 63 letters', id="name"),
+    pytest.param('[cluster]\ndata_directory = ""', 'cluster.data_directory = "" is not a directory', id="folder"),
     pytest.param('[discovery]\nbackend = "zk"', '"zk" is not known; use "embedded" or "consul"', id="choice"),
     pytest.param('[logging]\nlevel = "loud"', 'logging.level = "loud" is not known', id="level"),
-    pytest.param('[worker]\nzone = "a b"', 'worker.zone = "a b" is not a zone', id="zone"),
-    pytest.param('[worker]\napplication = "a.b"', 'worker.application = "a.b" is not a class; use', id="application"),
-    pytest.param("[worker]\nlabels = { a = 1 }", "is a table with values of another type", id="labels"),
-    pytest.param('[worker]\nid = "w1"', "unknown key worker.id", id="worker-id"),
-    pytest.param("[workers.w1]\nweight = -1", "cluster.toml:6: workers.w1.weight = -1.0 is too small", id="weight"),
-    pytest.param('[workers."a b"]', 'workers."a b" has no usable id', id="id-of-worker"),
-    pytest.param('[worker]\ngrpc_address = "0.0.0.0:1"', "nobody can connect to it", id="unspecified"),
-    pytest.param("[cron]\njobs = 3", "write [[cron.jobs]] before each job", id="jobs"),
+    pytest.param('[worker]\nzone = "a b"', 'worker.zone = "a b" is not a valid name', id="zone"),
     pytest.param(
-        "[[cron.jobs]]\nid = 'a'\npython = 'a:b'", "cluster.toml:5: cron.jobs[0] has no schedule", id="missing"
+        '[worker]\napplication = "a.b"', 'worker.application = "a.b" is not an import path; use', id="application"
+    ),
+    pytest.param("[worker]\nlabels = { a = 1 }", "must be a table of strings", id="labels"),
+    pytest.param('[worker]\nid = "w1"', "worker.id is not a known key", id="worker-id"),
+    pytest.param("[workers.w1]\nweight = -1", "cluster.toml:6: workers.w1.weight = -1 is too small", id="weight"),
+    pytest.param('[workers."a b"]', 'workers."a b" has an invalid id', id="id-of-worker"),
+    pytest.param('[worker]\ngrpc_address = "0.0.0.0:1"', "is a wildcard address", id="unspecified"),
+    pytest.param("[cron]\njobs = 3", "start each entry with [[cron.jobs]]", id="jobs"),
+    pytest.param(
+        "[[cron.jobs]]\nid = 'a'\npython = 'a:b'", "cluster.toml:5: cron.jobs[0].schedule is required", id="missing"
     ),
 ]
 
@@ -288,18 +266,18 @@ JOB_FAULTS = [
     ({"time_zone": "Mars/Olympus"}, 'time_zone = "Mars/Olympus" is not an IANA time zone'),
     ({"time_zone": "../etc/passwd"}, "is not an IANA time zone"),
     ({"time_zone": ""}, "is not an IANA time zone"),
-    ({"python": "", "command": ()}, "has neither command nor python"),
-    ({"command": ("true",)}, "has both command and python"),
-    ({"python": "", "command": ("", "x")}, "names no program"),
-    ({"python": "package.module.function"}, 'use "package.module:function"'),
-    ({"python": "9a:b"}, 'use "package.module:function"'),
+    ({"python": "", "command": ()}, "set either command or python"),
+    ({"command": ("true",)}, "conflicts with command"),
+    ({"python": "", "command": ("", "x")}, "must start with a program name"),
+    ({"python": "package.module.function"}, 'use "package.module:name"'),
+    ({"python": "9a:b"}, 'use "package.module:name"'),
     ({"environment": (("A=B", "c"),)}, "use a name without = and NUL"),
-    ({"priority_class": 7}, "priority = 7 is too large; use 0 to 6"),
+    ({"priority_class": 7}, "priority = 7 is not known; use"),
     ({"timeout_s": 0.0}, "timeout_s = 0.0 is too small"),
-    ({"attempts_max": 0}, "attempts_max = 0 is too small; use 1 to 100 attempts"),
-    ({"id": "a/b"}, 'id = "a/b" is not a name'),
-    ({"id": "a b"}, 'id = "a b" is not a name'),
-    ({"python": "", "command": ("a\0b",)}, "names no program"),
+    ({"attempts_max": 0}, "attempts_max = 0 is too small; use 1 to 100"),
+    ({"id": "a/b"}, 'id = "a/b" is not a valid name'),
+    ({"id": "a b"}, 'id = "a b" is not a valid name'),
+    ({"python": "", "command": ("a\0b",)}, "must start with a program name"),
     ({"catch_up_limit": 0}, "catch_up_limit = 0 is too small; use 1 to 1000"),
     ({"start_deadline_s": 0.0}, "start_deadline_s = 0.0 is too small"),
     ({"timeout_s": float("nan")}, "timeout_s = nan"),
@@ -371,8 +349,8 @@ python = "a:b"
 """
     problems = problems_of(text)
     assert [problem.split(":")[1] for problem in problems] == ["1", "3", "4", "5", "7", "9", "10", "16", "17"]
-    assert "there are 2 masters (m1, m2); use one, three or five" in problems[0]
-    assert 'cron.jobs[1].id = "a" is already cron.jobs[0].id = "a" (line 12); use another' in problems[7]
+    assert "masters has 2 entries; define 1, 3 or 5" in problems[0]
+    assert 'cron.jobs[1].id = "a" duplicates cron.jobs[0].id = "a" (line 12); use another' in problems[7]
 
 
 @pytest.mark.parametrize(
@@ -415,8 +393,67 @@ def test_load_resolves_the_folder_and_hides_the_token(tmp_path: Path, monkeypatc
     assert config.discovery.consul.token == "from-the-environment"
     assert "from-the" not in render(config)
     path.write_text(MASTER + "[discovery.consul]\ntoken = 12345\n")
-    with pytest.raises(ConfigError, match=r"token = \(hidden\) is a whole number"):
+    monkeypatch.delenv("CONSUL_HTTP_TOKEN")
+    with pytest.raises(ConfigError, match=r"token must be a quoted string"):
         load(path)
+
+
+def test_environment_overrides_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Overrides are converted to the option's type, match ids in any case, and are inherited by workers."""
+    path = tmp_path / "cluster.toml"
+    path.write_text(MASTER + "[raft]\nproposals_max = 5\n[workers.W1]\nzone = 'a'")
+    monkeypatch.setenv("CLUSTER", "unrelated")
+    monkeypatch.setenv("CLUSTER__CLUSTER__NAME", "123")
+    monkeypatch.setenv("CLUSTER__RAFT__PROPOSALS_MAX", "7")
+    monkeypatch.setenv("CLUSTER__LOGGING__LEVEL", "debug")
+    monkeypatch.setenv("CLUSTER__WORKER__LABELS", '{"Disk": "nvme"}')
+    monkeypatch.setenv("CLUSTER__WORKERS__W1__WEIGHT", "2.5")
+    monkeypatch.setenv("CLUSTER__DISCOVERY__CONSUL__TOKEN", "hunter2")
+    config = load(path)
+    assert (config.name, config.raft.proposals_max, config.logging.level) == ("123", 7, "debug")
+    assert config.workers == (WorkerSettings("W1", zone="a", weight=2.5, labels=(("Disk", "nvme"),)),)
+    assert config.discovery.consul.token == "hunter2"
+    assert "hunter2" not in render(config) + repr(config)
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "expected"),
+    [
+        ("CLUSTER__RAFT__PROPOSALS_MAX", "many", '"many" must be an integer'),
+        ("CLUSTER__RAFT__PROPOSALS_MAX", "0", "is too small"),
+        ("CLUSTER__RAFFT__PROPOSALS_MAX", "1", "did you mean raft?"),
+        ("CLUSTER__DISCOVERY__CONSUL__TOKN", "hunter2", "did you mean token?"),
+        ("CLUSTER__DISCOVERY__CONSUL", "hunter2", "must be a table"),
+        ("CLUSTER__CRON__JOBS__0__ID", "a", "cannot be overridden"),
+        ("CLUSTER__PLACEMENT__USERS_MAX", "10", "must be at most 5 because"),
+    ],
+)
+def test_override_errors_name_the_variable(
+    monkeypatch: pytest.MonkeyPatch, name: str, value: str, expected: str
+) -> None:
+    """A bad override yields one error that names the variable and reveals no secret."""
+    monkeypatch.setenv(name, value)
+    with pytest.raises(ConfigError) as raised:
+        load(REFERENCE)
+    (problem,) = raised.value.problems
+    assert name in problem
+    assert expected in problem
+    assert "hunter2" not in problem
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "[[discovery.consul]]\ntoken = 'hunter2'",
+        "[discovery.backend]\ntoken = 'hunter2'",
+        "[[cron.jobs]]\nenvironment = 'KEY=hunter2'",
+    ],
+)
+def test_misplaced_secrets_are_not_shown(text: str) -> None:
+    """A secret stays out of the error even when the structure around it is wrong."""
+    problems = problems_of(MASTER + text)
+    assert problems
+    assert "hunter2" not in str(problems)
 
 
 def test_workers_inherit_what_they_leave_out() -> None:
@@ -452,10 +489,9 @@ def test_validate_holds_code_to_the_same_rules() -> None:
     with pytest.raises(ConfigError) as raised:
         validate(dataclasses.replace(config, raft=raft, masters=masters))
     assert raised.value.problems == [
-        "raft.append_period_s = 0.2 is more than a third of raft.election_timeout_s_min = 0.3; use at most 0.1",
-        'masters.m2.http_address = "a:0" has no usable port; use a port from 1 to 65535',
-        "there are 2 masters (m1, m2); use one, three or five tables [masters.ID]: an even number survives no more "
-        "faults than the odd number below it",
+        'masters.m2.http_address = "a:0" has an invalid port; use a port from 1 to 65535',
+        "raft.append_period_s = 0.2 must be at most 0.1 because raft.election_timeout_s_min = 0.3",
+        "masters has 2 entries; define 1, 3 or 5 [masters.ID] tables",
     ]
 
 

@@ -247,7 +247,7 @@ def test_security_options_are_checked() -> None:
     """Shows the line for a mode that does not exist and for an empty folder."""
     for text, expected in (
         ('mode = "none"', 'security.mode = "none" is not known; use "mtls" or "plaintext"'),
-        ('directory = ""', 'security.directory = "" is not a folder; use "certificates"'),
+        ('directory = ""', 'security.directory = "" is not a directory; use'),
     ):
         with pytest.raises(ConfigError) as caught:
             parse(render(CONFIG) + f"[security]\n{text}\n", "cluster.toml")

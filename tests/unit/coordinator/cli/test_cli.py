@@ -33,11 +33,12 @@ from coordinator.cli.status import status_text
 from coordinator.cli.structure import to_plain
 from coordinator.cli.table import WIDTH, Column, facts, table
 from coordinator.config.loader import render
-from coordinator.config.settings import ClusterConfig, CronSettings
+from coordinator.config.settings import ClusterConfig
 from coordinator.cron.cli.formatting import jobs_text, launches_table
 from coordinator.cron.cli.job_file import jobs_of, load_jobs
 from coordinator.cron.codec import job_spec_to_proto
 from coordinator.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
+from coordinator.cron.settings import CronSettings
 from coordinator.model.errors import ConfigError
 from coordinator.security.certificates import Role
 from coordinator.security.provision import ensure
@@ -334,9 +335,9 @@ class TestJobFiles:
             jobs_of(wrong_sense, "jobs.yaml")
         for part in (
             'jobs.yaml: jobs[0].schedule = "61 * * * *" is not a cron expression: bad minute "61"',
-            'jobs.yaml: jobs[1]: the job "b" has both command and python; give it exactly one of them',
+            'jobs.yaml: jobs[1].python = "m:f" conflicts with command; set exactly one of them',
             'jobs.yaml: jobs[2].time_zone = "Mars/Olympus" is not an IANA time zone',
-            'jobs.yaml: jobs[2].id = "b" is already jobs[1].id = "b"; use another',
+            'jobs.yaml: jobs[2].id = "b" duplicates jobs[1].id = "b"; use another',
         ):
             assert part in str(caught.value)
 
@@ -361,11 +362,11 @@ retry = "sometimes"
         said = [problem.removeprefix(str(file)) for problem in caught.value.problems]
         assert [problem.split(" is ")[0].split(" has ")[0] for problem in said] == [
             ':4: jobs[0].schedule = "@every 5"',
-            ":5: jobs[0].jitter_s = -1.0",
+            ":5: jobs[0].jitter_s = -1",
             ':10: jobs[1].retry = "sometimes"',
         ]
         assert 'use "@every 90s"' in said[0]
-        assert "use 0 to 86400 seconds" in said[1]
+        assert "use 0 to 86400" in said[1]
         assert 'use "never", "on_lost" or "on_failure"' in said[2]
 
     def test_keys_beside_the_jobs_are_refused(self) -> None:
@@ -489,7 +490,7 @@ class TestCommands:
         assert "colour" in capsys.readouterr().out
         assert cli_main.run(["config", "check", str(path), "-o", "json"]) == 1
         answer = json.loads(capsys.readouterr().out)
-        assert answer["good"] is False
+        assert answer["valid"] is False
         assert any("colour" in problem for problem in answer["problems"])
         assert cli_main.run(["config", "check", str(tmp_path / "missing.toml")]) == 1
         assert "missing.toml" in capsys.readouterr().out

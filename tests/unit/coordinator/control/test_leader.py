@@ -7,7 +7,7 @@ from collections import deque
 from dataclasses import replace
 
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
-from coordinator.config.settings import ClusterConfig, CronSettings, DiscoverySettings, PlacementSettings
+from coordinator.config.settings import ClusterConfig, DiscoverySettings, PlacementSettings
 from coordinator.control.interface import (
     Action,
     Applied,
@@ -28,6 +28,7 @@ from coordinator.control.interface import (
 from coordinator.control.leader import MOVES_PAUSE_S_MIN, PAUSE_S_MIN, LeaderControl
 from coordinator.cron.model import CronJobSpec
 from coordinator.cron.scheduler.controller import REPORT_GATHER_S
+from coordinator.cron.settings import CronSettings
 from coordinator.machine.state import NodeChanged, State
 from coordinator.model import Node, NodeState
 from coordinator.model.errors import NoLeader

@@ -7,9 +7,10 @@ import random
 import pytest
 
 from coordinator.api.v1 import session_pb2
-from coordinator.config.settings import ClusterConfig, CronSettings
+from coordinator.config.settings import ClusterConfig
 from coordinator.control.interface import SessionOpened
 from coordinator.control.leader import LeaderControl
+from coordinator.cron.settings import CronSettings
 from coordinator.model import NodeState, Shard
 from tests.support.control_driver import ControlDriver, heartbeat, hello, report
 from tests.support.machine_driver import MachineDriver

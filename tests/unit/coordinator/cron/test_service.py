@@ -9,10 +9,11 @@ from typing import Any, cast
 import pytest
 
 from coordinator.api.v1 import cluster_pb2, command_pb2, cron_pb2, types_pb2
-from coordinator.config.settings import ClusterConfig, CronSettings
+from coordinator.config.settings import ClusterConfig
 from coordinator.cron import service as cron
 from coordinator.cron.model import CronJobSpec
 from coordinator.cron.service import CronService
+from coordinator.cron.settings import CronSettings
 from coordinator.machine.machine import apply
 from coordinator.machine.state import State
 from coordinator.model import ManualClock, WallMs
@@ -360,14 +361,14 @@ async def test_one_bad_job_stops_all_and_every_fault_is_named(service: CronServi
             service,
             spec("good"),
             spec("bad", schedule="* * * *", time_zone="Mars/Olympus", timeout_s=-1),
-            spec("worse", command=["true"], python="no target"),
+            spec("worse", command=["true"], python="m:f"),
             spec("good"),
         )
     text = str(refused.value)
     for words in (
         "job 'bad': time_zone = \"Mars/Olympus\" is not an IANA time zone",
         "job 'bad': timeout_s = -1",
-        "job 'worse': the job \"worse\" has both command and python",
+        "job 'worse': python = \"m:f\" conflicts with command",
         "job 'bad': schedule = \"* * * *\" is not a cron expression",
         "job 'good': it is defined twice",
     ):

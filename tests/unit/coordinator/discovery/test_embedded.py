@@ -58,4 +58,4 @@ async def test_the_configuration_chooses_the_backend() -> None:
     assert consul.healthy("worker-agent") == HealthySet(known=False)
     await consul.stop()
     with pytest.raises(ConfigError, match='backend = "zookeeper" is not known; use "embedded" or "consul"'):
-        make_discovery(dataclasses.replace(CONFIG, discovery=DiscoverySettings(backend="zookeeper")))
+        make_discovery(dataclasses.replace(CONFIG, discovery=DiscoverySettings(backend="zookeeper")))  # type: ignore[arg-type]

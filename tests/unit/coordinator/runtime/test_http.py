@@ -249,7 +249,7 @@ def test_configured_twice_logs_once() -> None:
 
 @pytest.mark.parametrize(
     ("settings", "key"),
-    [(LoggingSettings(level="loud"), "logging.level"), (LoggingSettings(format="xml"), "logging.format")],
+    [(LoggingSettings(level="loud"), "logging.level"), (LoggingSettings(format="xml"), "logging.format")],  # type: ignore[arg-type]
 )
 def test_what_cannot_be_configured_is_refused(settings: LoggingSettings, key: str) -> None:
     """A level or a format that does not exist is named with what would be right."""

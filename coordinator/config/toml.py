@@ -1,0 +1,86 @@
+"""What tomllib lacks: the line number of each key, and formatting of keys and values."""
+
+import json
+import re
+import tomllib
+from collections import Counter
+
+KeyPath = tuple[str | int, ...]
+"""Keys and array indices from the root down, such as `("cron", "jobs", 3, "schedule")`."""
+
+_STRING = r""""(?:[^"\\\n]|\\.)*"|'[^'\n]*\'"""
+_NAME = rf"[\w-]+|{_STRING}"
+_KEY = rf"[ \t]*(?:{_NAME})(?:[ \t]*\.[ \t]*(?:{_NAME}))*[ \t]*"
+_HEADER = re.compile(rf"\[(\[?)({_KEY})\]\]?")
+_TOKEN = re.compile(
+    rf"(?P<skip>[\s,]+|#[^\n]*)|(?P<key>{_KEY})=|(?P<open>[\[{{])|(?P<close>[\]}}])"
+    r'|"""(?:[^"\\]|\\.|"{1,2}(?!"))*"{3,5}'
+    r"|'''(?:[^']|'{1,2}(?!'))*'{3,5}"
+    rf"|{_STRING}|[^,\]}}#\n]+",
+    re.DOTALL,
+)
+
+
+def key_lines(text: str) -> dict[KeyPath, int]:
+    """Map every table, key and array element to the line that first mentions it. `text` must be valid TOML."""
+    lines: dict[KeyPath, int] = {}
+    lengths: Counter[KeyPath] = Counter()  # Elements seen so far in each array.
+    scopes: list[KeyPath] = [()]  # The current table, followed by the open arrays and inline tables.
+    key: KeyPath = ()  # The key whose value comes next, if any.
+    position, line = 0, 1
+    while token := _TOKEN.match(text, position):
+        path: KeyPath = ()
+        if len(scopes) == 1 and not key and (header := _HEADER.match(text, position)):
+            token = header
+            for name in _split_key(header[2]):
+                # Inside a header, the name of an array refers to its latest element.
+                path += (lengths[path] - 1, name) if path in lengths else (name,)
+            if header[1]:
+                path = _next_element(path, lengths)
+            scopes = [path]
+        elif token["key"]:
+            path = key = (*scopes[-1], *_split_key(token["key"]))
+        elif token["close"]:
+            scopes.pop()
+        elif not token["skip"]:
+            path, key = key or _next_element(scopes[-1], lengths), ()
+            if token["open"]:
+                scopes.append(path)
+        for depth in range(len(path)):
+            lines.setdefault(path[: depth + 1], line)
+        position, line = token.end(), line + token[0].count("\n")
+    return lines
+
+
+def _split_key(key: str) -> list[str]:
+    return [tomllib.loads(f"k = {name}")["k"] if name[0] in "\"'" else name for name in re.findall(_NAME, key)]
+
+
+def _next_element(array: KeyPath, lengths: Counter[KeyPath]) -> KeyPath:
+    lengths[array] += 1
+    return (*array, lengths[array] - 1)
+
+
+def format_key(path: KeyPath) -> str:
+    """Format a path, for example `cron.jobs[3].schedule`."""
+    text = ""
+    for name in path:
+        if isinstance(name, int):
+            text += f"[{name}]"
+        else:
+            text += "." + (name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else format_value(name))
+    return text.removeprefix(".")
+
+
+def format_value(value: object) -> str:
+    """Format a value as inline TOML."""
+    match value:
+        case bool() | str():
+            # TOML uses JSON's escapes, but also forbids a literal DEL.
+            return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+        case dict() if value:
+            return "{ " + ", ".join(f"{format_value(key)} = {format_value(item)}" for key, item in value.items()) + " }"
+        case list() | tuple():
+            return "[" + ", ".join(map(format_value, value)) + "]"
+        case _:
+            return str(value)

@@ -1,0 +1,83 @@
+"""The [cron] section of cluster.toml."""
+
+from dataclasses import dataclass
+from typing import Annotated
+
+from coordinator.config.diagnostics import Report
+from coordinator.config.toml import KeyPath
+from coordinator.cron.model import REDACTED, CronJobSpec
+from coordinator.cron.schedule.parser import schedule_fault, zone_fault
+from coordinator.model.options import DAY_S, Range
+
+
+@dataclass(frozen=True, slots=True)
+class CronSettings:
+    """Cron scheduling."""
+
+    launches_kept: Annotated[int, Range(1, 100_000)] = 200
+    """Initial history size per job. Change it later with `clusterctl cron keep`."""
+    launches_kept_s: Annotated[float, Range(60, 3660 * DAY_S)] = 7_776_000.0
+    """Initial history retention, changed the same way. A job's latest launch is always kept."""
+    catch_up_per_s: Annotated[float, Range(0.01, 1000)] = 10.0
+    """Cluster-wide rate of catch-up launches after an outage. Launches over 5 s late are spread out at the same rate,
+    but still start before their deadline."""
+    order_timeout_s: Annotated[float, Range(1, 3600)] = 5.0
+    """Reassign a launch to a backup if its worker has not confirmed the start in this time."""
+    commit_ahead_s: Annotated[float, Range(0, 0.9)] = 0.5
+    """Dispatch a launch this long (plus up to 0.1 s) before it is due, so that it starts on time without a leader.
+    Pausing the job withdraws the launch; editing the job does not change it. Single-attempt jobs are not dispatched
+    early."""
+    jobs: tuple[CronJobSpec, ...] = ()
+    """Applied when a leader starts, except for jobs that have since been changed through the API."""
+
+    def check(self, report: Report, path: KeyPath) -> None:
+        """Check the jobs. Unlike `clusterctl cron apply`, the configuration cannot refer to a stored value."""
+        JobList(self.jobs).check(report, path)
+        for index, job in enumerate(self.jobs):
+            for name, value in job.environment:
+                if value == REDACTED:
+                    key = (*path, "jobs", index, "environment", name)
+                    report.reject(key, f"is the marker {REDACTED}; set the real value")
+
+
+@dataclass(frozen=True, slots=True)
+class JobList:
+    """The jobs defined in one file."""
+
+    jobs: tuple[CronJobSpec, ...] = ()
+
+    def check(self, report: Report, path: KeyPath) -> None:
+        """Check each job, and require unique ids."""
+        ids: dict[str, KeyPath] = {}
+        for index, job in enumerate(self.jobs):
+            check_job(job, report, (*path, "jobs", index))
+            key = (*path, "jobs", index, "id")
+            if (first := ids.setdefault(job.id, key)) != key:
+                report.reject(key, f"duplicates {report.describe(first)}; use another id")
+
+
+def check_job(job: CronJobSpec, report: Report, path: KeyPath) -> None:
+    """Apply the rules that the annotations of `CronJobSpec` do not express."""
+    if message := schedule_fault(job.schedule):
+        report.reject((*path, "schedule"), message)
+    if message := zone_fault(job.time_zone):
+        report.reject((*path, "time_zone"), message)
+    command, python = (*path, "command"), (*path, "python")
+    if job.command and job.python:
+        report.reject(python, "conflicts with command; set exactly one of them")
+    elif not job.command and not job.python:
+        report.reject(command, "leaves nothing to run; set either command or python", python)
+    elif job.command and (not job.command[0] or "\0" in "".join(job.command)):
+        report.reject(command, "must start with a program name and contain no NUL characters")
+    if any(not name for name, _ in job.required_labels):
+        report.reject((*path, "required_labels"), "has an empty label name; use the name of a worker label")
+    sources: dict[str, str] = {}
+    for key in ("environment", "secret_files", "secret_variables"):
+        for name, value in getattr(job, key):
+            variable = (*path, key, name)
+            if not name or "=" in name or "\0" in name + value:
+                report.reject(variable, "cannot be a variable; use a name without = and NUL")
+            elif sources.setdefault(name, key) != key:
+                report.reject(variable, f"is also set in {sources[name]}; remove one of them")
+            elif not value and key != "environment":
+                report.reject(variable, "is empty; name the file or variable on the worker")
