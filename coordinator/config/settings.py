@@ -54,9 +54,9 @@ class RaftSettings:
     """A master starts an election after a random time without a leader. This is the shortest such time."""
     election_timeout_s_max: Annotated[float, Range(0.05, 120), Compare("greater than", "election_timeout_s_min")] = 0.6
     """Longest election timeout. About twice the minimum avoids split votes."""
-    append_period_s: Annotated[float, Range(0.005, 20), Compare("at most", "election_timeout_s_min", 1 / 3)] = 0.05
+    heartbeat_interval_s: Annotated[float, Range(0.005, 20), Compare("at most", "election_timeout_s_min", 1 / 3)] = 0.05
     """Interval between the leader's heartbeats."""
-    leader_fallback_s: Annotated[float, Range(0.1, 600), Compare("at least", "election_timeout_s_max")] = 3.0
+    quorum_timeout_s: Annotated[float, Range(0.1, 600), Compare("at least", "election_timeout_s_max")] = 3.0
     """The leader steps down after this long without hearing from a majority."""
     command_bytes_max: Annotated[int, Range(1 << 10, 1 << 23)] = 1 << 20
     """Largest command. It must fit in half of a 16 MiB peer frame."""
@@ -163,14 +163,14 @@ class PlacementSettings:
     """Concurrent moves to one worker."""
     moves_out_max: Annotated[int, Range(1, 10_000), Compare("at most", "moves_max")] = 4
     """Concurrent moves from one worker."""
-    moves_yield_ms: Annotated[float, Range(0, 60_000)] = 250.0
+    throttle_latency_ms: Annotated[float, Range(0, 60_000)] = 250.0
     """Throttle a worker's moves, except repairs, while its mean write latency exceeds this; 0 disables throttling."""
-    round_key_share_max: Annotated[float, Range(0.0001, 1)] = 0.25
+    moving_fraction_max: Annotated[float, Range(0.0001, 1)] = 0.25
     """Fraction of the key space that rebalancing may move at once."""
-    hold_s: Annotated[float, Range(0, 7 * DAY_S)] = 30.0
+    repair_delay_s: Annotated[float, Range(0, 7 * DAY_S)] = 30.0
     """How long to wait for a lost worker before copying its shards elsewhere. A shard with one copy left is repaired
     immediately. If all replicas stopped together, the first to return waits this long (30 s at most) for a second."""
-    dwell_s: Annotated[float, Range(0, 7 * DAY_S)] = 60.0
+    move_cooldown_s: Annotated[float, Range(0, 7 * DAY_S)] = 60.0
     """Time before rebalancing may move the same shard again."""
     users_max: Annotated[int, Range(2, 1_000_000_000)] = 1_200
     """Split a shard that has more users. Requests wait during a split or merge, so shards over 256 MiB are only changed
@@ -179,7 +179,7 @@ class PlacementSettings:
     """Merge two adjacent shards that together have fewer users; 0 disables merging."""
     merge_after_s: Annotated[float, Range(0, 7 * DAY_S)] = 600.0
     """How long two shards must stay that small before they merge."""
-    reshapes_max: Annotated[int, Range(1, 100)] = 1
+    splits_merges_max: Annotated[int, Range(1, 100)] = 1
     """Concurrent splits and merges in the cluster."""
     memory_percent_max: Annotated[float, Range(1, 100)] = 80.0
     """Move shards, one at a time, off a worker whose machine uses more memory; 100 disables this."""
@@ -194,7 +194,7 @@ class MoveSettings:
     copy_stall_s: Annotated[float, Range(0.1, 7 * DAY_S)] = 20.0
     """Roll back a move whose target accepts no data for this long, not counting throttling. Other targets are then
     preferred for a minute."""
-    cede_deadline_s: Annotated[float, Range(0.05, 3600), Compare("at most", "copy_deadline_s")] = 5.0
+    handoff_deadline_s: Annotated[float, Range(0.05, 3600), Compare("at most", "copy_deadline_s")] = 5.0
     """Roll back a move whose old primary takes longer to hand off."""
     quarantine_workers: Annotated[int, Range(0, 7)] = 3
     """Quarantine a shard that is the only common cause of this many workers failing; 0 disables quarantine. The shard
@@ -208,15 +208,15 @@ class StateSettings:
     """User state and its replication.
 
     Failover takes about 3 s. If process pauses stay below 0.3 s, you can halve that: set
-    session.heartbeat_s = 0.2, session.suspect_s = 0.6, and both replica_lease_s and lagging_s to 0.5.
+    session.heartbeat_s = 0.2, session.suspect_s = 0.6, and both replica_lease_s and lag_timeout_s to 0.5.
     """
 
     replica_lease_s: Annotated[float, Range(0.05, 600), Compare("less than", "session.session_lease_s")] = 1.5
     """How long a primary may serve reads without contacting a replica. A new primary waits for this lease to expire."""
-    lagging_s: Annotated[float, Range(0.05, 600)] = 3.0
+    lag_timeout_s: Annotated[float, Range(0.05, 600)] = 3.0
     """Remove an in-sync replica that has not acknowledged a write for this long; writes wait until then. Low values
     remove healthy replicas on overloaded machines."""
-    opening_s: Annotated[float, Range(0.05, 600)] = 8.0
+    open_timeout_s: Annotated[float, Range(0.05, 600)] = 8.0
     """The same timeout for a replica that is still opening its store. Keep it below the client timeout of 10 s."""
     min_in_sync: Annotated[int, Range(1, 7), Compare("at most", "placement.replicas")] = 1
     """In-sync replicas required to accept and acknowledge a write. With 2, every acknowledged write survives the
@@ -227,13 +227,13 @@ class StateSettings:
     """Total size of one user's keys and values."""
     value_bytes_max: Annotated[int, Range(1, 1 << 22), Compare("at most", "user_bytes_max")] = 1_048_576
     """Largest value. It shares a 16 MiB message with the rest of its batch."""
-    remembered_s: Annotated[float, Range(1, 30 * DAY_S)] = 3600.0
+    request_id_ttl_s: Annotated[float, Range(1, 30 * DAY_S)] = 3600.0
     """How long request ids are kept to deduplicate retried writes, up to 100,000 per shard."""
     log_records_kept: Annotated[int, Range(1, 10_000_000)] = 10_000
     """Log records kept per shard, up to 16 MiB, so that a returning replica can catch up without a full copy."""
-    forget_s: Annotated[float, Range(0, 30 * DAY_S)] = 300.0
+    delete_delay_s: Annotated[float, Range(0, 30 * DAY_S)] = 300.0
     """How long a worker keeps the files of a shard it no longer hosts."""
-    scrub_s: Annotated[float, Range(0, 366 * DAY_S)] = 86_400.0
+    scrub_interval_s: Annotated[float, Range(0, 366 * DAY_S)] = 86_400.0
     """Time for one background pass over all checksums; 0 disables scrubbing. Corrupt replicas are copied again."""
 
 
@@ -258,7 +258,7 @@ class WorkerSettings:
     """Tail of a launch's output stored in the history. It must fit in the Raft command that ends the launch."""
     run_output_bytes_max: Annotated[int, Range(0, 1 << 30)] = 1_048_576
     """Output kept per run for `clusterctl cron logs`. Longer output loses its middle."""
-    runs_output_bytes_max: Annotated[int, Range(0, 1 << 40)] = 268_435_456
+    total_output_bytes_max: Annotated[int, Range(0, 1 << 40)] = 268_435_456
     """Output kept for all runs together. The oldest is deleted first."""
     stop_grace_s: Annotated[float, Range(0, 3600)] = 5.0
     """Time between asking a run to stop and killing it. Also the time limit of the application's on_released."""

@@ -111,7 +111,7 @@ class LeaderControl:
             now,
             config.raft.command_bytes_max,
             self._membership.heard,
-            config.placement.hold_s,
+            config.placement.repair_delay_s,
         )
         self._cron = CronControl(state, config.cron, tokens, now, wall)
         self._reshape = ReshapeControl(state, config.placement, self._figures, tokens)

@@ -113,7 +113,7 @@ class CronJobSpec:
     """Operating system user to run as; empty for the worker's own. Switching requires a worker running as root."""
     memory_bytes_max: Annotated[int, Range(0, 1 << 44)] = 0
     """Memory limit per process; 0 for none."""
-    processor_s_max: Annotated[float, Range(0, 30 * DAY_S)] = 0.0
+    cpu_s_max: Annotated[float, Range(0, 30 * DAY_S)] = 0.0
     """CPU time limit per process; 0 for none."""
     open_files_max: Annotated[int, Range(0, 1_048_576)] = 0
     """Open file limit per process; 0 for none."""

@@ -163,7 +163,7 @@ class _Balancer:
         total = sum(board.load[name] for name in board.receiving)
         if total < sum(board.bands[name].low for name in board.receiving):
             return
-        waits = f"{self._waits} shards moved less than {board.settings.dwell_s:g} s ago" if self._waits else ""
+        waits = f"{self._waits} shards moved less than {board.settings.move_cooldown_s:g} s ago" if self._waits else ""
         why = waits or "every move would break a rule or another worker's bound"
         changing = board.changing()
         for name in sorted(board.receiving):

@@ -69,7 +69,7 @@ class Board:
         self.refusals = Refusals()
         self.planned: list[PlannedMove] = []
         self.wake_ms: WallMs | None = None
-        self._times = _Times(now_ms, round(settings.hold_s * 1_000), round(settings.dwell_s * 1_000))
+        self._times = _Times(now_ms, round(settings.repair_delay_s * 1_000), round(settings.move_cooldown_s * 1_000))
         self.nodes = dict(sorted(state.nodes.items()))
         self.shards = [shard for _, shard in sorted(state.shards.items()) if shard.in_sync]
         self._holders: dict[int, tuple[str, ...]] = {}

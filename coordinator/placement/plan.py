@@ -193,7 +193,7 @@ class _Budget:
             return False
         is_balance = move.kind is MoveKind.BALANCE
         # One move may always run, or a cluster of a few large shards could never be balanced.
-        if is_balance and self._share and self._share + move.key_share > settings.round_key_share_max:
+        if is_balance and self._share and self._share + move.key_share > settings.moving_fraction_max:
             return False
         if self._may_start is not None and not self._may_start(move):
             return False

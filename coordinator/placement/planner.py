@@ -3,10 +3,10 @@
 Steps, the most urgent first (DESIGN.md section 6). Each sees the effect of those before it and of the moves
 that run:
 
-    REPAIR    a shard has too few copies          waits `hold_s` for a lost worker unless one copy is left
+    REPAIR    a shard has too few copies          waits `repair_delay_s` for a lost worker unless one copy is left
     DRAIN     a worker is to be emptied           an operator asked, so it goes on while rebalancing is paused
     ZONE      copies share a zone, another is free
-    BALANCE   a worker is outside its band        not within `dwell_s` of the shard's last move
+    BALANCE   a worker is outside its band        not within `move_cooldown_s` of the shard's last move
     TRANSFER  primary roles are uneven            likewise; nothing is copied
     SURPLUS   a shard has too many copies
 

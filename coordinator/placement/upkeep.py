@@ -104,7 +104,7 @@ def _repair_one(board: Board, shard: Shard) -> None:
         return
     held = [name for name in shard.absent if board.hold_ends_ms(board.nodes.get(name)) is not None]
     if len(shard.in_sync) > 1 and len(held) >= missing:
-        hold = f"{board.settings.hold_s:g} s"
+        hold = f"{board.settings.repair_delay_s:g} s"
         board.refusals.shard(shard.id, what, f"waiting for {', '.join(held)} to come back, for at most {hold}")
         return
     found = sound or board.choose(shard.lo, shard.in_sync, overflow=True)

@@ -130,7 +130,7 @@ class RaftNode:
         self._closing: asyncio.Task[None] | None = None
         self._is_step_scheduled = False
         self._is_batching = False
-        self._stalls = StallDetector(settings.append_period_s / 2, settings.election_timeout_s_min)
+        self._stalls = StallDetector(settings.heartbeat_interval_s / 2, settings.election_timeout_s_min)
         self._proposals = Proposals(self_id, settings, self._proposed)
         self._leadership_lost = asyncio.Event()
         self._leader_term: int | None = None
@@ -397,7 +397,7 @@ class RaftNode:
         """Run the timers twice per append period, so elections and heartbeats are at most half a period late."""
         if self._consensus is None:
             return
-        self._timer = self._loop.call_later(self._settings.append_period_s / 2, self._tick)
+        self._timer = self._loop.call_later(self._settings.heartbeat_interval_s / 2, self._tick)
         synced_s = self._components.journal.syncs.sum_s if self._components else 0.0
         stall = self._stalls.on_tick(self._loop.time(), synced_s, time.process_time())
         for line in filter(None, (stall, self._consensus.elections.clock_guard.clocks.poll_status_change(now_s()))):

@@ -131,7 +131,7 @@ class LeaderDriver:
                 if not self._raft.is_leader or self._raft.term != term:
                     return
                 _log.warning("leading term %d, but the log does not move yet: %s", term, error)
-                await asyncio.sleep(self._config.raft.append_period_s)
+                await asyncio.sleep(self._config.raft.heartbeat_interval_s)
         if not self._raft.is_leader or self._raft.term != term:
             return
         self.control = LeaderControl(

@@ -47,11 +47,11 @@ def quick(config: ClusterConfig) -> ClusterConfig:
     return replace(
         config,
         session=replace(config.session, heartbeat_s=0.3, suspect_s=0.9, session_lease_s=2.0),
-        placement=replace(config.placement, shards=8, hold_s=3.0, dwell_s=2.0),
+        placement=replace(config.placement, shards=8, repair_delay_s=3.0, move_cooldown_s=2.0),
         # Among so many workers killed at random a shard may be blamed by chance; here that would end the test.
         moves=replace(config.moves, quarantine_workers=0),
         state=replace(config.state, replica_lease_s=0.8),
-        cron=replace(config.cron, launches_kept=20_000, order_timeout_s=2.0),
+        cron=replace(config.cron, launches_kept=20_000, dispatch_timeout_s=2.0),
     )
 
 

@@ -30,11 +30,11 @@ def one_slot(config: ClusterConfig) -> ClusterConfig:
         worker=replace(config.worker, launches_max=1),
         workers=tuple(replace(worker, launches_max=1) for worker in config.workers),
         placement=replace(config.placement, shards=8),
-        cron=replace(config.cron, order_timeout_s=2.0, launches_kept=1_000),
+        cron=replace(config.cron, dispatch_timeout_s=2.0, launches_kept=1_000),
     )
 
 
-@pytest.mark.campaign  # What it shows holds while no process stands still for half of order_timeout_s.
+@pytest.mark.campaign  # What it shows holds while no process stands still for half of dispatch_timeout_s.
 @pytest.mark.timeout(120)
 async def test_an_attempt_that_is_followed_never_started(tmp_path: Path) -> None:
     """Three times more work than slots: no attempt starts of a launch whose earlier attempt had begun to run."""

@@ -21,7 +21,7 @@ VALUE = bytes(20_000)
 
 def eight_shards(config: ClusterConfig) -> ClusterConfig:
     """Few shards, so that the disk may be small; repaired soon."""
-    return replace(config, placement=replace(config.placement, shards=8, hold_s=1.0, dwell_s=1.0))
+    return replace(config, placement=replace(config.placement, shards=8, repair_delay_s=1.0, move_cooldown_s=1.0))
 
 
 async def written(client: AsyncStateClient, key: str) -> list[CoordinatorError]:

@@ -34,7 +34,13 @@ def tool(name: str, *arguments: str) -> subprocess.CompletedProcess[str]:
 def swift(config: ClusterConfig) -> ClusterConfig:
     """The configuration with more moves at once and shorter waits, so that the tests are short."""
     placement = dataclasses.replace(
-        config.placement, shards=64, moves_max=64, moves_in_max=32, moves_out_max=32, hold_s=1.0, dwell_s=0.0
+        config.placement,
+        shards=64,
+        moves_max=64,
+        moves_in_max=32,
+        moves_out_max=32,
+        repair_delay_s=1.0,
+        move_cooldown_s=0.0,
     )
     session = dataclasses.replace(config.session, heartbeat_s=0.25, session_lease_s=3.0, suspect_s=1.0)
     return dataclasses.replace(config, placement=placement, session=session)

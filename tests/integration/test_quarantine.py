@@ -19,7 +19,7 @@ CLUSTERCTL = str(Path(sys.executable).with_name("clusterctl"))
 
 def one_shard(config: ClusterConfig) -> ClusterConfig:
     """One shard; the second worker that is lost as its primary is one too many."""
-    placement = replace(config.placement, shards=1, hold_s=0.0)
+    placement = replace(config.placement, shards=1, repair_delay_s=0.0)
     return replace(config, placement=placement, moves=replace(config.moves, quarantine_workers=2))
 
 

@@ -241,7 +241,7 @@ async def test_a_handover_waits_for_what_is_on_its_way(tmp_path: Path) -> None:
 
 async def test_without_majority_nothing_is_promised(tmp_path: Path) -> None:
     """A leader without followers may not know (TimedOut); once it has stepped down, it is definite (NoLeader)."""
-    settings = RaftSettings(leader_fallback_s=0.5)
+    settings = RaftSettings(quorum_timeout_s=0.5)
     async with cluster(tmp_path, settings) as masters:
         leader = await masters.leader()
         await masters.stop(*(node.self_id for node in await masters.followers()))

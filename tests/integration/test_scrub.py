@@ -23,8 +23,8 @@ USER, SECRET = "ann", b"a value that stands nowhere else"
 
 def scrubbing(config: ClusterConfig) -> ClusterConfig:
     """A few shards, which are checked every other second and mended soon."""
-    placement = replace(config.placement, shards=4, hold_s=1.0, dwell_s=0.0)
-    return replace(config, placement=placement, state=replace(config.state, scrub_s=2.0))
+    placement = replace(config.placement, shards=4, repair_delay_s=1.0, move_cooldown_s=0.0)
+    return replace(config, placement=placement, state=replace(config.state, scrub_interval_s=2.0))
 
 
 def files_of(cluster: LocalCluster, worker: str, shard_id: int) -> list[Path]:

@@ -29,7 +29,7 @@ BATCH = 400
 def one_shard(config: ClusterConfig) -> ClusterConfig:
     """One shard for everybody; what is small is joined soon."""
     assert config.placement.users_max == USERS_MAX
-    return replace(config, placement=replace(config.placement, shards=1, merge_after_s=3.0, dwell_s=1.0))
+    return replace(config, placement=replace(config.placement, shards=1, merge_after_s=3.0, move_cooldown_s=1.0))
 
 
 def users_of_shards(cluster: LocalCluster) -> list[int]:
@@ -108,7 +108,7 @@ def test_membership_moves_shards(tmp_path: Path) -> None:
     """A worker that comes, one whose weight changes, one to be drained: each sets moves off, and they end."""
 
     def small(config: ClusterConfig) -> ClusterConfig:
-        return replace(config, placement=replace(config.placement, shards=24, dwell_s=0.0, hold_s=1.0))
+        return replace(config, placement=replace(config.placement, shards=24, move_cooldown_s=0.0, repair_delay_s=1.0))
 
     with LocalCluster(tmp_path, workers=2, change=small) as cluster:
         cluster.start()

@@ -19,8 +19,8 @@ from tests.sim.control.world import Faults, World
 CONFIG = ClusterConfig(
     name="sim",
     session=SessionSettings(heartbeat_s=0.5, session_lease_s=4.0, suspect_s=1.5),
-    placement=PlacementSettings(shards=24, replicas=2, tokens_per_weight=32, hold_s=3.0, dwell_s=1.0),
-    moves=MoveSettings(copy_deadline_s=10.0, cede_deadline_s=2.0),
+    placement=PlacementSettings(shards=24, replicas=2, tokens_per_weight=32, repair_delay_s=3.0, move_cooldown_s=1.0),
+    moves=MoveSettings(copy_deadline_s=10.0, handoff_deadline_s=2.0),
     cron=CronSettings(
         jobs=(
             CronJobSpec(id="every_second", schedule="* * * * * *", command=("true",)),
@@ -80,7 +80,7 @@ def test_a_stop_hands_over_at_once(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_a_crashed_worker_loses_its_primaries_and_gets_its_place_back(seed: int) -> None:
-    """After kill -9 the roles go within suspect_s and a little; a restart within hold_s finds its place again.
+    """After kill -9 the roles go within suspect_s and a little; a restart within repair_delay_s finds its place again.
 
     With three copies, that is: a shard that is down to its last copy is repaired at once.
     """

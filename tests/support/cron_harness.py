@@ -109,14 +109,14 @@ class CronHarness:
 
     # The leader
 
-    def lead(self, order_timeout_s: float = 5.0, catch_up_per_s: float = 10.0, commit_ahead_s: float = 0.0) -> None:
+    def lead(self, dispatch_timeout_s: float = 5.0, catch_up_per_s: float = 10.0, commit_ahead_s: float = 0.0) -> None:
         """A new leader begins; what the old one had not decided is forgotten.
 
         Launches are committed when they are due, unless a test is about that.
         """
         self.held.clear()
         settings = CronSettings(
-            order_timeout_s=order_timeout_s, catch_up_per_s=catch_up_per_s, commit_ahead_s=commit_ahead_s
+            dispatch_timeout_s=dispatch_timeout_s, catch_up_per_s=catch_up_per_s, commit_ahead_s=commit_ahead_s
         )
         now, wall = self.clock.monotonic(), self.clock.wall_ms()
         self.control = CronControl(self.state, settings, Tokens(), now, wall)

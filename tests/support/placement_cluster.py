@@ -206,5 +206,5 @@ def settle(
         for move in started:
             state = done(state, move, now_ms)
         all_moves += started
-        now_ms = WallMs(now_ms + round(settings.dwell_s * 1_000) // 2)
+        now_ms = WallMs(now_ms + round(settings.move_cooldown_s * 1_000) // 2)
     raise AssertionError(f"still {len(plan.moves)} moves after {rounds_max} rounds, the first is {plan.moves[0]}")

@@ -29,7 +29,7 @@ log = logging.getLogger(__name__)
 
 def small(config: ClusterConfig) -> ClusterConfig:
     """Sixteen shards that are repaired and balanced soon, so that a minute sees much of it."""
-    placement = replace(config.placement, shards=16, hold_s=3.0, dwell_s=2.0)
+    placement = replace(config.placement, shards=16, repair_delay_s=3.0, move_cooldown_s=2.0)
     # Among so many workers killed at random a shard may be blamed by chance; here that would end the test.
     return replace(config, placement=placement, moves=replace(config.moves, quarantine_workers=0))
 

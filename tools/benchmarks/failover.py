@@ -52,7 +52,7 @@ def fast(config: ClusterConfig) -> ClusterConfig:
     return replace(
         config,
         session=replace(config.session, heartbeat_s=0.2, suspect_s=0.6),
-        state=replace(config.state, replica_lease_s=0.5, lagging_s=0.5),
+        state=replace(config.state, replica_lease_s=0.5, lag_timeout_s=0.5),
     )
 
 

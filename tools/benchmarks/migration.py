@@ -13,7 +13,7 @@ Ours has the default number of shards where no other one is said; more of them s
   at a time, on a small cluster, which shows the cutovers by themselves; `moves many` are as many at once as the default
   settings let, all of them in want of the same cores. Each without other writes, and with those of the timetable.
   One rebalancing has too few cutovers for a last percent, so the new workers are drained and filled again in turns,
-  without `dwell_s`; old copies are deleted after a second, beside the cutovers that follow.
+  without `move_cooldown_s`; old copies are deleted after a second, beside the cutovers that follow.
 - `unserved_ms`: in the same runs, for how long nobody served each shard that got another primary, as the old one says
   in `handover_seconds`: at most so long, by the bounds of that histogram. What its client adds is in `pause_ms`.
 - `longest_before_ms`: the longest of as many reads just before each of these cutovers: what the machine did by itself.
@@ -132,7 +132,10 @@ def _run_ours(
 ) -> None:
     def changed(config: ClusterConfig) -> ClusterConfig:
         if size.is_watched:  # Shards go back at once, and find no old copy to catch up from.
-            placement, state = replace(config.placement, dwell_s=0.0), replace(config.state, forget_s=QUIET_S)
+            placement, state = (
+                replace(config.placement, move_cooldown_s=0.0),
+                replace(config.state, delete_delay_s=QUIET_S),
+            )
             config = replace(config, placement=placement, state=state)
         return replace(config, placement=change(replace(config.placement, shards=shards)))
 

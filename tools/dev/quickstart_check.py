@@ -27,7 +27,7 @@ from tools.dev.quickstart_stage import CheckFailed, Stage
 
 WORKERS = ("w1", "w2", "w3")
 NEWCOMER = "w4"
-SHORTENED = PlacementSettings(hold_s=2.0, dwell_s=0.0, moves_max=64, moves_in_max=32, moves_out_max=32)
+SHORTENED = PlacementSettings(repair_delay_s=2.0, move_cooldown_s=0.0, moves_max=64, moves_in_max=32, moves_out_max=32)
 SESSION = SessionSettings(heartbeat_s=0.25, session_lease_s=4.0, suspect_s=1.0)
 
 

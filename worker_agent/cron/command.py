@@ -56,7 +56,7 @@ def refusal_of(spec: types_pb2.CronJobSpec) -> str:
     if IS_POSIX or not _options(spec):
         return ""
     return (
-        "working_directory, user, memory_bytes_max, processor_s_max and open_files_max need a POSIX system, and this"
+        "working_directory, user, memory_bytes_max, cpu_s_max and open_files_max need a POSIX system, and this"
         f" worker runs on {sys.platform}; leave them out, or keep the job away with required_labels"
     )
 
@@ -64,7 +64,7 @@ def refusal_of(spec: types_pb2.CronJobSpec) -> str:
 def _options(spec: types_pb2.CronJobSpec) -> list[str]:
     wanted = {
         "--memory": str(spec.memory_bytes_max or ""),
-        "--processor": f"{spec.processor_s_max:g}" if spec.processor_s_max else "",
+        "--processor": f"{spec.cpu_s_max:g}" if spec.cpu_s_max else "",
         "--files": str(spec.open_files_max or ""),
         "--user": spec.user,
         "--directory": spec.working_directory,

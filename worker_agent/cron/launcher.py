@@ -170,7 +170,7 @@ class Launcher:
         self.outputs = LaunchOutputs(
             directory,
             run_bytes_max=settings.run_output_bytes_max,
-            all_bytes_max=settings.runs_output_bytes_max,
+            all_bytes_max=settings.total_output_bytes_max,
             tail_bytes_max=settings.output_bytes_max,
         )
         self._runs: dict[str, Run] = {}

@@ -1,7 +1,8 @@
 """Brings the ends of launches to disk, then reports them: results, and the word that a token never starts.
 
 What ended is on disk before the leader hears of it, so that no crash takes a result back. A disk that takes nothing (it
-is full, it fails, it hangs) would make every end a silence of `order_timeout_s` and then a loss, or a launch that never
+is full, it fails, it hangs) would make every end a silence of `dispatch_timeout_s` and then a loss, or a launch that
+never
 ends, so then an end is *held*: it is reported at once, kept in memory, named in every Hello and heartbeat like those on
 disk, and written when the disk takes something again; until then there is a `problem`, and no order is taken.
 

@@ -9,7 +9,8 @@
 What it may have unacknowledged is bounded by WINDOW_RECORDS and WINDOW_BYTES; beyond that it is fed from the log as it
 acknowledges.
 
-Who is needed and lags holds up writes, so it has `lagging_s`; only one that says all the time that it is still opening
+Who is needed and lags holds up writes, so it has `lag_timeout_s`; only one that says all the time that it is still
+opening
 its store has longer, for to take it out would cost a whole copy. Who joins holds nothing up, and has `stall_s` for each
 step forward; but time in which it waits for this side (a throttle, a slow disk here) is not counted against it.
 """
@@ -311,8 +312,8 @@ class Follower:
 
     def _is_opening(self, now: Monotonic, times: ReplicaTimes) -> bool:
         """True while it says that its store is being opened or made, and that does not take too long."""
-        is_said = now - self.opening_at <= max(times.lagging_s, 3 * times.probe_s)
-        return is_said and self.waits_since is not None and now - self.waits_since <= times.opening_s
+        is_said = now - self.opening_at <= max(times.lag_timeout_s, 3 * times.probe_s)
+        return is_said and self.waits_since is not None and now - self.waits_since <= times.open_timeout_s
 
     def lag_reason(self, now: Monotonic, times: ReplicaTimes) -> str:
         """Why it is to be taken out of the in-sync set; empty when it is not."""
@@ -322,10 +323,10 @@ class Follower:
             return f"{self.node_id} {self.stuck_reason}"
         if self._is_opening(now, times):
             return ""
-        if self.waits_since is not None and now - self.waits_since > times.lagging_s:
+        if self.waits_since is not None and now - self.waits_since > times.lag_timeout_s:
             is_opening = self.opening_at >= self.waits_since
             return f"{self.node_id} {'takes too long to open its store' if is_opening else 'does not answer'}"
-        if self.behind_since is not None and now - self.behind_since > times.lagging_s:
+        if self.behind_since is not None and now - self.behind_since > times.lag_timeout_s:
             return f"{self.node_id} does not write what it is sent"
         return ""
 

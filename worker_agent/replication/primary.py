@@ -256,7 +256,7 @@ class Primary:
         core, disk, streams = self._core, self._disk, self.streams
         if self.state is State.SERVING and self.streams.have_leases(now):
             self.fresh_at = now
-        if now - self._looked_at > core.times.lagging_s / 2:
+        if now - self._looked_at > core.times.lag_timeout_s / 2:
             streams.excuse(now)
         self._looked_at = now
         if now >= core.blocked_until:
@@ -381,7 +381,7 @@ class Primary:
     def next_wake(self, now: Monotonic) -> Monotonic:
         """When to look again at the latest."""
         times, streams = self._core.times, self.streams
-        moments = [Monotonic(now + min(times.heartbeat_s, times.lagging_s / 4))]
+        moments = [Monotonic(now + min(times.heartbeat_s, times.lag_timeout_s / 4))]
         is_sending = streams.epoch > 0 and self.state not in (State.WAITING, State.CEDED)
         for follower in streams.followers.values() if is_sending else ():
             if follower.phase is Phase.PROBING:

@@ -28,7 +28,7 @@ from worker_agent.storage.interface import LogRecord
 LOG_FOR_EMPTY_MAX = 100
 """Records that a new replica is given from the log; where there are more it is copied to."""
 COPY_PATIENCE = 3.0
-"""Times `lagging_s` that a chunk of a copy may take before its receiver is asked where it stands."""
+"""Times `lag_timeout_s` that a chunk of a copy may take before its receiver is asked where it stands."""
 
 
 class Streams:
@@ -81,7 +81,7 @@ class Streams:
 
     def excuse(self, now: Monotonic) -> None:
         """This process slept: what looks like silence of the others may be waiting to be read."""
-        self._grace_until = Monotonic(now + self._core.times.lagging_s)
+        self._grace_until = Monotonic(now + self._core.times.lag_timeout_s)
         for follower in self.followers.values():
             follower.moved_at = LONG_AGO
 
@@ -317,7 +317,7 @@ class Streams:
     def _feed(self, now: Monotonic, follower: Follower) -> None:
         disk, copy = self._core.disk, follower.copy
         if copy is not None:
-            if now - copy.moved_at > COPY_PATIENCE * self._core.times.lagging_s and copy.unacknowledged:
+            if now - copy.moved_at > COPY_PATIENCE * self._core.times.lag_timeout_s and copy.unacknowledged:
                 follower.probe_from(now)
                 return
             waiting = len(copy.unacknowledged)

@@ -32,8 +32,8 @@ def replica_times(config: ClusterConfig) -> ReplicaTimes:
         replica_lease_s=config.state.replica_lease_s,
         lease_margin=config.session.lease_margin,
         heartbeat_s=config.state.replica_lease_s / HEARTBEATS_PER_LEASE,
-        lagging_s=config.state.lagging_s,
-        opening_s=config.state.opening_s,
+        lag_timeout_s=config.state.lag_timeout_s,
+        open_timeout_s=config.state.open_timeout_s,
         stall_s=config.moves.copy_stall_s,
     )
 

@@ -13,7 +13,8 @@ Order rules:
 1. Shards that an assignment no longer names are closed before new ones are opened: a child's store is made of its
    parents' files, one child after the other: who reads a store has it for itself. Once every child that is held here
    is there, the parents' files go.
-2. A copy that was given up is deleted only `forget_s` later: a worker that comes back to a shard catches up from it,
+2. A copy that was given up is deleted only `delete_delay_s` later: a worker that comes back to a shard catches up from
+it,
    unless it was damaged. At the start, what no assignment names counts as given up from then on. Not in a cluster that
    was just restored: its masters know nothing of cuts and moves after their backup, so what they do not name may be
    the only copy of users' state. That is set aside, in a directory where nothing is ever deleted.
@@ -122,7 +123,7 @@ class Shards:
             copies_pool=self._copies_pool,
             clock=clock,
             store_settings=StoreSettings(
-                remembered_ms=round(settings.remembered_s * 1_000), log_records_kept=settings.log_records_kept
+                remembered_ms=round(settings.request_id_ttl_s * 1_000), log_records_kept=settings.log_records_kept
             ),
             times=times,
             has_session_lease=has_session_lease,
@@ -172,10 +173,10 @@ class Shards:
         if not self._has_swept:
             self._has_swept = True
             self._spawn(self._sweep(), "look for old stores")
-            if self._settings.scrub_s:
+            if self._settings.scrub_interval_s:
                 cares = Scrub(
                     lambda: [shard.care for shard in self.shards],
-                    self._settings.scrub_s,
+                    self._settings.scrub_interval_s,
                     self._context.scrub_tally,
                     self._clock,
                 )
@@ -237,7 +238,7 @@ class Shards:
     def _forget_later(self, shard_id: int) -> None:
         loop = asyncio.get_running_loop()
         self._forgetting[shard_id] = loop.call_later(
-            self._settings.forget_s, lambda: self._spawn(self._forget(shard_id), f"forget shard {shard_id}")
+            self._settings.delete_delay_s, lambda: self._spawn(self._forget(shard_id), f"forget shard {shard_id}")
         )
 
     async def _forget(self, shard_id: int) -> None:

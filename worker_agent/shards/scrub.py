@@ -2,7 +2,8 @@
 
 Rows and records are checked whenever they are read, so damage is never served. But what nobody reads may rot on every
 copy in turn; so each worker reads all of its own, a stretch of some thousand rows at a time (storage/scan.py), and lets
-the same time pass between any two stretches, so that a round takes `[state] scrub_s`. What becomes of damage is said in
+the same time pass between any two stretches, so that a round takes `[state] scrub_interval_s`. What becomes of damage
+is said in
 integrity.py.
 
 A restart begins a new round; a shard that came during a round is in the next one.

@@ -391,7 +391,7 @@ class Shard:
             return ""
         if self._replica is None or self._queue is None:
             return self._opening.problem * self.is_primary
-        if self._queue.writing_s > HANG_PATIENCE * self._context.times.lagging_s:
+        if self._queue.writing_s > HANG_PATIENCE * self._context.times.lag_timeout_s:
             return f"its disk hangs: one write has taken {self._queue.writing_s:.0f} s so far"
         return self._replica.problem
 

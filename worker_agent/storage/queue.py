@@ -49,7 +49,7 @@ COPIES_NICE = 10
 """How much nicer the thread for copies is than the worker."""
 
 HANG_PATIENCE = 3.0
-"""Times `lagging_s` that one write may take before the disk counts as one that hangs. To hand roles over costs more
+"""Times `lag_timeout_s` that one write may take before the disk counts as one that hangs. To hand roles over costs more
 than to wait a little, and a disk that is merely slow ends one write after the other."""
 
 Result = TypeVar("Result")

@@ -715,7 +715,7 @@ class CronJobSpec(_message.Message):
     WORKING_DIRECTORY_FIELD_NUMBER: _builtins.int
     USER_FIELD_NUMBER: _builtins.int
     MEMORY_BYTES_MAX_FIELD_NUMBER: _builtins.int
-    PROCESSOR_S_MAX_FIELD_NUMBER: _builtins.int
+    CPU_S_MAX_FIELD_NUMBER: _builtins.int
     OPEN_FILES_MAX_FIELD_NUMBER: _builtins.int
     SECRET_FILES_FIELD_NUMBER: _builtins.int
     SECRET_VARIABLES_FIELD_NUMBER: _builtins.int
@@ -768,7 +768,7 @@ class CronJobSpec(_message.Message):
     """Name of the operating system's user that the run belongs to; empty for the worker's own."""
     memory_bytes_max: _builtins.int
     """Memory that each process of the run may use, in bytes; 0 for any."""
-    processor_s_max: _builtins.float
+    cpu_s_max: _builtins.float
     """Processor time that each process of the run may use, in seconds; 0 for any."""
     open_files_max: _builtins.int
     """Files that each process of the run may have open; 0 for the worker's own limit."""
@@ -819,14 +819,14 @@ class CronJobSpec(_message.Message):
         working_directory: _builtins.str = ...,
         user: _builtins.str = ...,
         memory_bytes_max: _builtins.int = ...,
-        processor_s_max: _builtins.float = ...,
+        cpu_s_max: _builtins.float = ...,
         open_files_max: _builtins.int = ...,
         secret_files: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         secret_variables: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts_max", b"attempts_max", "catch_up", b"catch_up", "catch_up_limit", b"catch_up_limit", "catch_up_window_s", b"catch_up_window_s", "command", b"command", "description", b"description", "environment", b"environment", "id", b"id", "jitter_s", b"jitter_s", "memory_bytes_max", b"memory_bytes_max", "open_files_max", b"open_files_max", "overlap", b"overlap", "overlap_limit", b"overlap_limit", "priority_class", b"priority_class", "processor_s_max", b"processor_s_max", "python", b"python", "required_labels", b"required_labels", "retry", b"retry", "retry_backoff_s", b"retry_backoff_s", "retry_backoff_s_max", b"retry_backoff_s_max", "schedule", b"schedule", "secret_files", b"secret_files", "secret_variables", b"secret_variables", "start_deadline_s", b"start_deadline_s", "time_zone", b"time_zone", "timeout_s", b"timeout_s", "user", b"user", "working_directory", b"working_directory"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts_max", b"attempts_max", "catch_up", b"catch_up", "catch_up_limit", b"catch_up_limit", "catch_up_window_s", b"catch_up_window_s", "command", b"command", "cpu_s_max", b"cpu_s_max", "description", b"description", "environment", b"environment", "id", b"id", "jitter_s", b"jitter_s", "memory_bytes_max", b"memory_bytes_max", "open_files_max", b"open_files_max", "overlap", b"overlap", "overlap_limit", b"overlap_limit", "priority_class", b"priority_class", "python", b"python", "required_labels", b"required_labels", "retry", b"retry", "retry_backoff_s", b"retry_backoff_s", "retry_backoff_s_max", b"retry_backoff_s_max", "schedule", b"schedule", "secret_files", b"secret_files", "secret_variables", b"secret_variables", "start_deadline_s", b"start_deadline_s", "time_zone", b"time_zone", "timeout_s", b"timeout_s", "user", b"user", "working_directory", b"working_directory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

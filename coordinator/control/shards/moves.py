@@ -6,7 +6,8 @@ the epoch that the shard has now. The machine compares that epoch again when the
     phase     waits for                                                    command          at the deadline
     COPYING   the primary says that the target has caught up               PromoteReplica   AbortMove (copy_deadline_s)
               the primary says that the target gets no further             AbortMove
-    CEDING    the target serves, or says why it cannot                     CutOver          AbortMove (cede_deadline_s)
+    CEDING    the target serves, or says why it cannot                     CutOver          AbortMove
+    (handoff_deadline_s)
               the source has ceded, and nobody took over                   CutOver
      (SPLIT, MERGE: the primaries have sealed)                             Reshape          AbortMove (the same)
     REMOVING  the primary serves (SURPLUS: none)                           RemoveReplica    RemoveReplica (the same)
@@ -163,7 +164,7 @@ class MoveControl:
         if seen is None or seen.phase is not move.phase:
             seen = self._seen[move_id] = _Seen(move.phase, now)
         copying = move.phase is MovePhase.COPYING
-        deadline_s = self._settings.copy_deadline_s if copying else self._settings.cede_deadline_s
+        deadline_s = self._settings.copy_deadline_s if copying else self._settings.handoff_deadline_s
         deadline = Monotonic(seen.at + deadline_s)
         shard = self._state.shards[move.shard_id]
         said = self._reports.of(shard.primary, shard)
@@ -202,7 +203,7 @@ class MoveControl:
                     cut_over = command_pb2.CutOver(move_id=move.id, expected_epoch=shard.epoch, removes_source=is_over)
                     return command_pb2.Command(cut_over=cut_over)
                 if is_late:
-                    return _abort(move, f"{move.source} did not cede within {self._settings.cede_deadline_s:g} s")
+                    return _abort(move, f"{move.source} did not cede within {self._settings.handoff_deadline_s:g} s")
                 return None
             case MovePhase.REMOVING if self._reports.has_said(shard.primary, shard, LOST):
                 return None  # The source may have the last good copy; whoever can stand in takes the role first.
@@ -234,7 +235,7 @@ class MoveControl:
         if not is_late:
             return None
         names = ", ".join(sorted({shard.primary for shard in open_still}))
-        return _abort(move, f"{names} did not seal within {self._settings.cede_deadline_s:g} s")
+        return _abort(move, f"{names} did not seal within {self._settings.handoff_deadline_s:g} s")
 
     def _stall(self, move: Move, shard: Shard, said: Said) -> str:
         """Why the copy comes to nothing, by its primary's word; empty when it goes on."""

@@ -14,7 +14,8 @@ once, and it catches up from where its log ends.
 
 When the in-sync replicas of a shard stopped at once, the first one back is *unconfirmed*: its machine may have been
 restored from an image, and only a second log can show that. The others are not taken out for it until one of them is
-back, or this leader has kept their places for `hold_s`. DESIGN.md has no such wait: its disks never go back in time.
+back, or this leader has kept their places for `repair_delay_s`. DESIGN.md has no such wait: its disks never go back in
+time.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ FORMED_PER_COMMAND = 5_000
 HEARD_PAUSE_S = 0.2
 """Until it is looked again whether somebody is heard who could take over."""
 HOLD_S_MAX = 30.0
-"""A long `hold_s` is meant to spare copies, and not to keep users waiting."""
+"""A long `repair_delay_s` is meant to spare copies, and not to keep users waiting."""
 FORM = "form"
 """Subject of the FormShards on its way; drops have the shard's id."""
 
@@ -65,12 +66,12 @@ class ReplicaControl:
         now: Monotonic,
         command_bytes_max: int,
         heard: Callable[[Monotonic], frozenset[str]],
-        hold_s: float,
+        repair_delay_s: float,
     ) -> None:
         self._state = state
         self._reports = reports
         self._heard = heard
-        self._hold_s = min(hold_s, HOLD_S_MAX)
+        self._hold_s = min(repair_delay_s, HOLD_S_MAX)
         self._hold_ends: dict[tuple[str, str], Monotonic] = {}
         """By worker and incarnation, from when on its unconfirmed copies count."""
         self._held: dict[int, str] = {}

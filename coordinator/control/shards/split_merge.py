@@ -7,7 +7,7 @@
 - Hysteresis: what a cut makes has half of `users_max` each, together more than `merge_below_users`, which is at most
   half of it (configuration/rules.py); and a pair must stay small for long.
 - The number of shards never falls below that which the cluster was cut into.
-- At most `reshapes_max` at once: each stops a shard for as long as its data takes to copy, so none of more than
+- At most `splits_merges_max` at once: each stops a shard for as long as its data takes to copy, so none of more than
   RESHAPE_BYTES_MAX is begun here. One that was rolled back is left alone for a while, longer each time.
 - A pause of rebalancing, a quarantine, a missing replica or any move of the shard lets it be.
 """
@@ -168,7 +168,7 @@ class ReshapeControl:
         running = sum(
             move.kind.is_reshape or move.reason.startswith(ALIGN_REASON) for move in self._state.moves.values()
         )
-        return self._settings.reshapes_max - running - len(self._proposals)
+        return self._settings.splits_merges_max - running - len(self._proposals)
 
     def _may_start(self, now: Monotonic, shard: Shard) -> bool:
         node = self._state.nodes[shard.primary] if shard.primary else None

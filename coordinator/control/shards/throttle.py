@@ -4,7 +4,8 @@ A move costs its workers processor time and disk beside what users ask of them. 
 notices. Where there is not, writes queue up behind the moves and run into their deadlines, and the moves themselves get
 slower with every one that starts beside them. So the moves feel their way, as TCP does (Jacobson 1988): a worker whose
 users write begins with `ROOM_FIRST` of them, and with each heartbeat that tells of fast writes it has room for twice as
-many, up to the budgets; with each that tells of writes that take longer than `moves_yield_ms` on average, for half as
+many, up to the budgets; with each that tells of writes that take longer than `throttle_latency_ms` on average, for half
+as
 many. Where that leaves one at a time, it rests before each that no operator waits for: a cluster that has too little of
 everything must still be able to fill the workers that it got for help.
 
@@ -35,7 +36,7 @@ class Pace:
     """The book of one leader."""
 
     def __init__(self, settings: PlacementSettings) -> None:
-        self._yield_ms = settings.moves_yield_ms
+        self._yield_ms = settings.throttle_latency_ms
         self._room_max = settings.moves_in_max + settings.moves_out_max
         self._slow: dict[str, float] = {}
         """How long writes take there, in milliseconds."""
@@ -84,7 +85,7 @@ class Pace:
     def problems(self, now: Monotonic) -> tuple[str, ...]:
         """A sentence for each worker whose slow writes hold moves up."""
         return tuple(
-            f"writes of users take {self._slow[name]:.0f} ms at {name}, more than [placement] moves_yield_ms "
+            f"writes of users take {self._slow[name]:.0f} ms at {name}, more than [placement] throttle_latency_ms "
             f"({self._yield_ms:g}), so few of its shards move at once; if that lasts, add workers"
             for name, at in sorted(self._held_back_at.items())
             if name in self._slow and now < at + TOLD_S

@@ -146,7 +146,7 @@ def _last(view: cron_pb2.CronJobView) -> str:
 def _run_facts(spec: types_pb2.CronJobSpec) -> list[tuple[str, str]]:
     limits = [
         ("memory", spec.memory_bytes_max and size(spec.memory_bytes_max)),
-        ("processor", spec.processor_s_max and duration(spec.processor_s_max)),
+        ("processor", spec.cpu_s_max and duration(spec.cpu_s_max)),
         ("open files", spec.open_files_max and str(spec.open_files_max)),
     ]
     return [

@@ -7,7 +7,7 @@ a receipt; without a receipt it reports again. The order rules:
 - At most one proposal per launch is on its way; its end is followed by a fresh look at the state. The begin of a
   WAITING launch and a decision of its job are never on their way at once: both rely on what has not ended (overlap.py).
 - A COMMITTED attempt is lost when its worker is not heard (and another one has a slot), or neither confirms the start
-  nor names the order in a heartbeat for `order_timeout_s`: an order that waits for a disk is not lost. A RUNNING one
+  nor names the order in a heartbeat for `dispatch_timeout_s`: an order that waits for a disk is not lost. A RUNNING one
   only when it surely ended: the worker is DOWN or gone (its lease ended), or it no longer names the run, in a Hello (a
   worker kills, at its start, what outlived it) or a heartbeat. What follows is for retries.py to say; an attempt
   without a next one is not called lost while its worker may still tell: for that, suspicion is not enough.
@@ -18,7 +18,7 @@ a receipt; without a receipt it reports again. The order rules:
   missing, it is given up after the job's start deadline: the time before, as in a queue, does not count. One that
   never started is not given up while no worker of the job serves, if the job catches up.
 - A launch with a `cancel_reason` is never ordered. Its worker is told to stop it, in each of its sessions and every
-  `order_timeout_s` while no start is confirmed, until it reports; so for attempts that were given up and are named.
+  `dispatch_timeout_s` while no start is confirmed, until it reports; so for attempts that were given up and are named.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class LaunchTracker:
         self, state: State, settings: CronSettings, tokens: Tokens, at: Moment, is_deciding: Callable[[str], bool]
     ) -> None:
         self._state = state
-        self._order_timeout_s = settings.order_timeout_s
+        self._order_timeout_s = settings.dispatch_timeout_s
         self._ahead_ms = round(settings.commit_ahead_s * 1_000)
         self._is_deciding = is_deciding
         self.in_flight: InFlight[LaunchKey] = InFlight(tokens)

@@ -55,7 +55,7 @@ def lost_reason(
     launch: Launch,
     watch: Watch,
     node: Node | None,
-    order_timeout_s: float,
+    dispatch_timeout_s: float,
     may_move: Callable[[], bool],
 ) -> str | None:
     """Why the attempt counts as lost; None while it does not. `node` is its worker, None when that is gone.
@@ -70,8 +70,8 @@ def lost_reason(
         return None
     if node.is_suspect:
         return f"{launch.worker} is not heard and had not confirmed the start" if may_move() else None
-    if watch.ordered_at is not None and now >= watch.ordered_at + order_timeout_s:
-        return f"{launch.worker} did not confirm the start within {order_timeout_s:g} s"
+    if watch.ordered_at is not None and now >= watch.ordered_at + dispatch_timeout_s:
+        return f"{launch.worker} did not confirm the start within {dispatch_timeout_s:g} s"
     return None
 
 

@@ -231,7 +231,7 @@ class Elections:
         is_rival = message["term"] == self._pre_vote_term
         if is_rival and self._has_majority():
             return
-        self._engine.delay_campaign(self._settings.append_period_s)
+        self._engine.delay_campaign(self._settings.heartbeat_interval_s)
         index, term = self._engine.last_entry()
         theirs = (message["last_log_term"], message["last_log_index"], node.id)
         if is_rival and theirs > (term, index, self._engine.selfNode.id):

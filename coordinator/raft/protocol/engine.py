@@ -375,8 +375,8 @@ def _conf(settings: RaftSettings) -> Any:
         autoTick=False,
         raftMinTimeout=settings.election_timeout_s_min,
         raftMaxTimeout=settings.election_timeout_s_max,
-        appendEntriesPeriod=settings.append_period_s,
-        leaderFallbackTimeout=settings.leader_fallback_s,
+        appendEntriesPeriod=settings.heartbeat_interval_s,
+        leaderFallbackTimeout=settings.quorum_timeout_s,
         # Unused by our transport, but PySyncObj compares it with the election timeout.
         connectionTimeout=settings.election_timeout_s_max,
         # True only means that PySyncObj sends nothing between heartbeats and makes no pipe: `step` sends.

@@ -99,7 +99,7 @@ class Replication:
     def send_due(self, *, is_heartbeat: bool) -> None:
         """Sends each follower what it lacks, and news of the commit index; a heartbeat goes in any case."""
         if is_heartbeat:
-            self._engine.heartbeat_after(self._settings.append_period_s)
+            self._engine.heartbeat_after(self._settings.heartbeat_interval_s)
         last_index, commit_index = int(self._journal[-1][1]), self._engine.raftCommitIndex
         if commit_index != self._commit_index:
             self._commit_index, self._committed_s = commit_index, now_s()

@@ -54,7 +54,7 @@ TAKES_COPIES = ("restart", "replicas")
 CHANGES = (
     *("move", "transfer", "split", "merge", "drain", "undrain", "weight", "abort", "replicas", "restart", "hand_over"),
 )
-TIMES = ReplicaTimes(replica_lease_s=1.0, heartbeat_s=0.3, lagging_s=0.8, cede_wait_s=0.3)
+TIMES = ReplicaTimes(replica_lease_s=1.0, heartbeat_s=0.3, lag_timeout_s=0.8, cede_wait_s=0.3)
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +73,7 @@ class Plan:
     """Of all faults so many are of masters."""
     change_every_s: float = 0.3
     changes: tuple[str, ...] = CHANGES
-    forget_s: float = 3.0
+    delete_delay_s: float = 3.0
     users_max: int = 1_200
     """A shard with more is cut without being asked; with few it happens here."""
     merge_below_users: int = 0
@@ -109,7 +109,7 @@ class Plan:
             master_share=0.0 if has_damage else rng.choice((0.15, 0.3, 0.5)),
             change_every_s=rng.choice((0.1, 0.25, 0.5)),
             changes=_changes(rng, has_damage=has_damage),
-            forget_s=rng.choice((0.3, 3.0, 30.0)),
+            delete_delay_s=rng.choice((0.3, 3.0, 30.0)),
             users_max=2 if is_reshaped_unasked else 1_200,
             merge_below_users=2 if is_reshaped_unasked else 0,
         )

@@ -67,7 +67,7 @@ class Leader:
             if error is None:
                 self._attach(term)
             else:
-                master.enqueue_later(master.world.settings.append_period_s, lambda _: again())
+                master.enqueue_later(master.world.settings.heartbeat_interval_s, lambda _: again())
 
         def again() -> None:
             if self._is_beginning and self._term == term:

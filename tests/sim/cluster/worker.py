@@ -513,7 +513,7 @@ class Worker(replica_worker.Worker):
             elif shard_id not in self.slots:
                 self.stores.pop(shard_id, None)
 
-        self.later(self.cluster.cluster_plan.forget_s, forget)
+        self.later(self.cluster.cluster_plan.delete_delay_s, forget)
 
     def forget_parents(self, view: ShardView) -> None:
         """A child is open: once all that are held here are, the parents' files go."""

@@ -43,8 +43,10 @@ from worker_agent.replication.core import Protections
 from worker_agent.session.interface import SessionTimes
 
 SESSION = SessionSettings(heartbeat_s=0.25, session_lease_s=2.0, suspect_s=0.8)
-MOVES = MoveSettings(copy_deadline_s=4.0, cede_deadline_s=1.5, quarantine_workers=4, quarantine_window_s=5.0)
-PLACEMENT = PlacementSettings(tokens_per_weight=32, hold_s=1.0, dwell_s=1.0, merge_after_s=0.5, reshapes_max=2)
+MOVES = MoveSettings(copy_deadline_s=4.0, handoff_deadline_s=1.5, quarantine_workers=4, quarantine_window_s=5.0)
+PLACEMENT = PlacementSettings(
+    tokens_per_weight=32, repair_delay_s=1.0, move_cooldown_s=1.0, merge_after_s=0.5, splits_merges_max=2
+)
 FORMED_S_MAX = 15.0
 RESTORED_S_MAX = sum(
     (
@@ -52,9 +54,10 @@ RESTORED_S_MAX = sum(
         SessionTimes().pause_s_max + SessionTimes().connect_s + SessionTimes().welcome_s,  # workers find it
         2 * SESSION.suspect_s,  # and until then it may suspect somebody, whose roles go to others
         TIMES.replica_lease_s * TIMES.lease_margin,  # who wait out the leases that they gave
-        MOVES.copy_deadline_s + 2 * MOVES.cede_deadline_s,  # a move that cannot end is rolled back in each phase
+        MOVES.copy_deadline_s + 2 * MOVES.handoff_deadline_s,  # a move that cannot end is rolled back in each phase
         REST_S_MAX,  # but its command was refused again and again, and rests
-        PLACEMENT.hold_s + PLACEMENT.dwell_s,  # then what lacks a copy is repaired, what was to be moved is moved
+        PLACEMENT.repair_delay_s
+        + PLACEMENT.move_cooldown_s,  # then what lacks a copy is repaired, what was to be moved is moved
         3 * WAITING_S,  # in a few rounds: 48 copies at most, 16 at once
     )
 )
@@ -183,7 +186,7 @@ class World(raft_world.World):
     def write_ms(self, name: str) -> float:
         """How long writes take at a worker, as it says; often too long, so that moves give way."""
         is_slow = self.is_troubled and crc32(f"{self.seed} {name} {self.now_s // SLOW_S}".encode()) % 3 == 0
-        return 2 * self.config.placement.moves_yield_ms if is_slow else 5.0
+        return 2 * self.config.placement.throttle_latency_ms if is_slow else 5.0
 
     # One life
 

@@ -102,13 +102,13 @@ def test_every_number_has_a_range() -> None:
 CONFLICTS = [
     pytest.param(
         "[raft]\nelection_timeout_s_min = 0.3\nappend_period_s = 0.2",
-        "cluster.toml:7: raft.append_period_s = 0.2 must be at most 0.1 because "
+        "cluster.toml:7: raft.heartbeat_interval_s = 0.2 must be at most 0.1 because "
         "raft.election_timeout_s_min = 0.3 (line 6)",
         id="append-period",
     ),
     pytest.param(
         "[raft]\nelection_timeout_s_min = 0.12",
-        "cluster.toml:6: raft.append_period_s = 0.05 (the default) must be at most 0.04 because "
+        "cluster.toml:6: raft.heartbeat_interval_s = 0.05 (the default) must be at most 0.04 because "
         "raft.election_timeout_s_min = 0.12 (line 6)",
         id="append-period-by-default",
     ),
@@ -120,7 +120,7 @@ CONFLICTS = [
     ),
     pytest.param(
         "[raft]\nleader_fallback_s = 0.5",
-        "cluster.toml:6: raft.leader_fallback_s = 0.5 must be at least 0.6",
+        "cluster.toml:6: raft.quorum_timeout_s = 0.5 must be at least 0.6",
         id="fallback",
     ),
     pytest.param(
@@ -183,7 +183,7 @@ CONFLICTS = [
         id="value-bytes",
     ),
     pytest.param(
-        "[moves]\ncopy_deadline_s = 2", "moves.cede_deadline_s = 5.0 (the default) must be at most 2", id="cede"
+        "[moves]\ncopy_deadline_s = 2", "moves.handoff_deadline_s = 5.0 (the default) must be at most 2", id="cede"
     ),
     pytest.param(
         "[discovery.consul]\ncheck_timeout_s = 3",
@@ -336,7 +336,7 @@ http_address = "nowhere"
 grpc_address = "[::1]:7102"
 peer_address = "::1:7152"
 [raft]
-append_period_s = "fast"
+heartbeat_interval_s = "fast"
 snapshots = 3
 [[cron.jobs]]
 id = "a"
@@ -484,13 +484,13 @@ def test_validate_holds_code_to_the_same_rules() -> None:
     """A configuration built in code is refused like one from a file, without lines."""
     config = valid_config()
     validate(config)
-    raft = dataclasses.replace(config.raft, append_period_s=0.2)
+    raft = dataclasses.replace(config.raft, heartbeat_interval_s=0.2)
     masters = (*config.masters, MasterSettings("m2", "a:1", "a:2", "a:0"))
     with pytest.raises(ConfigError) as raised:
         validate(dataclasses.replace(config, raft=raft, masters=masters))
     assert raised.value.problems == [
         'masters.m2.http_address = "a:0" has an invalid port; use a port from 1 to 65535',
-        "raft.append_period_s = 0.2 must be at most 0.1 because raft.election_timeout_s_min = 0.3",
+        "raft.heartbeat_interval_s = 0.2 must be at most 0.1 because raft.election_timeout_s_min = 0.3",
         "masters has 2 entries; define 1, 3 or 5 [masters.ID] tables",
     ]
 

@@ -226,7 +226,7 @@ def test_the_fast_setting_is_the_documented_one() -> None:
     documented = [line[2:] for line in text.splitlines() if line.startswith("# ") and " = " in line]
     default = load(root / "cluster.toml")
     changed = fast(default)
-    for part, names_of in (("session", ("heartbeat_s", "suspect_s")), ("state", ("replica_lease_s", "lagging_s"))):
+    for part, names_of in (("session", ("heartbeat_s", "suspect_s")), ("state", ("replica_lease_s", "lag_timeout_s"))):
         for name in names_of:
             assert f"{name} = {getattr(getattr(changed, part), name):g}" in documented
     assert isinstance(changed, ClusterConfig)

@@ -15,7 +15,7 @@ from coordinator.placement.planner import Planner
 from tests.support.control_driver import ControlDriver, heartbeat, only, operations
 from tests.support.machine_driver import MachineDriver
 
-SETTINGS = PlacementSettings(shards=8, tokens_per_weight=32, hold_s=30.0, dwell_s=60.0, moves_max=2)
+SETTINGS = PlacementSettings(shards=8, tokens_per_weight=32, repair_delay_s=30.0, move_cooldown_s=60.0, moves_max=2)
 
 
 class CountingPlanner(Planner):
@@ -211,7 +211,7 @@ def test_a_steady_cluster_is_not_planned() -> None:
 
 
 def test_a_lost_workers_place_is_looked_at_when_the_hold_ends() -> None:
-    """With a copy to spare nothing is copied before hold_s, and the controller wakes for it."""
+    """With a copy to spare nothing is copied before repair_delay_s, and the controller wakes for it."""
     scene = Scene()
     settings = types_pb2.Settings(replicas=3)
     scene.run(change_settings=command_pb2.ChangeSettings(settings=settings))
@@ -222,7 +222,7 @@ def test_a_lost_workers_place_is_looked_at_when_the_hold_ends() -> None:
     assert scene.settle(scene.advance(0.1)) == []
     wake = scene.next_wake
     assert wake is not None
-    assert 20.0 < wake - scene.now < SETTINGS.hold_s + 0.1
+    assert 20.0 < wake - scene.now < SETTINGS.repair_delay_s + 0.1
     assert before.moves == scene.machine.state.moves
     scene.machine.time_ms = WallMs(scene.machine.time_ms + 31_000)
     assert set(operations(scene.settle(scene.advance(31.0)))) == {"start_move"}

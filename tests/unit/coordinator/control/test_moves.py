@@ -19,7 +19,7 @@ ACCEPTED = session_pb2.REPLICA_PROGRESS_ACCEPTED
 SERVING = session_pb2.REPLICA_PROGRESS_SERVING
 CEDED = session_pb2.REPLICA_PROGRESS_CEDED
 LOST = session_pb2.REPLICA_PROGRESS_LOST
-SETTINGS = MoveSettings(copy_deadline_s=100.0, cede_deadline_s=5.0)
+SETTINGS = MoveSettings(copy_deadline_s=100.0, handoff_deadline_s=5.0)
 
 
 class Scene(ControlDriver):
@@ -104,7 +104,7 @@ def test_a_source_stays_while_the_primary_is_unconfirmed() -> None:
     scene.start(types_pb2.MOVE_KIND_BALANCE, "w2", "w3")
     scene.caught_up("w3")
     assert scene.tell(report(1, "w1", 1, scene.machine.shard(1).epoch, ACCEPTED, is_unconfirmed=True)) == []
-    assert scene.advance(2 * SETTINGS.cede_deadline_s) == []
+    assert scene.advance(2 * SETTINGS.handoff_deadline_s) == []
     assert scene.said("w1", ACCEPTED) == ["remove_replica"]
 
 

@@ -33,7 +33,13 @@ class Scene(ControlDriver):
         self.reports = type(self.reports)()
         self.heard = frozenset(self.machine.state.nodes)
         self.replicas = ReplicaControl(
-            self.machine.state, self.reports, self.tokens, self.now, 1 << 20, lambda now: self.heard, hold_s=600.0
+            self.machine.state,
+            self.reports,
+            self.tokens,
+            self.now,
+            1 << 20,
+            lambda now: self.heard,
+            repair_delay_s=600.0,
         )
         self.controller = self.replicas
 

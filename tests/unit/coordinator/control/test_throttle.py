@@ -18,7 +18,7 @@ from tests.support.placement_cluster import assigned, cluster, named
 from tests.unit.coordinator.control.test_balance import SETTINGS, Scene
 from worker_agent.state.write_times import PERIOD_S, WriteTimes
 
-SLOW_MS = SETTINGS.moves_yield_ms + 1
+SLOW_MS = SETTINGS.throttle_latency_ms + 1
 
 
 def move(shard_id: int, source: str, target: str, kind: MoveKind = MoveKind.BALANCE) -> PlannedMove:
@@ -61,7 +61,7 @@ def test_people_hear_why_moves_wait() -> None:
     assert pace.problems(Monotonic(100.0)) == ()
     assert started(pace, 100.0, moves) == [1]
     [problem] = pace.problems(Monotonic(101.0))
-    assert problem.startswith("writes of users take 312 ms at w1, more than [placement] moves_yield_ms (250)")
+    assert problem.startswith("writes of users take 312 ms at w1, more than [placement] throttle_latency_ms (250)")
     assert pace.problems(Monotonic(100.0 + TOLD_S)) == ()
     started(pace, 110.0, moves)
     pace.take(Monotonic(110.0), "w1", 20.0)
@@ -95,8 +95,8 @@ def test_it_is_the_primary_that_sends() -> None:
 
 
 def test_zero_means_that_moves_never_give_way() -> None:
-    """With moves_yield_ms = 0 no time is too long."""
-    pace = Pace(PlacementSettings(moves_yield_ms=0.0))
+    """With throttle_latency_ms = 0 no time is too long."""
+    pace = Pace(PlacementSettings(throttle_latency_ms=0.0))
     pace.take(Monotonic(0.0), "w1", 1e9)
     moves = [move(shard_id, "w1", "w2") for shard_id in range(1, 9)]
     assert len(started(pace, 0.0, moves)) == 8

@@ -180,7 +180,7 @@ def test_a_change_of_schedule_neither_repeats_nor_loses_a_time() -> None:
 
 
 def test_an_attempt_that_an_earlier_agent_took_with_it_goes_on_at_once() -> None:
-    """An agent that was killed and is back says that it lost the run; nobody waits for `order_timeout_s`."""
+    """An agent that was killed and is back says that it lost the run; nobody waits for `dispatch_timeout_s`."""
     harness = leading()
     harness.advance(0.1)
     harness.report("w1", report_of(harness.launch(1), LaunchState.LOST))

@@ -56,7 +56,7 @@ def test_an_outage_of_many_jobs_does_not_end_in_a_flood() -> None:
     specs = [minutely(f"job_{number:02}") for number in range(20)]
     harness = CronHarness(*specs)
     harness.clock.advance(659)  # 9 times of each job are older than the start deadline, one is on time.
-    harness.lead(order_timeout_s=1_000.0, catch_up_per_s=2.0)
+    harness.lead(dispatch_timeout_s=1_000.0, catch_up_per_s=2.0)
     assert len(harness.orders) == 1 + 1  # What is late does not wait behind what is made up for.
     for name in ("w1", "w2", "w3"):
         harness.heartbeat(name, slots_free=1_000)
@@ -79,14 +79,14 @@ def test_pacing_goes_on_under_the_next_leader() -> None:
     """A leader that dies within a catch-up leaves slots in the state: the next one keeps to them, and goes on after."""
     harness = CronHarness(minutely())
     harness.clock.advance(603)
-    harness.lead(order_timeout_s=1_000.0, catch_up_per_s=1.0)
+    harness.lead(dispatch_timeout_s=1_000.0, catch_up_per_s=1.0)
     slots = [launch.not_before_ms for launch in harness.history() if launch.not_before_ms]
     assert gaps(slots) == [1_000] * 7  # Nine, of which the first has begun.
     starts = order_times(harness, 3.5)
     harness.control = None
     harness.clock.advance(1.7)
     harness.orders.clear()
-    harness.lead(order_timeout_s=1_000.0, catch_up_per_s=1.0)
+    harness.lead(dispatch_timeout_s=1_000.0, catch_up_per_s=1.0)
     assert harness.control is not None
     waiting = [launch for launch in harness.history() if launch.state is LaunchState.WAITING]
     assert [launch.not_before_ms for launch in waiting] == slots[-len(waiting) :]
@@ -125,7 +125,7 @@ def test_a_catch_up_runs_one_after_the_other(overlap: OverlapPolicy) -> None:
     """With policies that allow one run, what is made up for is never skipped: each begins when the one before ended."""
     harness = CronHarness(minutely(overlap=overlap, catch_up_limit=4))
     harness.clock.advance(590)
-    harness.lead(order_timeout_s=1_000.0)
+    harness.lead(dispatch_timeout_s=1_000.0)
     harness.advance(5)
     made_up = [launch for launch in harness.history() if launch.due_ms and launch.due_ms < START_MS + 540_000]
     made_up = [launch for launch in made_up if launch.state is not LaunchState.MISSED]
@@ -149,7 +149,7 @@ def test_what_is_on_time_goes_before_a_turn_with_skip() -> None:
     """A time that is due is not skipped because an old one waits for its turn; the old one waits for its end."""
     harness = CronHarness(minutely(catch_up=CatchUpPolicy.LATEST, overlap=OverlapPolicy.SKIP), minutely("other"))
     harness.clock.advance(659)
-    harness.lead(order_timeout_s=1_000.0, catch_up_per_s=0.1)
+    harness.lead(dispatch_timeout_s=1_000.0, catch_up_per_s=0.1)
     harness.advance(1.5)
     story = harness.story()
     assert story[-1] == (660, "COMMITTED") or story[-2] == (600, "COMMITTED")
@@ -163,7 +163,7 @@ def test_a_turn_that_finds_no_worker_is_missed_after_its_deadline() -> None:
     harness = CronHarness(minutely(catch_up=CatchUpPolicy.LATEST, start_deadline_s=10.0), workers=("w1",))
     harness.clock.advance(650)
     harness.hold = True
-    harness.lead(order_timeout_s=1_000.0)
+    harness.lead(dispatch_timeout_s=1_000.0)
     harness.heartbeat("w1", slots_free=0)
     while harness.held:
         harness.release()
@@ -245,7 +245,7 @@ def test_an_outage_within_the_start_deadline_ends_in_no_flood() -> None:
         specs = [minutely(f"job_{number:03}", catch_up=CatchUpPolicy.NONE) for number in range(200)]
         harness = CronHarness(*specs, workers=("w1",))
         harness.clock.advance(gap_s)
-        harness.lead(order_timeout_s=1_000.0)
+        harness.lead(dispatch_timeout_s=1_000.0)
         harness.heartbeat("w1", slots_free=1_000)
         assert len([command for command in harness.proposed if command.commit_launch.worker]) == at_once
         starts = order_times(harness, 20.5)
@@ -263,8 +263,8 @@ def test_late_turns_go_on_under_the_next_leader() -> None:
     harness.clock.advance(60)
     for spec in late[:3]:
         harness.assign(spec.id, "w1")
-    harness.lead(order_timeout_s=1_000.0, catch_up_per_s=1.0)
-    harness.lead(order_timeout_s=1_000.0, catch_up_per_s=1.0)
+    harness.lead(dispatch_timeout_s=1_000.0, catch_up_per_s=1.0)
+    harness.lead(dispatch_timeout_s=1_000.0, catch_up_per_s=1.0)
     harness.assign(late[3].id, "w1")
     turns = [harness.history(spec.id)[0].not_before_ms - START_MS for spec in late]
     assert turns == [0 - START_MS, 671_000, 672_000, 674_000]
@@ -275,7 +275,7 @@ def test_a_late_turn_is_not_later_than_the_deadline() -> None:
     for catch_up in CatchUpPolicy:
         harness = CronHarness(*[minutely(f"job_{number}", catch_up=catch_up) for number in range(9)], workers=("w1",))
         harness.clock.advance(117)
-        harness.lead(order_timeout_s=1_000.0, catch_up_per_s=1.0)
+        harness.lead(dispatch_timeout_s=1_000.0, catch_up_per_s=1.0)
         harness.advance(2.9)
         assert len(harness.orders) == 3
         harness.advance(0.1)
@@ -297,7 +297,7 @@ def test_turns_do_not_change_what_overlaps(overlap: OverlapPolicy, expected: dic
     spec = minutely(schedule="* * * * * *", overlap=overlap, overlap_limit=10, catch_up=CatchUpPolicy.NONE)
     harness = CronHarness(minutely("a", catch_up=CatchUpPolicy.NONE, schedule="1 * * * * *"), spec, workers=("w1",))
     harness.clock.advance(40.5)
-    harness.lead(order_timeout_s=1_000.0)
+    harness.lead(dispatch_timeout_s=1_000.0)
     assert dict(harness.story())[1] in ("WAITING", "CANCELLED")  # The other job has the first turn.
     harness.advance(0)
     harness.clock.step_wall(-1)  # Nothing more is due while the turns are taken.
@@ -310,7 +310,7 @@ def test_a_pause_or_an_edit_within_a_catch_up() -> None:
     for change in ("pause", "edit"):
         harness = CronHarness(minutely(catch_up_limit=5))
         harness.clock.advance(603)
-        harness.lead(order_timeout_s=1_000.0, catch_up_per_s=0.5)
+        harness.lead(dispatch_timeout_s=1_000.0, catch_up_per_s=0.5)
         waiting = [launch for launch in harness.history() if launch.state is LaunchState.WAITING]
         assert len(waiting) == 4
         if change == "pause":

@@ -124,7 +124,7 @@ class TestShow:
             working_directory="/srv",
             user="nobody",
             memory_bytes_max=1 << 30,
-            processor_s_max=90.0,
+            cpu_s_max=90.0,
             open_files_max=64,
             required_labels=(("disk", "nvme"),),
             jitter_s=30.0,

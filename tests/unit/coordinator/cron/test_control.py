@@ -387,7 +387,7 @@ def test_a_refused_decision_does_not_spin() -> None:
 def test_a_start_that_is_not_confirmed_goes_to_a_backup() -> None:
     """After the order timeout the next attempt is committed on another worker, and ordered there."""
     harness = CronHarness(every_second())
-    harness.lead(order_timeout_s=5.0)
+    harness.lead(dispatch_timeout_s=5.0)
     harness.advance(1 + 4.9)
     assert harness.launch(1).attempt == 1
     harness.advance(0.2)
@@ -400,7 +400,7 @@ def test_a_start_that_is_not_confirmed_goes_to_a_backup() -> None:
 def test_attempts_end() -> None:
     """After the last attempt the launch is lost, and says so."""
     harness = CronHarness(every_second(attempts_max=2))
-    harness.lead(order_timeout_s=5.0)
+    harness.lead(dispatch_timeout_s=5.0)
     harness.advance(1 + 5 + 5 + 0.1)
     launch = harness.launch(1)
     assert (launch.attempt, launch.state) == (2, LaunchState.LOST)
@@ -534,7 +534,7 @@ def test_a_lost_report_proposal_is_proposed_again() -> None:
 def test_a_new_session_gets_the_orders_again() -> None:
     """A committed launch that the Hello does not name is ordered again, and its timeout starts anew."""
     harness = CronHarness(minutely())
-    harness.lead(order_timeout_s=5.0)
+    harness.lead(dispatch_timeout_s=5.0)
     harness.advance(60 + 4)
     harness.open_session("w1")
     assert [order.node_id for order in harness.orders] == ["w1", "w1"]

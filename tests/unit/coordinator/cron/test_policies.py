@@ -18,7 +18,7 @@ ONE_AT_A_TIME = (OverlapPolicy.SKIP, OverlapPolicy.QUEUE, CANCEL)
 def led(seconds: float, **fields: object) -> CronHarness:
     """A leader of an every-second job, so many seconds later; the first launch has started if there is one."""
     harness = CronHarness(every_second(**fields))
-    harness.lead(order_timeout_s=1_000.0)
+    harness.lead(dispatch_timeout_s=1_000.0)
     harness.advance(min(seconds, 1))
     if harness.orders:
         harness.start(harness.orders[0])
@@ -91,7 +91,7 @@ def test_a_queue_outlives_its_leader() -> None:
     """What waits is in the state: the next leader begins it when the run before ends."""
     harness = led(3, overlap=OverlapPolicy.QUEUE)
     first = harness.orders[0].launch
-    harness.lead(order_timeout_s=1_000.0)
+    harness.lead(dispatch_timeout_s=1_000.0)
     harness.report("w1", report_of(first, LaunchState.SUCCEEDED))
     assert begun(harness)[-1] == (2, 1)
     assert harness.launch(3).state is LaunchState.WAITING
@@ -118,7 +118,7 @@ def test_the_time_in_a_queue_does_not_count_for_the_start_deadline() -> None:
     for overlap in (OverlapPolicy.QUEUE, CANCEL):
         fields = {"overlap": overlap, "catch_up": CatchUpPolicy.NONE, "schedule": "* * * * *"}
         harness = CronHarness(every_second(start_deadline_s=5.0, overlap_limit=1, **fields))
-        harness.lead(order_timeout_s=1_000.0)
+        harness.lead(dispatch_timeout_s=1_000.0)
         harness.advance(60)
         harness.start(harness.orders[0])
         harness.advance(300)
@@ -208,7 +208,7 @@ def test_a_change_of_the_policy_keeps_what_waits_in_order() -> None:
 def test_manual_launches_stand_beside_the_policy(overlap: OverlapPolicy) -> None:
     """A launch by hand neither waits for the schedule's, nor keeps it from launching, nor is cancelled by it."""
     harness = CronHarness(every_second(overlap=overlap))
-    harness.lead(order_timeout_s=1_000.0)
+    harness.lead(dispatch_timeout_s=1_000.0)
     manual = command_pb2.CommitLaunch(job_id="tick", worker="w2", trigger=types_pb2.LAUNCH_TRIGGER_MANUAL)
     harness.accept(commit_launch=manual)
     harness.advance(1)
@@ -298,7 +298,7 @@ def test_clock_steps_with_jitter_double_and_lose_nothing() -> None:
     """A step back before the due time waits; one forward over several times is caught up; none is doubled."""
     spec = jittered(catch_up=CatchUpPolicy.NONE, start_deadline_s=10.0)
     harness = CronHarness(spec)
-    harness.lead(order_timeout_s=1_000.0)
+    harness.lead(dispatch_timeout_s=1_000.0)
     harness.advance(60 + spec.jitter_ms / 1_000 - 0.5)
     harness.clock.step_wall(-30)
     harness.advance(30)
@@ -341,7 +341,7 @@ def test_an_edit_that_leaves_the_times_alone_drops_none() -> None:
     spec = jittered()
     for edited in (replace(spec, description="better"), replace(spec, jitter_s=0.0)):
         harness = CronHarness(spec)
-        harness.lead(order_timeout_s=1_000.0)
+        harness.lead(dispatch_timeout_s=1_000.0)
         harness.advance(60.1)
         harness.accept(apply_job=command_pb2.ApplyJob(spec=job_spec_to_proto(edited)))
         harness.advance(30)

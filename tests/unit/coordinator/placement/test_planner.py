@@ -70,7 +70,8 @@ def test_the_last_copy_is_repaired_at_once() -> None:
 
 
 def test_a_lost_worker_keeps_its_place_for_the_hold_time() -> None:
-    """With two of three copies left the planner waits `hold_s`, says so and says until when, then copies elsewhere."""
+    """With two of three copies left the planner waits `repair_delay_s`, says so and says until when, then copies
+    elsewhere."""
     state = one_shard("w1", "w2", workers=named(4), replicas=3, absent=("w3",))
     gone = replace(state.nodes["w3"], state=NodeState.DOWN, state_since_ms=WallMs(NOW_MS - 1_000))
     plan = plan_of(with_node(state, gone))
@@ -348,7 +349,7 @@ def test_the_key_share_of_a_round_is_bounded() -> None:
     state = with_node(assigned(cluster(named(2), 16), PLANNER), worker("w3"))
     assert sum(move.key_share for move in Planner(settings).plan(state, NOW_MS).startable) == pytest.approx(0.25)
     state = with_node(assigned(cluster(named(2), 2, replicas=1), PLANNER), replace(worker("w3"), weight=4.0))
-    tight = Planner(replace(settings, round_key_share_max=0.01))
+    tight = Planner(replace(settings, moving_fraction_max=0.01))
     assert len(tight.plan(state, NOW_MS).startable) == 1
 
 

@@ -164,7 +164,7 @@ def test_the_lease_counts_from_the_sending(tmp_path: Path) -> None:
         turn_for(net, 0.5)
         assert net.masters[leader].has_lease
         cut_off(net, leader)
-        turn_for(net, LEASE_S + 2 * SETTINGS.append_period_s)
+        turn_for(net, LEASE_S + 2 * SETTINGS.heartbeat_interval_s)
         assert not net.masters[leader].has_lease
         assert net.masters[leader].is_raft_leader, "it has lost its lease before it knows that it is deposed"
 

@@ -201,7 +201,7 @@ async def collect(desk: Desk, at: int) -> bytes:
 
 async def test_all_together_are_bounded_and_the_oldest_go_first(tmp_path: Path) -> None:
     """Over the bound the oldest ended runs lose their files, never one that runs; a restart counts what it finds."""
-    desk = Desk(tmp_path / "data", replace(SETTINGS, runs_output_bytes_max=3 * BLOCK_BYTES))
+    desk = Desk(tmp_path / "data", replace(SETTINGS, total_output_bytes_max=3 * BLOCK_BYTES))
     await desk.launcher.start()
     gate = tmp_path / "gate"
     running = script(f"import os,time\nprint('up')\nwhile not os.path.exists({str(gate)!r}): time.sleep(0.01)", at=1)

@@ -93,7 +93,7 @@ async def test_a_memory_limit_stops_a_hog(desk: Desk) -> None:
 
 async def test_a_processor_limit_stops_a_run_that_computes(desk: Desk) -> None:
     """At the end of its processor time a run is ended by the system."""
-    result = await result_of(desk, script("while True: pass", processor_s_max=0.5))
+    result = await result_of(desk, script("while True: pass", cpu_s_max=0.5))
     assert (result.state, result.reason) == (FAILED, "ended by SIGXCPU")
 
 
@@ -150,5 +150,5 @@ async def test_other_systems_refuse_clearly(desk: Desk, monkeypatch: pytest.Monk
     monkeypatch.setattr(command, "IS_POSIX", False)
     result = await result_of(desk, script("print('never')", memory_bytes_max=1 << 30))
     assert (result.decline, result.state, result.output) == (session_pb2.LAUNCH_DECLINE_UNFIT, 0, b"")
-    assert "memory_bytes_max, processor_s_max and open_files_max need a POSIX system" in result.reason
+    assert "memory_bytes_max, cpu_s_max and open_files_max need a POSIX system" in result.reason
     assert (await result_of(desk, script("print('plain')", at=2))).state == SUCCEEDED

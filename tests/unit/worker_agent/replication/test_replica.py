@@ -111,7 +111,7 @@ def test_a_replica_that_does_not_follow_is_named_and_waited_for() -> None:
     primary = cluster.form("w1", "w2", "w3")
     cluster.cut("w1", "w3")
     primary.submit(1)
-    cluster.pass_time(TIMES.lagging_s + 0.5)
+    cluster.pass_time(TIMES.lag_timeout_s + 0.5)
     assert primary.report.lagging == ("w3",)
     assert 1 not in primary.settled
     cluster.assign(cluster.view(2, "w1", "w2"), "w1", "w2")
@@ -454,12 +454,13 @@ def opening(cluster: Cluster, primary: Node, name: str, seconds: float) -> None:
 
 
 def test_a_replica_that_opens_its_store_is_waited_for() -> None:
-    """It is not named as lagging while it says so, for `opening_s`; then it is, and one that says nothing at once."""
+    """It is not named as lagging while it says so, for `open_timeout_s`; then it is, and one that says nothing at
+    once."""
     cluster = Cluster("w1", "w2")
     primary = cluster.form("w1", "w2")
     cluster.cut("w1", "w2")
     primary.feed(PeerConnected("w2"))  # A stream is open, and nothing but these refusals comes down.
-    opening(cluster, primary, "w2", TIMES.opening_s - 0.2)
+    opening(cluster, primary, "w2", TIMES.open_timeout_s - 0.2)
     assert not primary.report.lagging
     opening(cluster, primary, "w2", 0.6)
     assert primary.report.lagging == ("w2",)
@@ -469,8 +470,8 @@ def test_a_replica_that_opens_its_store_is_waited_for() -> None:
     primary = cluster.form("w1", "w2")
     cluster.cut("w1", "w2")
     primary.feed(PeerConnected("w2"))
-    opening(cluster, primary, "w2", TIMES.lagging_s + 1.0)
-    cluster.pass_time(TIMES.lagging_s + 0.2)
+    opening(cluster, primary, "w2", TIMES.lag_timeout_s + 1.0)
+    cluster.pass_time(TIMES.lag_timeout_s + 0.2)
     assert primary.report.lagging == ("w2",), "it fell silent"
 
 

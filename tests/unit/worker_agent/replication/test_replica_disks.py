@@ -99,7 +99,7 @@ def test_a_replica_with_a_full_disk_lags() -> None:
     primary = cluster.form("w1", "w2")
     cluster.nodes["w2"].store.is_full = True
     primary.submit(1)
-    cluster.pass_time(1.25 * TIMES.lagging_s + 0.1)  # It is looked for at least four times in that time.
+    cluster.pass_time(1.25 * TIMES.lag_timeout_s + 0.1)  # It is looked for at least four times in that time.
     assert primary.report.lagging == ("w2",)
     assert primary.replica.may_read(cluster.now)
     cluster.nodes["w2"].store.is_full = False

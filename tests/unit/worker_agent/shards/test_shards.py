@@ -51,7 +51,7 @@ def make(path: Path, restored_cluster_id: str = "", **settings: Any) -> tuple[Sh
         "w2",
         path,
         SystemClock(),
-        StateSettings(scrub_s=0, **settings),
+        StateSettings(scrub_interval_s=0, **settings),
         ReplicaTimes(),
         lambda now: True,
         lambda report: None,
@@ -226,7 +226,7 @@ async def test_a_removal_that_a_crash_cut_short_is_ended(tmp_path: Path) -> None
     alone = tmp_path / "9.sqlite-wal"
     for path in (*left, alone):
         path.write_bytes(b"")
-    shards, _ = make(tmp_path, forget_s=0.0)
+    shards, _ = make(tmp_path, delete_delay_s=0.0)
     shards.follow([], {}, 0)
     async with asyncio.timeout(10):
         while any(path.exists() for path in left):  # noqa: ASYNC110 - nobody tells of it
@@ -243,7 +243,7 @@ async def test_what_a_restored_cluster_does_not_know_is_kept(tmp_path: Path, cap
     store.close()
     aside = tmp_path / "before-new"
     for restored_cluster_id in ("new", ""):
-        shards, _ = make(tmp_path, restored_cluster_id, forget_s=0.0)
+        shards, _ = make(tmp_path, restored_cluster_id, delete_delay_s=0.0)
         shards.follow([], {}, 0)
         async with asyncio.timeout(10):
             while path.exists() or shards._closing:  # noqa: ASYNC110 - nobody tells of it
@@ -261,7 +261,7 @@ async def test_a_crash_while_stores_are_set_aside_deletes_none(tmp_path: Path) -
     create_store(tmp_path / "300.sqlite", 300, 0, HASH_SPACE).close()
     (aside / "301.sqlite").write_bytes(b"")
     (tmp_path / "301.sqlite-wal").write_bytes(b"")
-    shards, _ = make(tmp_path, forget_s=0.0)
+    shards, _ = make(tmp_path, delete_delay_s=0.0)
     shards.follow([], {}, 0)
     async with asyncio.timeout(10):
         while (aside / "unfinished").exists():  # noqa: ASYNC110 - nobody tells of it
