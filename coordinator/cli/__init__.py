@@ -1,1 +1,1 @@
-"""See coordinator/README.md."""
+"""clusterctl, the command-line client."""

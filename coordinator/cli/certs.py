@@ -1,4 +1,4 @@
-"""clusterctl certs: the cluster's authority and its certificates. Works on files, without a cluster."""
+"""clusterctl certs: manage the CA and certificates. These commands work offline, on files."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ COLUMNS = (
 
 
 def _directory(session: Session, named: Path | None) -> Path:
-    """The directory of certificates: named, else as clients find it, else ./certificates."""
+    """Return the certificate directory: the given one, the configured one, or ./certificates."""
     if named is not None:
         return named
     if (found := session.found_certificates()) is not None:
@@ -55,21 +55,21 @@ def _directory(session: Session, named: Path | None) -> Path:
 _directory_option = click.option(
     "--directory",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Where the authority is; else the configuration's [security] directory, else ./certificates.",
+    help="CA directory. Defaults to [security] directory in the configuration, then ./certificates.",
 )
 
 
 @click.group(cls=Group)
 def certs() -> None:
-    """Make and look at certificates: who may talk to the cluster, and as what.
+    """Create and inspect certificates.
 
-    A certificate names a role and an id. Masters and workers have one each, by their id in the configuration; an
-    operator may see and change everything, a reader may look, a service may look and trigger jobs.
+    A certificate carries a role and an ID. Each master and worker has one with its configured ID. An operator has full
+    access, a reader has read-only access, and a service can also trigger jobs.
 
     \b
-    A new cluster, on the machine that keeps the authority:
+    To set up a cluster, run on the machine that holds the CA:
       clusterctl certs init
-      clusterctl certs issue --role master --id m1        and so on for every master and worker
+      clusterctl certs issue --role master --id m1        repeat for every master and worker
       clusterctl certs issue --role operator --id ann
     Each machine then gets authority.crt and its own .crt and .key, never authority.key.
     """
@@ -77,13 +77,13 @@ def certs() -> None:
 
 @certs.command()
 @_directory_option
-@click.option("--name", metavar="CLUSTER", help="Name of the cluster; else the configuration's.")
+@click.option("--name", metavar="CLUSTER", help="Cluster name. Defaults to the one in the configuration.")
 @pass_session
 def init(session: Session, directory: Path | None, name: str | None) -> None:
-    """Make the authority of a new cluster: authority.crt, and authority.key, which signs certificates.
+    """Create the CA of a new cluster.
 
-    Whoever has authority.key can make itself an operator: keep it where no daemon runs, and back it up. Refuses when
-    there is an authority already.
+    Writes authority.crt and authority.key, and fails if a CA already exists. Anyone with the key can issue operator
+    certificates. Back it up, and keep it off the machines that run daemons.
 
     \b
     Examples:
@@ -95,30 +95,30 @@ def init(session: Session, directory: Path | None, name: str | None) -> None:
     key = authority_files(place)[1]
     session.show(
         {"cluster": cluster, "certificate": str(certificate), "key": str(key)},
-        lambda: f"made the authority of cluster {cluster!r}: {certificate}; keep {key} secret, and a copy of it",
+        lambda: f"created the CA for cluster {cluster!r}: {certificate}; keep {key} secret and back it up",
     )
 
 
 @certs.command("issue")
 @_directory_option
-@click.option("--role", required=True, type=click.Choice([role.value for role in Role]), help="What the holder is.")
-@click.option("--id", "identifier", required=True, help="Who: a master's or worker's id, or the name of a person.")
+@click.option("--role", required=True, type=click.Choice([role.value for role in Role]), help="The holder's role.")
+@click.option("--id", "identifier", required=True, help="A master ID, worker ID or user name.")
 @click.option(
-    "--days", type=click.IntRange(1, DAYS_MAX), default=LEAF_DAYS, show_default=True, help="How long it is valid."
+    "--days", type=click.IntRange(1, DAYS_MAX), default=LEAF_DAYS, show_default=True, help="Validity in days."
 )
 @click.option(
     "--to",
     type=click.Path(file_okay=False, path_type=Path),
-    help="Write the three files that its holder needs to this directory instead.",
+    help="Write the certificate, its key and the CA certificate to this directory instead.",
 )
 @pass_session
 def issue_command(
     session: Session, directory: Path | None, role: str, identifier: str, days: int, to: Path | None
 ) -> None:
-    """Issue a certificate with its key, signed by the authority of the directory.
+    """Issue a certificate and key signed by the CA.
 
-    Issued again for the same role and id, it replaces the old file; the old certificate stays valid until its end. A
-    daemon reads its certificate when it starts.
+    Reissuing for the same role and ID overwrites the files. The old certificate stays valid until it expires. Daemons
+    load their certificate at startup.
 
     \b
     Examples:
@@ -151,9 +151,10 @@ def issue_command(
 @click.argument("files", nargs=-1, type=click.Path(path_type=Path))
 @pass_session
 def show(session: Session, directory: Path | None, files: tuple[Path, ...]) -> None:
-    """Show certificates: whose they are, from when until when, and their fingerprints. All of the directory by default.
+    """Show certificate identities, validity and fingerprints.
 
-    Warns of those that end within 30 days. With -o json fingerprints are whole.
+    Shows the whole directory by default, and warns about certificates that expire within 30 days. Use -o json for full
+    fingerprints.
 
     \b
     Examples:
@@ -163,14 +164,14 @@ def show(session: Session, directory: Path | None, files: tuple[Path, ...]) -> N
     place = _directory(session, directory)
     paths = list(files) or sorted(place.glob("*.crt"))
     if not paths:
-        raise ConfigError([f"{place}: no certificate there; make an authority with `clusterctl certs init`"])
+        raise ConfigError([f"{place}: no certificates found; create a CA with `clusterctl certs init`"])
     found = [(path, describe(path)) for path in paths]
     now = _now()
     session.show({"certificates": [_plain(path, info, now) for path, info in found]}, lambda: certs_text(found, now))
 
 
 def certs_text(found: Sequence[tuple[Path, CertificateInfo]], now: datetime.datetime) -> str:
-    """Certificates for people; what needs something done comes below the table."""
+    """Format certificates as a table, followed by expiry warnings."""
     rows = [
         [
             _role(info) or NOTHING,
@@ -192,10 +193,10 @@ def _warnings(found: Sequence[tuple[Path, CertificateInfo]], now: datetime.datet
     for path, info in found:
         if not info.ends_soon(now):
             continue
-        when = f"ends in {_days_left(info, now)} days" if info.valid_until > now else "has ended"
-        advice = "make another authority, and all certificates anew"
+        when = f"expires in {_days_left(info, now)} days" if info.valid_until > now else "has expired"
+        advice = "create a new CA and reissue all certificates"
         if info.identity is not None:
-            advice = f"`clusterctl certs issue --role {info.identity.role.value} --id {info.identity.id}` makes another"
+            advice = f"`clusterctl certs issue --role {info.identity.role.value} --id {info.identity.id}` renews it"
         lines.append(f"warning: {path.name} {when}; {advice}")
     return lines
 
@@ -222,14 +223,14 @@ def _role(info: CertificateInfo) -> str:
 
 
 def _days_left(info: CertificateInfo, now: datetime.datetime) -> int:
-    """Whole days until the end; negative afterwards."""
+    """Return the whole days until expiry, negative once expired."""
     return (info.valid_until - now).days
 
 
 def _cluster_name(session: Session) -> str:
     path = session.found_config(offline=True)
     if path is None:
-        raise ConfigError(["no configuration was found that names the cluster; use --name CLUSTER or --config FILE"])
+        raise ConfigError(["cannot determine the cluster name; use --name CLUSTER or --config FILE"])
     return load(path).name
 
 

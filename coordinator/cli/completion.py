@@ -1,4 +1,4 @@
-"""Shell completion: the script for a shell, and the names of things, asked from the cluster where it answers."""
+"""Shell completion, including worker and job names fetched from the cluster."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from coordinator.client import ClusterClient
 from coordinator.model.errors import CoordinatorError
 
 ANSWER_WITHIN_S = 0.7
-"""Nobody waits longer for a key press."""
+"""Keeps the shell responsive when the cluster is unreachable."""
 
 
 if TYPE_CHECKING:
     TextType = click.ParamType[str]
     IntegerType = click.ParamType[int]
 else:
-    # Not generic in every version of click that will do.
+    # ParamType is not generic in all supported versions of click.
     TextType = IntegerType = click.ParamType
 
 
 class ClusterName(TextType):
-    """A name or number of something in the cluster, completed by asking."""
+    """A parameter whose completions come from the cluster."""
 
     def __init__(self, name: str, ask: Callable[[ClusterClient], Iterable[str]]) -> None:
         self.name = name
@@ -43,7 +43,7 @@ class ClusterName(TextType):
             certificate_directory=root.params.get("certificate_directory"),
             identity_name=root.params.get("identity_name") or "",
         )
-        # Whatever is wrong, a key press must not print it into the line that is being typed.
+        # An error message would corrupt the command line being typed.
         with contextlib.suppress(CoordinatorError, OSError), contextlib.closing(session):
             return [CompletionItem(name) for name in self._ask(session.client()) if name.startswith(incomplete)]
         return []
@@ -56,9 +56,9 @@ JOB = ClusterName("job", lambda client: [view.job.spec.id for view in client.cro
 @click.command()
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def completion(shell: str) -> None:
-    """Print the completion script for a shell.
+    """Print a shell completion script.
 
-    It completes commands, options, and the names of workers and jobs, which it asks from the cluster.
+    It completes commands, options, and the names of workers and jobs.
 
     \b
     Examples:
@@ -67,6 +67,6 @@ def completion(shell: str) -> None:
       clusterctl completion fish > ~/.config/fish/completions/clusterctl.fish
     """
     kind = get_completion_class(shell)
-    assert kind is not None, f"click knows no completion for {shell}"
+    assert kind is not None, f"click does not support completion for {shell}"
     command = click.get_current_context().find_root().command
     click.echo(kind(command, {}, "clusterctl", "_CLUSTERCTL_COMPLETE").source())

@@ -1,8 +1,8 @@
-"""What a worker that is being emptied still has: shards and jobs, which move away, and runs, which end where they are.
+"""Track a draining worker. Its shards and jobs move away; its cron runs finish in place.
 
-A worker that drains gets no launch while another one serves, and none at all once it has no job any more
-(control/job_workers.py): from then on its runs get fewer. What had been committed for it before is due within a second
-(control/ahead.py), so it is empty only when nothing runs SETTLE_S after its last job has gone.
+A draining worker gets no launches while another worker is available, and none at all once it owns no jobs. Launches
+committed before that are due within a second. The worker is therefore empty only if nothing is running SETTLE_S after
+its last job has moved.
 """
 
 from __future__ import annotations
@@ -19,42 +19,42 @@ from coordinator.cron.launches.retries import may_follow_loss
 from coordinator.model.errors import RefusalReason, Refused
 
 SETTLE_S = 1.5
-"""A launch is committed up to a second before it is due, by the leader's clock; others may be behind."""
+"""Launches are committed up to a second early by the leader's clock. The rest allows for clock skew."""
 LOOK_EVERY_S = 5.0
-"""Who runs what is a question about all jobs. While the worker counts as many runs as before it is asked so rarely."""
+"""How often to list runs while their count is unchanged. Listing is expensive because it queries every job."""
 LAUNCHES_MAX = 10_000
-"""As many as a master tells at once."""
+"""The most launches a master returns in one response."""
 _ON_A_WORKER = (types_pb2.LAUNCH_STATE_COMMITTED, types_pb2.LAUNCH_STATE_RUNNING)
 
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """A launch that is committed for a worker, or runs there."""
+    """A launch that is committed to a worker or running on it."""
 
     job_id: str
     since_unix_ms: int
     starts_over: bool
-    """True when another attempt follows if its worker stops now."""
+    """Whether the launch is retried if its worker stops now."""
 
     def __str__(self) -> str:
         return f"{self.job_id} since {local_time(self.since_unix_ms)}"
 
 
 def ask_node(client: ClusterClient, node_id: str) -> cluster_pb2.NodeView:
-    """One worker. Raises Refused when there is none of this name."""
+    """Fetch one worker. Raise Refused if it does not exist."""
     for view in client.nodes.list(node_id=node_id).nodes:
         if view.node.id == node_id:
             return view
-    raise Refused(RefusalReason.NOT_FOUND, f"no worker is called {node_id!r}; `clusterctl nodes list` names them")
+    raise Refused(RefusalReason.NOT_FOUND, f"unknown worker {node_id!r}; see `clusterctl nodes list`")
 
 
 def runs_of(view: cluster_pb2.NodeView) -> int:
-    """How many runs the worker has by its own latest word; 0 when it is not there."""
+    """Return the run count from the worker's last heartbeat, or 0 if it is disconnected."""
     return view.metrics.running_launches if view.connected else 0
 
 
 def runs_on(client: ClusterClient, node_id: str) -> list[Run]:
-    """The runs of a worker that the masters know of, the oldest first."""
+    """Fetch a worker's runs from the masters, oldest first."""
     found = []
     for view in client.cron.list().jobs:
         if not view.running:
@@ -68,7 +68,7 @@ def runs_on(client: ClusterClient, node_id: str) -> list[Run]:
 
 
 class Emptying:
-    """Follows a worker until it is empty; with `force` only until it has no shards and no jobs."""
+    """Reports what remains on a draining worker. With `force`, it does not wait for cron runs."""
 
     def __init__(
         self, client: ClusterClient, node_id: str, force: bool = False, now: Callable[[], float] = time.monotonic
@@ -80,11 +80,11 @@ class Emptying:
         self._jobless_since_s: float | None = None
         self._runs: list[Run] = []
         self._count = 0
-        """How many runs the worker counted when they were looked at: also those of jobs that were deleted."""
+        """The worker's run count at the last refresh. Includes runs of deleted jobs."""
         self._looked_at_s = float("-inf")
 
     def left(self) -> str | None:
-        """What is waited for, for people; None when there is nothing."""
+        """Describe what the drain is waiting for, or return None if it is complete."""
         view, now_s = ask_node(self._client, self._node_id), self._now()
         if moving := _moving_text(view):
             self._jobless_since_s = None
@@ -102,7 +102,7 @@ class Emptying:
         return None if is_settled else f"{self._node_id}: no shards and no jobs left; a run may be about to begin"
 
     def left_behind(self) -> str:
-        """What the worker still has, and what becomes of its runs when it is stopped now; empty when it has nothing."""
+        """Describe what remains and what stopping the worker would do to its runs. Return "" if it is empty."""
         view = ask_node(self._client, self._node_id)
         self._look(runs_of(view))
         parts = [_moving_text(view), self._runs_text()]
@@ -117,12 +117,12 @@ class Emptying:
     def _runs_text(self) -> str:
         names = [str(run) for run in self._runs]
         if self._count > len(names):
-            names.append(f"{self._count - len(names)} more by the worker's own count")
+            names.append(f"{self._count - len(names)} more reported by the worker")
         return f"runs left: {', '.join(names)}" if names else ""
 
 
 def _moving_text(view: cluster_pb2.NodeView) -> str:
-    """What has yet to move away; empty when nothing has."""
+    """Describe the shards and jobs that have yet to move, or return ""."""
     if not (view.replicas or view.joining or view.jobs):
         return ""
     return f"{view.replicas} shards and {view.jobs} jobs left, {view.primaries} as primary"

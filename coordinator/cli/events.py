@@ -1,4 +1,4 @@
-"""clusterctl events: the cluster's story."""
+"""clusterctl events: show the event log."""
 
 from __future__ import annotations
 
@@ -22,29 +22,27 @@ KINDS = sorted({*_CORE_KINDS, *(kind for feature in FEATURES for kind in feature
 
 
 def event_text(event: types_pb2.Event) -> str:
-    """One event for people: its time, what it happened to, and what happened."""
+    """Format an event's time, kind, subject and message."""
     head = f"{local_time(event.at_unix_ms)}  {event.kind:<7}  {event.subject:<8}  "
     line = f"{head}{event.message}"
     if len(line) <= WIDTH:
         return line
     if len(head) <= HEAD_MAX:
         return paragraph(event.message, head)
-    # A long name: the message gets lines of its own, or it would be squeezed into a column of one word.
+    # A long subject leaves too little room, so start the message on its own line.
     return f"{head.rstrip()}\n{paragraph(event.message, INDENT)}"
 
 
 @click.command(cls=Command)
-@click.option("--follow", "-f", is_flag=True, help="Stay, and print what happens as it happens, until Ctrl-C.")
+@click.option("--follow", "-f", is_flag=True, help="Print new events until interrupted.")
 @click.option("--kind", type=click.Choice(KINDS), help="Only events of this kind.")
-@click.option("--latest", "-n", type=click.IntRange(min=1), help="How many of the past ones; 50 without --from.")
-@click.option(
-    "--from", "from_sequence", type=click.IntRange(min=1), help="Begin with this sequence; with -n, only so many."
-)
+@click.option("--latest", "-n", type=click.IntRange(min=1), help="Number of events. Defaults to 50 without --from.")
+@click.option("--from", "from_sequence", type=click.IntRange(min=1), help="Start at this sequence number.")
 @pass_session
 def events(session: Session, follow: bool, kind: str | None, latest: int | None, from_sequence: int | None) -> None:
-    """Show the latest events: what the cluster did, and to whom.
+    """Show or follow the event log.
 
-    With -o json each event is one line, so that a script can read them as they come.
+    With -o json, each event is printed on one line so that scripts can stream them.
 
     \b
     Examples:
@@ -59,7 +57,7 @@ def events(session: Session, follow: bool, kind: str | None, latest: int | None,
         if session.output == "json":
             click.echo(json.dumps(to_plain(event), ensure_ascii=False))
         else:
-            # A YAML stream has a line of dashes between its documents.
+            # YAML separates the documents of a stream with "---".
             if session.output == "yaml":
                 click.echo("---")
             session.show(event, lambda event=event: event_text(event))  # type: ignore[misc]

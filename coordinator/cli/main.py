@@ -1,76 +1,81 @@
-"""clusterctl: the cluster at the command line. Here are the options, the command tree, and the exit statuses.
+"""The clusterctl entry point: global options and the list of commands.
 
-0  done
-1  refused, or failed
-2  wrong usage
-3  the cluster cannot be reached
-4  not known: the cluster may have done it
+A command's module is imported only when it runs. Keep gRPC and other slow imports out of this module's top level.
 """
 
 from __future__ import annotations
 
 import os
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import click
 
 import coordinator
-import coordinator.cli.quiet
-from coordinator.cli import (
-    backup,
-    certs,
-    completion,
-    config,
-    events,
-    masters,
-    moves,
-    nodes,
-    rebalance,
-    shards,
-    state,
-    status,
-)
-from coordinator.cli.session import Group, Session, output_option
-from coordinator.client.errors import refusal_of
-from coordinator.cron.cli import commands
-from coordinator.model.errors import (
-    ConfigError,
-    CoordinatorError,
-    IndefiniteError,
-    NoLeader,
-    NotLeader,
-    Unreachable,
-    WorkerUnreachable,
-)
-from coordinator.security.diagnosis import tls_problem
+from coordinator.cli.options import output_option
+from coordinator.features import FEATURES, CliCommand, resolve
 
-EXIT_FAILED = 1
-EXIT_USAGE = 2
-EXIT_UNREACHABLE = 3
-EXIT_IN_DOUBT = 4
+COMMANDS = (
+    CliCommand("status", "coordinator.cli.status:status", "Show the cluster's health and a summary of its resources."),
+    CliCommand("nodes", "coordinator.cli.nodes:nodes", "Inspect and manage workers."),
+    CliCommand("shards", "coordinator.cli.shards:shards", "Inspect, locate, split and merge shards."),
+    CliCommand("rebalance", "coordinator.cli.rebalance:rebalance", "Inspect, pause or tune shard balancing."),
+    CliCommand("moves", "coordinator.cli.moves:moves", "Inspect or abort shard moves."),
+    CliCommand("state", "coordinator.cli.state:state", "Read and write user state."),
+    CliCommand("events", "coordinator.cli.events:events", "Show or follow the event log."),
+    CliCommand(
+        "masters", "coordinator.cli.masters:masters", "List masters, transfer leadership or replace a lost disk."
+    ),
+    CliCommand("backup", "coordinator.cli.backup:backup", "Create or verify a backup."),
+    CliCommand("restore", "coordinator.cli.backup:restore", "Restore a cluster from a backup."),
+    CliCommand("config", "coordinator.cli.config:config", "Check a configuration file."),
+    CliCommand("certs", "coordinator.cli.certs:certs", "Create and inspect certificates."),
+    CliCommand("completion", "coordinator.cli.completion:completion", "Print a shell completion script."),
+    *(command for feature in FEATURES for command in feature.commands),
+)
+
+
+class RootGroup(click.Group):
+    """Loads `COMMANDS` on demand and runs them with a session."""
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        return next((resolve(command.target) for command in COMMANDS if command.name == cmd_name), None)
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        with formatter.section("Commands"):
+            formatter.write_dl(sorted((command.name, command.summary) for command in COMMANDS))
+
+    def invoke(self, ctx: click.Context) -> object:
+        from coordinator.cli.errors import report_errors
+        from coordinator.cli.session import Session
+
+        with closing(ctx.ensure_object(Session)) as session, report_errors(session):
+            return super().invoke(ctx)
 
 
 @click.group(
-    cls=Group,
+    cls=RootGroup,
+    # Placeholders let click suggest a name for a mistyped command.
+    commands=[click.Command(command.name) for command in COMMANDS],
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     params=[output_option()],
 )
 @click.option(
     "--config",
     type=click.Path(path_type=Path),
-    help="Configuration that names the masters; else $CLUSTER_CONFIG, ./cluster.toml, or this machine's quickstart.",
+    help="Configuration file. Defaults to $CLUSTER_CONFIG, then ./cluster.toml or the running quickstart.",
 )
-@click.option("--address", multiple=True, metavar="HOST:PORT", help="A master to ask; may be repeated.")
+@click.option("--address", multiple=True, metavar="HOST:PORT", help="Address of a master. May be repeated.")
 @click.option(
     "--certificate-directory",
     type=click.Path(path_type=Path),
-    help="Where your certificate is, operator-NAME.crt with its .key, and authority.crt; else $CLUSTER_CERTIFICATES, "
-    "else the configuration's.",
+    help="Directory with authority.crt and your certificate and key. Defaults to $CLUSTER_CERTIFICATES, "
+    "then the directory in the configuration.",
 )
-@click.option("--as", "identity_name", metavar="NAME", default="", help="Whose certificate, where there are several.")
+@click.option("--as", "identity_name", metavar="NAME", default="", help="Certificate to use if there are several.")
 @click.option(
-    "--timeout", type=click.FloatRange(min=0.1), default=10.0, show_default=True, help="Seconds to wait for an answer."
+    "--timeout", type=click.FloatRange(min=0.1), default=10.0, show_default=True, help="Request timeout in seconds."
 )
 @click.version_option(coordinator.__version__, prog_name="clusterctl")
 @click.pass_context
@@ -81,77 +86,31 @@ def cli(
     certificate_directory: Path | None,
     identity_name: str,
     timeout: float,
+    output: str | None,
 ) -> None:
-    """See and change a cluster: its masters, workers, shards, moves and cron jobs.
-
-    Any master will do: the one that is asked finds the leader.
+    """Inspect and manage a Fleet Coordinator cluster.
 
     \b
-    Begin with:
-      clusterctl status                     is all well, and what is wrong
-      clusterctl nodes list                 the workers and what they carry
-      clusterctl shards locate alice bob    where users live
-      clusterctl state scan alice           what a user keeps
-      clusterctl cron list                  jobs, owners, next launches
-      clusterctl events --follow            what happens, as it happens
+    Examples:
+      clusterctl status                     check the cluster's health
+      clusterctl nodes list                 list workers and their load
+      clusterctl shards locate alice bob    find the shards of users
+      clusterctl state scan alice           list a user's keys
+      clusterctl cron list                  list jobs and their next launches
+      clusterctl events --follow            follow the event log
 
-    Exit status: 0 done, 1 refused or failed, 2 wrong usage, 3 the cluster cannot be reached, 4 it may have been done
-    and is not known.
+    Exit status: 0 success, 1 refused or failed, 2 usage error, 3 cluster unreachable, 4 outcome unknown.
     """
-    session = context.ensure_object(Session)
+    session = context.obj
     session.config_path, session.addresses, session.timeout_s = config, address, timeout
     session.certificate_directory, session.identity_name = certificate_directory, identity_name
-    context.call_on_close(session.close)
-
-
-for command in (
-    status.status,
-    nodes.nodes,
-    shards.shards,
-    rebalance.rebalance,
-    moves.moves,
-    state.state,
-    commands.cron,
-    events.events,
-    masters.masters,
-    backup.backup,
-    backup.restore,
-    config.config,
-    certs.certs,
-    completion.completion,
-):
-    cli.add_command(command)
-
-
-def explain(error: CoordinatorError, session: Session) -> tuple[str, int]:
-    """What to print for an error, and the exit status."""
-    match error:
-        case ConfigError():
-            return "\n".join(error.problems), EXIT_FAILED
-        case WorkerUnreachable():
-            return str(error), EXIT_FAILED
-        case Unreachable():
-            addresses, source = session.masters()
-            if problem := next(filter(None, (tls_problem(one, session.credentials()) for one in addresses)), ""):
-                return f"no master at {', '.join(addresses)} (from {source}) can be talked to: {problem}", EXIT_FAILED
-            return (
-                f"cannot reach the cluster at {', '.join(addresses)} (from {source}); start the masters, "
-                "or say where they are with --address HOST:PORT or --config FILE",
-                EXIT_UNREACHABLE,
-            )
-        case NoLeader() | NotLeader():
-            return f"{error}; a majority of the masters must run: see `clusterctl masters list`", EXIT_UNREACHABLE
-        case IndefiniteError():
-            return f"{error}; it may or may not have been done: look before you repeat it", EXIT_IN_DOUBT
-        case _:
-            return str(error), EXIT_FAILED
+    session.output = output or session.output
 
 
 def run(arguments: list[str] | None = None) -> int:
-    """Runs one command; the exit status. A traceback is shown only for a fault of this program itself."""
-    session = Session()
+    """Run one command and return its exit status."""
     try:
-        result = cli.main(args=arguments, prog_name="clusterctl", standalone_mode=False, obj=session)
+        result = cli.main(args=arguments, prog_name="clusterctl", standalone_mode=False)
         sys.stdout.flush()
         return result if isinstance(result, int) else 0
     except click.exceptions.Exit as stop:
@@ -161,25 +120,16 @@ def run(arguments: list[str] | None = None) -> int:
         return error.exit_code
     except (click.Abort, KeyboardInterrupt):
         return 130
-    except CoordinatorError as error:
-        text, exit_status = explain(error, session)
-        for line in text.splitlines():
-            # Never wrapped: one fault is one line, for grep and for logs; a terminal folds it by itself.
-            click.echo(f"error: {line}", err=True)
-        return exit_status
-    except ValueError as error:
-        if (refusal := refusal_of(error)) is None:
-            raise
-        click.echo(f"error: {refusal}", err=True)
-        return EXIT_USAGE
     except BrokenPipeError:
-        # The reader has seen enough (`clusterctl events | head`); what is still buffered has nowhere to go.
+        # The reader closed the pipe (`clusterctl events | head`). Discard the buffered output.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 0
 
 
 def main() -> None:
-    """Entry point of `clusterctl`."""
+    """Run `clusterctl`."""
+    # clusterctl reports connection errors itself. gRPC reads this variable when it is imported.
+    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     sys.exit(run())
 
 

@@ -1,4 +1,4 @@
-"""clusterctl masters: the masters, their Raft figures, who leads, and whose disk votes."""
+"""clusterctl masters: inspect and manage the Raft group."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ COLUMNS = (
 
 
 def masters_table(masters: Iterable[cluster_pb2.Master]) -> str:
-    """The masters for people; why one is unreachable comes below the table."""
+    """Format masters as a table, followed by their problems."""
     now_ms, rows, problems = now_unix_ms(), [], []
     for master in masters:
-        figures = [
+        stats = [
             str(master.term),
             str(master.commit_index),
             str(master.applied_index),
@@ -40,7 +40,7 @@ def masters_table(masters: Iterable[cluster_pb2.Master]) -> str:
             age(master.started_unix_ms, now_ms),
         ]
         answered = master.role != "unreachable"
-        rows.append([master.id, master.role, master.grpc_address, *(figures if answered else [NOTHING] * 7)])
+        rows.append([master.id, master.role, master.grpc_address, *(stats if answered else [NOTHING] * 7)])
         if master.problem:
             problems.append(paragraph(master.problem, f"{master.id}: "))
         if master.clock_is_off or master.refuses_to_lead:
@@ -49,22 +49,22 @@ def masters_table(masters: Iterable[cluster_pb2.Master]) -> str:
 
 
 def clock_words(master: cluster_pb2.Master) -> str:
-    """What is wrong with a master's wall clock."""
+    """Describe a master's clock skew."""
     what = f"its wall clock is {offset_words(master.clock_offset_ms / 1_000)} the other masters'"
     return f"{what}, so it refuses to lead" if master.refuses_to_lead else what
 
 
 @click.group(cls=Group)
 def masters() -> None:
-    """See the masters: who leads, how far each has come; choose who leads; replace a lost disk."""
+    """List masters, transfer leadership or replace a lost disk."""
 
 
 @masters.command("list")
 @pass_session
 def list_masters(session: Session) -> None:
-    """List the masters with their role, term, commit and applied index, log and connected peers.
+    """List the masters and their Raft state.
 
-    Works without a leader too: any master that answers tells what it knows.
+    Also works without a leader: any reachable master reports its own view.
 
     \b
     Examples:
@@ -79,10 +79,10 @@ def list_masters(session: Session) -> None:
 @click.argument("master", default="")
 @pass_session
 def transfer(session: Session, master: str) -> None:
-    """Hand the leadership to MASTER, or to the follower that has most of the log.
+    """Transfer leadership to MASTER or the most up-to-date follower.
 
-    Takes about the time of one message; clients and workers find the new leader by themselves. Use it before work
-    on the leader's machine. Nothing is done when MASTER leads already.
+    Use this before maintenance on the leader's machine. It takes about one round trip, and clients and workers follow
+    automatically. Does nothing if MASTER is already the leader.
 
     \b
     Examples:
@@ -95,20 +95,19 @@ def transfer(session: Session, master: str) -> None:
 
 @masters.command("replace")
 @click.argument("master")
-@click.option("--with", "address", default="", metavar="HOST:PORT", help="Where its peer port is now, if it moved.")
+@click.option("--with", "address", default="", metavar="HOST:PORT", help="The new peer address, if it changed.")
 @pass_session
 def replace(session: Session, master: str, address: str) -> None:
-    """Give MASTER, whose disk was lost, its place back with a new one.
+    """Readmit MASTER after it lost its disk.
 
-    Start it with an empty data directory first: it takes in the state from the others, but its disk does not vote
-    (role learner), because an empty disk does not know what the lost one promised. This command waits until it has
-    everything, then admits the new disk; from then on the lost one counts nowhere, should it turn up again. A majority
-    of the other masters has to run.
+    First start MASTER with an empty data directory. It replicates as a learner and cannot vote, because it has lost the
+    record of its earlier votes. This command waits for it to catch up and promotes it to voter. The old disk is
+    rejected from then on. A majority of the other masters must be running.
 
-    When MASTER moved to another machine, change its addresses in the configuration of all masters and workers as
-    well, and restart the other masters right after this command, the leader last: until then no worker finds MASTER
-    when it leads. The workers have time. The address that --with gave counts from then on, whatever the
-    configuration says; when MASTER moves again, use this command again.
+    If MASTER moved to another machine, also update its addresses in the configuration of all masters and workers.
+    Restart the other masters right after this command, the leader last. Until then, workers cannot find MASTER if it
+    becomes leader. Workers can be restarted later. The address from --with overrides the configuration, so repeat this
+    command if MASTER moves again.
 
     \b
     Examples:
@@ -116,4 +115,4 @@ def replace(session: Session, master: str, address: str) -> None:
       clusterctl masters replace m2 --with 10.0.0.7:7152
     """
     answer = session.client().masters.replace(master, address)
-    session.show(answer, lambda: f"{master} votes with its new disk {answer.disk_id}")
+    session.show(answer, lambda: f"{master} promoted to voter (disk {answer.disk_id})")

@@ -1,4 +1,4 @@
-"""clusterctl moves: the migrations of replicas, those that run and those that ended."""
+"""clusterctl moves: inspect and abort shard migrations."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ COLUMNS = (
     Column("COPIED", right=True),
     Column("RATE", right=True),
     Column("LEFT", right=True),
-    Column("WHY", wrap=True),
+    Column("REASON", wrap=True),
 )
 PLANNED_COLUMNS = (
     Column("SHARD", right=True),
@@ -32,29 +32,29 @@ PLANNED_COLUMNS = (
     Column("FROM"),
     Column("TO"),
     Column("NOW"),
-    Column("WHY", wrap=True),
+    Column("REASON", wrap=True),
 )
 
 
 def copied(progress: cluster_pb2.MoveProgress | None) -> str:
-    """Share of a copy that was sent: "42.0%"; the whole is an estimate."""
+    """Format the estimated percentage copied: "42.0%"."""
     if progress is None or not progress.copy_rows:
         return NOTHING
     return percent(min(1.0, progress.copied_rows / progress.copy_rows))
 
 
 def rate(progress: cluster_pb2.MoveProgress | None) -> str:
-    """How fast a copy goes: "1.2 MiB/s"."""
+    """Format the copy rate: "1.2 MiB/s"."""
     return f"{size(progress.bytes_per_s)}/s" if progress is not None and progress.bytes_per_s else NOTHING
 
 
 def left(progress: cluster_pb2.MoveProgress | None) -> str:
-    """How long a copy will take: "12s"."""
+    """Format the estimated time remaining: "12s"."""
     return duration(progress.remaining_s) if progress is not None and progress.remaining_s >= 0 else NOTHING
 
 
 def copy_text(progress: cluster_pb2.MoveProgress | None) -> str:
-    """How far a copy is, in full."""
+    """Format the rows, bytes, rate and remaining time of a copy."""
     if progress is None:
         return NOTHING
     speed = f", {rate(progress)}" if progress.bytes_per_s else ""
@@ -64,7 +64,7 @@ def copy_text(progress: cluster_pb2.MoveProgress | None) -> str:
 
 
 def moves_table(moves: Iterable[types_pb2.Move], progress: Iterable[cluster_pb2.MoveProgress] = ()) -> str:
-    """Moves for people."""
+    """Format moves as a table."""
     now_ms = now_unix_ms()
     of_move = {item.move_id: item for item in progress}
     rows = [
@@ -83,16 +83,16 @@ def moves_table(moves: Iterable[types_pb2.Move], progress: Iterable[cluster_pb2.
         ]
         for move in moves
     ]
-    return table(COLUMNS, rows) if rows else "no move"
+    return table(COLUMNS, rows) if rows else "no moves"
 
 
 def shards_of(move: types_pb2.Move) -> str:
-    """The shard of a move, or both of a merge: "17+18"."""
+    """Format a move's shard ID, or both IDs for a merge: "17+18"."""
     return f"{move.shard_id}+{move.other_shard_id}" if move.other_shard_id else str(move.shard_id)
 
 
 def planned_moves_table(moves: Iterable[cluster_pb2.PlannedMove]) -> str:
-    """Planned moves for people; NOW is "yes" where the budgets let it start at once."""
+    """Format planned moves as a table. NOW is "yes" if the concurrency limits let a move start immediately."""
     rows = [
         [
             str(move.shard_id),
@@ -108,7 +108,7 @@ def planned_moves_table(moves: Iterable[cluster_pb2.PlannedMove]) -> str:
 
 
 def move_text(move: types_pb2.Move, progress: cluster_pb2.MoveProgress | None = None) -> str:
-    """One move for people."""
+    """Format the details of a move."""
     phase = word(types_pb2.MovePhase.DESCRIPTOR, move.phase)
     return facts(
         [
@@ -120,7 +120,7 @@ def move_text(move: types_pb2.Move, progress: cluster_pb2.MoveProgress | None = 
             ("phase", f"{phase}, since {local_time(move.phase_since_unix_ms)}"),
             ("started", local_time(move.started_unix_ms)),
             ("copied", copy_text(progress)),
-            ("why", move.reason or NOTHING),
+            ("reason", move.reason or NOTHING),
             ("outcome", move.outcome or NOTHING),
             ("cause", move.cause or NOTHING),
         ]
@@ -129,14 +129,14 @@ def move_text(move: types_pb2.Move, progress: cluster_pb2.MoveProgress | None = 
 
 @click.group(cls=Group)
 def moves() -> None:
-    """See the moves of shards between workers, and roll one back."""
+    """Inspect or abort shard moves."""
 
 
 @moves.command("list")
-@click.option("--all", "include_ended", is_flag=True, help="Also the latest moves that have ended, and how.")
+@click.option("--all", "include_ended", is_flag=True, help="Include recently finished moves.")
 @pass_session
 def list_moves(session: Session, include_ended: bool) -> None:
-    """List the moves that run, how far and how fast their copies are, and how long they will take.
+    """List active moves and their progress.
 
     \b
     Examples:
@@ -151,7 +151,7 @@ def list_moves(session: Session, include_ended: bool) -> None:
 @click.argument("move", type=click.IntRange(min=1))
 @pass_session
 def show_move(session: Session, move: int) -> None:
-    """Show one move: how far it is, why it was started, and what started it.
+    """Show a move's progress, reason and cause.
 
     \b
     Example:
@@ -160,7 +160,7 @@ def show_move(session: Session, move: int) -> None:
     answer = session.client().moves.list(include_ended=True, move_id=move, with_progress=True)
     found = next((item for item in answer.moves if item.id == move), None)
     if found is None:
-        raise Refused(RefusalReason.NOT_FOUND, f"no move {move} is known; only the latest that ended are kept")
+        raise Refused(RefusalReason.NOT_FOUND, f"unknown move {move}; see `clusterctl moves list --all`")
     progress = next(iter(answer.progress), None)
     plain = {**to_plain(found), "progress": to_plain(progress) if progress is not None else None}
     session.show(plain, lambda: move_text(found, progress))
@@ -168,12 +168,12 @@ def show_move(session: Session, move: int) -> None:
 
 @moves.command("abort")
 @click.argument("move", type=click.IntRange(min=1))
-@click.option("--reason", default="an operator asked for it", show_default=True, help="Why; kept with the move.")
+@click.option("--reason", default="requested by an operator", show_default=True, help="The reason to record.")
 @pass_session
 def abort(session: Session, move: int, reason: str) -> None:
-    """Roll a move back. After its cutover a move can only go forward, and is refused.
+    """Roll back a move that has not reached its cutover.
 
-    The planner may start it again: pause it first with `clusterctl rebalance --pause` if it should not.
+    The planner may start the move again. To prevent that, first run `clusterctl rebalance --pause`.
 
     \b
     Example:

@@ -1,4 +1,4 @@
-"""clusterctl nodes: the workers, and taking them out of service and back."""
+"""clusterctl nodes: inspect and manage workers."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ COLUMNS = (
     Column("KEYS", right=True),
     Column("CPU", right=True),
     Column("MEMORY", right=True),
-    Column("HEARD", right=True),
+    Column("SEEN", right=True),
 )
 
 
 def state_text(node: types_pb2.Node) -> str:
-    """The worker's state, with what else decides about it."""
+    """Format a worker's state, noting whether it is suspect or draining."""
     state = word(types_pb2.NodeState.DESCRIPTOR, node.state)
     if node.suspect_since_unix_ms and node.state in (types_pb2.NODE_STATE_ACTIVE, types_pb2.NODE_STATE_DRAINING):
         return f"{state}, suspect"
@@ -41,18 +41,18 @@ def state_text(node: types_pb2.Node) -> str:
 
 
 def _still_runs(view: cluster_pb2.NodeView) -> str:
-    """A worker that has neither shards nor jobs any more is not empty while launches run there."""
+    """Format a draining worker's run count. It is not empty until these runs finish."""
     runs = runs_of(view) if view.node.drain_requested else 0
     return f", {runs} run{'s' if runs == 1 else ''}" if runs else ""
 
 
 def heard_text(view: cluster_pb2.NodeView) -> str:
-    """How long ago the leader heard it."""
+    """Format the age of the last heartbeat."""
     return NOTHING if view.heartbeat_age_ms < 0 or not view.connected else duration(view.heartbeat_age_ms / 1_000)
 
 
 def nodes_table(views: Iterable[cluster_pb2.NodeView]) -> str:
-    """The workers for people."""
+    """Format workers as a table."""
     rows = [
         [
             view.node.id,
@@ -74,7 +74,7 @@ def nodes_table(views: Iterable[cluster_pb2.NodeView]) -> str:
 
 
 def node_text(view: cluster_pb2.NodeView) -> str:
-    """One worker for people."""
+    """Format the details of a worker."""
     node, metrics, now_ms = view.node, view.metrics, now_unix_ms()
     pairs = [
         ("worker", node.id),
@@ -87,8 +87,8 @@ def node_text(view: cluster_pb2.NodeView) -> str:
         ("labels", ", ".join(f"{name}={node.labels[name]}" for name in sorted(node.labels)) or NOTHING),
         ("registered", local_time(node.registered_unix_ms)),
         ("process", f"{node.incarnation or NOTHING}, {'connected' if view.connected else 'not connected'}"),
-        ("last heard", f"{heard_text(view)} ago" if heard_text(view) != NOTHING else NOTHING),
-        ("carries", f"{view.primaries} primaries, {view.replicas} replicas, {view.joining} joining, {view.jobs} jobs"),
+        ("last seen", f"{heard_text(view)} ago" if heard_text(view) != NOTHING else NOTHING),
+        ("assigned", f"{view.primaries} primaries, {view.replicas} replicas, {view.joining} joining, {view.jobs} jobs"),
         ("key space", f"{percent(view.key_share)} as primary"),
     ]
     if view.connected:
@@ -96,7 +96,7 @@ def node_text(view: cluster_pb2.NodeView) -> str:
         pairs += [
             (
                 "machine",
-                f"processor {metrics.cpu_percent:.0f}%, memory {metrics.memory_percent:.0f}%, "
+                f"CPU {metrics.cpu_percent:.0f}%, memory {metrics.memory_percent:.0f}%, "
                 f"disk {metrics.disk_percent:.0f}%, network {received}/s in, {sent}/s out",
             ),
             (
@@ -110,8 +110,8 @@ def node_text(view: cluster_pb2.NodeView) -> str:
 
 
 def moves_in_short(moves: Sequence[cluster_pb2.PlannedMove]) -> str:
-    """How many moves there are, and to whom: "5 moves (2 at once): 3 to w2, 2 to w3"."""
-    targets = Counter(move.target or "nowhere" for move in moves)
+    """Summarize moves by target: "5 moves (2 at once): 3 to w2, 2 to w3"."""
+    targets = Counter(move.target or "be dropped" for move in moves)
     if not targets:
         return "nothing would move"
     now = sum(move.within_budget for move in moves)
@@ -121,15 +121,16 @@ def moves_in_short(moves: Sequence[cluster_pb2.PlannedMove]) -> str:
 
 @click.group(cls=Group)
 def nodes() -> None:
-    """See the workers, empty them, take them back, change their weight, forget them."""
+    """Inspect and manage workers."""
 
 
 @nodes.command("list")
 @pass_session
 def list_nodes(session: Session) -> None:
-    """List the workers: state, weight, what they carry, and how long ago the leader heard them.
+    """List the workers with their state and load.
 
-    KEYS is the share of the key space that a worker answers for. One that drains and still runs cron launches says so.
+    KEYS is the share of the key space for which the worker is primary. SEEN is the age of its last heartbeat. For a
+    draining worker, STATE includes the number of unfinished cron runs.
 
     \b
     Examples:
@@ -144,7 +145,7 @@ def list_nodes(session: Session) -> None:
 @click.argument("node", type=NODE)
 @pass_session
 def show_node(session: Session, node: str) -> None:
-    """Show one worker with everything that is known of it.
+    """Show the details of a worker.
 
     \b
     Example:
@@ -156,29 +157,29 @@ def show_node(session: Session, node: str) -> None:
 
 @nodes.command("drain")
 @click.argument("node", type=NODE)
-@click.option("--dry-run", is_flag=True, help="Change nothing; say whether it is safe, and which moves it would take.")
+@click.option("--dry-run", is_flag=True, help="Only check whether the drain is safe and summarize its moves.")
 @click.option("--moves", "show_moves", is_flag=True, help="With --dry-run: list every move.")
-@click.option("--wait", is_flag=True, help="Stay until the worker is empty and its runs have ended; show what is left.")
+@click.option("--wait", is_flag=True, help="Wait until the worker is empty and its cron runs have finished.")
 @click.option("--wait-timeout", type=float, default=3600.0, show_default=True, help="Seconds to wait with --wait.")
-@click.option("--force", is_flag=True, help="With --wait: do not wait for cron runs; say what a stop does to them.")
+@click.option("--force", is_flag=True, help="With --wait: report unfinished cron runs instead of waiting for them.")
 @pass_session
 def drain(
     session: Session, node: str, dry_run: bool, show_moves: bool, wait: bool, wait_timeout: float, force: bool
 ) -> int:
-    """Empty a worker: its shards and jobs move to the others, its cron runs go on to their end, then it can be stopped.
+    """Move all shards and jobs off a worker.
 
-    Every shard keeps its replica count all the time. No launch begins there while another worker can take it. A drain
-    lasts until `nodes undrain`, or until the empty worker is stopped: it has left then, and gets its share when it is
-    started again. Exit status 1 when it is not safe.
+    Shards keep their replica count throughout. Cron runs finish in place, and new launches go to other workers when
+    possible. The drain lasts until `nodes undrain` or until the empty worker stops. After a restart, the worker
+    receives load again. Exits with status 1 if the drain is unsafe.
 
     \b
     Examples:
-      clusterctl nodes drain w1 --dry-run            is it safe to take w1 out of service?
-      clusterctl nodes drain w1 --dry-run --moves    and what would go where?
-      clusterctl nodes drain w1 --wait               empty it, and stay until nothing runs there
+      clusterctl nodes drain w1 --dry-run            check whether it is safe
+      clusterctl nodes drain w1 --dry-run --moves    also list the moves
+      clusterctl nodes drain w1 --wait               drain and wait for completion
     """
     if force and not wait:
-        raise click.UsageError("--force is about what --wait waits for; use both")
+        raise click.UsageError("--force requires --wait")
     client = session.client()
     answer = client.nodes.drain(node, dry_run=dry_run)
 
@@ -190,7 +191,7 @@ def drain(
             if show_moves and answer.moves:
                 lines += ["", planned_moves_table(answer.moves)]
         elif not wait:
-            lines.append(f"{node} is being drained; `clusterctl nodes show {node}` says what is left")
+            lines.append(f"{node} is being drained; `clusterctl nodes show {node}` shows the progress")
         return "\n".join(lines)
 
     session.show(answer, text)
@@ -200,7 +201,7 @@ def drain(
             is_empty = wait_until(emptying.left, wait_timeout, progress)
         after, behind = duration(progress.elapsed_s), "" if is_empty and not force else emptying.left_behind()
         if not is_empty:
-            problem = f"{node} is not empty after {after}: {behind}. The drain goes on"
+            problem = f"{node} is not empty after {after}: {behind}. The drain continues"
             click.echo(paragraph(problem, "error: "), err=True)
             return 1
         if behind:
@@ -214,30 +215,30 @@ def drain(
 @click.argument("node", type=NODE)
 @pass_session
 def undrain(session: Session, node: str) -> None:
-    """Take a drain back: the worker may receive shards and jobs again.
+    """Let a drained worker receive shards and jobs again.
 
     \b
     Example:
       clusterctl nodes undrain w1
     """
     answer = session.client().nodes.undrain(node)
-    session.show(answer, lambda: f"{node} may receive again")
+    session.show(answer, lambda: f"{node} is no longer draining")
 
 
 @nodes.command("remove")
 @click.argument("node", type=NODE)
 @pass_session
 def remove(session: Session, node: str) -> None:
-    """Forget a worker that is down for good or has left.
+    """Remove a worker that is permanently down or has left.
 
-    A worker that still lives is refused: drain it and stop it first (tools/node-leave does both).
+    A running worker cannot be removed. Drain and stop it first (`clusterctl nodes leave` does both).
 
     \b
     Example:
       clusterctl nodes remove w9
     """
     answer = session.client().nodes.remove(node)
-    session.show(answer, lambda: f"{node} is forgotten")
+    session.show(answer, lambda: f"{node} was removed")
 
 
 @nodes.command("set-weight")
@@ -245,13 +246,13 @@ def remove(session: Session, node: str) -> None:
 @click.argument("weight", type=click.FloatRange(min=0, min_open=True))
 @pass_session
 def set_weight(session: Session, node: str, weight: float) -> None:
-    """Change a worker's share of the load, relative to the others: 2 carries twice as much as 1.
+    """Set a worker's relative share of the load.
 
-    Shards move accordingly, within the budgets; `clusterctl rebalance --dry-run` shows which.
+    Weight 2 gets twice the load of weight 1. `clusterctl rebalance --dry-run` shows the resulting moves.
 
     \b
     Example:
       clusterctl nodes set-weight w1 2
     """
     answer = session.client().nodes.set_weight(node, weight)
-    session.show(answer, lambda: f"{node} has weight {weight:g} now; `clusterctl rebalance` shows what follows")
+    session.show(answer, lambda: f"{node} has weight {weight:g} now; `clusterctl rebalance` shows the moves")

@@ -1,4 +1,4 @@
-"""Progress of something long, on standard error: one line that is rewritten on a terminal, plain lines elsewhere."""
+"""Report progress on standard error: a live spinner on a terminal, plain lines otherwise."""
 
 from __future__ import annotations
 
@@ -9,19 +9,22 @@ from types import TracebackType
 from typing import TextIO
 
 import click
+from rich.console import Console
+from rich.text import Text
 
 POLL_S = 0.25
 PLAIN_LINE_EVERY_S = 2.0
-"""In a log, at most one line in so many seconds, and none that says the same again."""
+"""The minimum interval between lines when the output is not a terminal."""
 
 
 class Progress:
-    """Says how far something is, as often as it changes. Use in `with`."""
+    """A context manager that displays the status of a long operation."""
 
     def __init__(self, stream: TextIO | None = None, now: Callable[[], float] = time.monotonic) -> None:
         self._stream = stream if stream is not None else sys.stderr
         self._now = now
-        self._terminal = self._stream.isatty()
+        console = Console(file=self._stream)
+        self._spinner = console.status("") if self._stream.isatty() and console.is_interactive else None
         self._last = ""
         self._last_s = float("-inf")
         self._begun_s = now()
@@ -32,20 +35,21 @@ class Progress:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._terminal and self._last:
-            click.echo("\r\x1b[K", file=self._stream, nl=False)
+        if self._spinner:
+            self._spinner.stop()
 
     @property
     def elapsed_s(self) -> float:
-        """Seconds since the beginning."""
+        """Seconds since the operation started."""
         return self._now() - self._begun_s
 
     def update(self, line: str) -> None:
-        """Shows the line, unless it says nothing new."""
+        """Display `line` if it differs from the previous one."""
         if line == self._last:
             return
-        if self._terminal:
-            click.echo(f"\r\x1b[K{line[:99]}", file=self._stream, nl=False)
+        if self._spinner:
+            self._spinner.update(Text(line))
+            self._spinner.start()
         elif self._now() - self._last_s >= PLAIN_LINE_EVERY_S:
             click.echo(line, file=self._stream)
         else:
@@ -59,7 +63,7 @@ def wait_until(
     progress: Progress,
     sleep: Callable[[float], None] = time.sleep,
 ) -> bool:
-    """Asks until the answer is None (nothing is left), showing each answer; False when the time is up first."""
+    """Poll and display a status until it is None. Return False if `progress.elapsed_s` reaches `deadline_s` first."""
     while (left := ask()) is not None:
         progress.update(left)
         if progress.elapsed_s >= deadline_s:

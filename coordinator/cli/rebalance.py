@@ -1,4 +1,4 @@
-"""clusterctl rebalance: what the planner is doing, would do, and may do."""
+"""clusterctl rebalance: inspect and control shard balancing."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LOAD_COLUMNS = (
 
 
 def loads_table(loads: Iterable[cluster_pb2.LoadChange]) -> str:
-    """Loads before and after a plan, for people."""
+    """Format each worker's load before and after a plan."""
     rows = [
         [
             load.node_id,
@@ -42,7 +42,7 @@ def loads_table(loads: Iterable[cluster_pb2.LoadChange]) -> str:
 
 
 def plan_text(plan: cluster_pb2.PlanRebalanceResponse) -> str:
-    """The whole plan for people."""
+    """Format a plan's moves and their effect on the balance."""
     lines = [paragraph(refusal, "not possible: ") for refusal in plan.refusals]
     if plan.paused:
         lines.append("rebalancing is paused: only repairs and drains would start")
@@ -60,7 +60,7 @@ def plan_text(plan: cluster_pb2.PlanRebalanceResponse) -> str:
 
 
 def going_on_text(plan: cluster_pb2.PlanRebalanceResponse, moves: cluster_pb2.ListMovesResponse) -> str:
-    """What the planner is doing, for people."""
+    """Format the current balance and the active moves."""
     lines = [paragraph(refusal, "not possible: ") for refusal in plan.refusals]
     lines += [
         f"rebalancing is {'paused: only repairs and drains start' if plan.paused else 'on'}",
@@ -73,14 +73,14 @@ def going_on_text(plan: cluster_pb2.PlanRebalanceResponse, moves: cluster_pb2.Li
 
 
 def settings_text(settings: types_pb2.Settings) -> str:
-    """What was set, for people."""
+    """Format the rebalancing settings."""
     said = "paused: only repairs and drains start" if settings.rebalance_paused else "on"
     rate = f"{size(settings.copy_bytes_per_s)}/s per worker" if settings.copy_bytes_per_s else "not limited"
-    return f"rebalancing is {said}; each shard gets {settings.replicas} replicas; the rate of copies is {rate}"
+    return f"rebalancing is {said}; each shard gets {settings.replicas} replicas; the copy rate is {rate}"
 
 
 def left_to_move(client: ClusterClient) -> str | None:
-    """What is still to be moved, for people; None when the cluster is at rest."""
+    """Describe the remaining moves, or return None if there are none."""
     running, plan = client.moves.list().moves, client.shards.plan_rebalance()
     if not running and (not plan.moves or plan.paused):
         return None
@@ -88,20 +88,20 @@ def left_to_move(client: ClusterClient) -> str | None:
 
 
 @click.command(cls=Command)
-@click.option("--dry-run", is_flag=True, help="Show the exact plan, and what it would do to the balance.")
-@click.option("--pause", "paused", flag_value="yes", help="Let the planner only repair, until --resume.")
-@click.option("--resume", "paused", flag_value="no", help="Let the planner balance again.")
+@click.option("--dry-run", is_flag=True, help="Show the planned moves and their effect on the balance.")
+@click.option("--pause", "paused", flag_value="yes", help="Pause balancing. Repairs and drains continue.")
+@click.option("--resume", "paused", flag_value="no", help="Resume balancing.")
 @click.option(
     "--copy-rate",
     type=click.IntRange(min=0),
     default=None,
     metavar="BYTES",
-    help="How fast each worker may send copies, in bytes per second; 0 for as fast as it can.",
+    help="Limit each worker's copy rate, in bytes per second. 0 means unlimited.",
 )
 @click.option(
-    "--replicas", type=click.IntRange(min=1), default=None, metavar="N", help="How many workers shall hold each shard."
+    "--replicas", type=click.IntRange(min=1), default=None, metavar="N", help="Set the number of replicas per shard."
 )
-@click.option("--wait", is_flag=True, help="Stay until nothing moves and nothing is planned.")
+@click.option("--wait", is_flag=True, help="Wait until no moves are active or planned.")
 @click.option("--wait-timeout", type=float, default=3600.0, show_default=True, help="Seconds to wait with --wait.")
 @pass_session
 def rebalance(
@@ -113,19 +113,18 @@ def rebalance(
     wait: bool,
     wait_timeout: float,
 ) -> int:
-    """See what the planner is doing; see its plan; pause it; slow its copies down; change how many there are.
+    """Inspect, pause or tune shard balancing.
 
-    The cluster balances itself all the time; this command never has to be used for that.
-    Paused, it still repairs shards that lack a replica, and empties workers that are drained.
+    The cluster rebalances automatically. While paused, it still repairs under-replicated shards and drains workers.
 
     \b
     Examples:
-      clusterctl rebalance                what is going on
-      clusterctl rebalance --dry-run      what would move, why, and the balance before and after
+      clusterctl rebalance                show the current activity
+      clusterctl rebalance --dry-run      show the plan
       clusterctl rebalance --pause        for example before an upgrade of many workers
       clusterctl rebalance --resume --wait
-      clusterctl rebalance --copy-rate 20000000    20 MB per second and worker, from now on
-      clusterctl rebalance --replicas 3 --wait     three copies of each shard, until all are there
+      clusterctl rebalance --copy-rate 20000000    limit each worker to 20 MB/s
+      clusterctl rebalance --replicas 3 --wait     wait for three replicas per shard
     """
     changes_something = paused is not None or copy_rate is not None or replicas is not None
     if dry_run and (changes_something or wait):
@@ -141,9 +140,11 @@ def rebalance(
     if wait:
         with Progress() as progress:
             if not wait_until(lambda: left_to_move(client), wait_timeout, progress):
-                click.echo(f"error: {left_to_move(client)} after {duration(wait_timeout)}; it goes on", err=True)
+                click.echo(
+                    f"error: {left_to_move(client)} after {duration(wait_timeout)}; rebalancing continues", err=True
+                )
                 return 1
-            session.say(f"nothing moves and nothing is planned, after {duration(progress.elapsed_s)}")
+            session.say(f"no moves are active or planned, after {duration(progress.elapsed_s)}")
     elif dry_run:
         plan = client.shards.plan_rebalance()
         session.show(plan, lambda: plan_text(plan))

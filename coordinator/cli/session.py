@@ -11,36 +11,35 @@ import click
 import yaml
 from google.protobuf.message import Message
 
+from coordinator.cli.options import output_option
 from coordinator.cli.structure import Plain, to_plain
 from coordinator.client import ClusterClient
 from coordinator.client.locator import ClusterLocator
 
-OUTPUTS = ("table", "json", "yaml")
-
 
 @dataclass(slots=True)
 class Session(ClusterLocator):
-    """One run of clusterctl."""
+    """One invocation of clusterctl."""
 
     output: str = "table"
     timeout_s: float = 10.0
     _client: ClusterClient | None = field(default=None, repr=False)
 
     def client(self) -> ClusterClient:
-        """The connection to the cluster; made once. Nothing is sent before the first question."""
+        """Return the client, creating it on first use."""
         if self._client is None:
             addresses = self.masters()[0]
             self._client = ClusterClient(addresses, timeout_s=self.timeout_s, credentials=self.credentials())
         return self._client
 
     def close(self) -> None:
-        """Ends the connections."""
+        """Close the client."""
         if self._client is not None:
             self._client.close()
             self._client = None
 
     def show(self, answer: Message | Plain, text: Callable[[], str]) -> None:
-        """Prints an answer: as `text()` makes it for people, or whole for scripts."""
+        """Print a response as JSON or YAML, or print `text()` for table output."""
         if self.output == "table":
             said = text()
             if said:
@@ -53,13 +52,13 @@ class Session(ClusterLocator):
             click.echo(yaml.safe_dump(plain, sort_keys=False, allow_unicode=True, width=100), nl=False)
 
     def say(self, line: str) -> None:
-        """Prints what a command did; only for people, scripts read the exit status."""
+        """Print a status message, unless the output is JSON or YAML."""
         if self.output == "table":
             click.echo(line)
 
 
 def now_unix_ms() -> int:
-    """The wall clock of this machine, for ages."""
+    """Return the local wall-clock time in Unix milliseconds."""
     return time.time_ns() // 1_000_000
 
 
@@ -68,19 +67,8 @@ def _choose_output(context: click.Context, parameter: click.Parameter, value: st
         context.ensure_object(Session).output = value
 
 
-def output_option() -> click.Option:
-    """The option -o, which clusterctl takes before a command and behind it."""
-    return click.Option(
-        ["-o", "--output"],
-        type=click.Choice(OUTPUTS),
-        expose_value=False,
-        callback=_choose_output,
-        help="How to print: table for people (the default), json or yaml for scripts.",
-    )
-
-
 def short_help(text: str, width: int) -> str:
-    """The first sentence of a help text, or as many whole parts of it as have room."""
+    """Return the first sentence of a help text, dropping trailing clauses to fit `width`."""
     sentence = " ".join(text.partition("\n\n")[0].split()).partition(". ")[0].removesuffix(".")
     while len(sentence) > width and (end := max(sentence.rfind(mark) for mark in ",;:")) > 0:
         sentence = sentence[:end]
@@ -88,13 +76,13 @@ def short_help(text: str, width: int) -> str:
 
 
 class Command(click.Command):
-    """A command that also takes -o behind its name, where people write it."""
+    """A command that also accepts -o after its name."""
 
     def make_context(
         self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: object
     ) -> click.Context:
         if not any(parameter.name == "output" for parameter in self.params):
-            self.params.append(output_option())
+            self.params.append(output_option(_choose_output))
         try:
             return super().make_context(info_name, args, parent, **extra)
         except click.NoSuchOption as error:
@@ -109,7 +97,7 @@ class Command(click.Command):
 
 
 class Group(click.Group):
-    """A group whose commands are of the kind above."""
+    """A group whose subcommands are `Command` instances."""
 
     command_class = Command
     group_class = type

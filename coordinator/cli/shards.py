@@ -1,4 +1,4 @@
-"""clusterctl shards: the ranges of the key space, who holds them, and which holds a user."""
+"""clusterctl shards: inspect and manage key ranges."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ LOCATION_COLUMNS = (
 
 
 class HashValue(IntegerType):
-    """A key hash: a whole number, or hexadecimal with 0x before it."""
+    """A key hash parameter, in decimal or with a 0x prefix."""
 
     name = "hash"
 
@@ -48,12 +48,12 @@ class HashValue(IntegerType):
         except ValueError:
             number = -1
         if not 0 < number < 1 << 64:
-            self.fail(f"{value!r} is no key hash: a number above 0 and below 2^64, or hexadecimal like 0x80000000")
+            self.fail(f"{value!r} is not a valid key hash; use a number from 1 to 2^64 - 1, such as 0x80000000")
         return number
 
 
 def shards_table(shards: Iterable[types_pb2.Shard], figures: Iterable[session_pb2.ShardFigure] = ()) -> str:
-    """Shards for people."""
+    """Format shards as a table."""
     of_shard = {figure.shard_id: figure for figure in figures}
     rows = [
         [
@@ -70,19 +70,19 @@ def shards_table(shards: Iterable[types_pb2.Shard], figures: Iterable[session_pb
         ]
         for shard in shards
     ]
-    return table(COLUMNS, rows) if rows else "no shard"
+    return table(COLUMNS, rows) if rows else "no shards"
 
 
 def shard_text(shard: types_pb2.Shard, figure: session_pb2.ShardFigure | None = None) -> str:
-    """One shard for people."""
+    """Format the details of a shard."""
     lost = [f"{lost.node_id} {age(lost.at_unix_ms, now_unix_ms())} ago" for lost in shard.lost_primaries]
     moved = f"{local_time(shard.moved_unix_ms)} ({age(shard.moved_unix_ms, now_unix_ms())} ago)"
     return facts(
         [
             ("shard", str(shard.id)),
             ("range", f"{range_text(shard.lo, shard.hi)} ({percent(share(shard.lo, shard.hi))} of the key space)"),
-            ("users", str(figure.users) if figure is not None else "not known"),
-            ("size", size(figure.bytes) if figure is not None else "not known"),
+            ("users", str(figure.users) if figure is not None else "unknown"),
+            ("size", size(figure.bytes) if figure is not None else "unknown"),
             ("epoch", str(shard.epoch)),
             ("generation", str(shard.generation)),
             ("primary", shard.primary or NOTHING),
@@ -90,16 +90,16 @@ def shard_text(shard: types_pb2.Shard, figure: session_pb2.ShardFigure | None = 
             ("joining", names(shard.joining)),
             ("absent", names(shard.absent)),
             ("last moved", moved if shard.moved_unix_ms else "never"),
-            ("served", "yes" if shard.formed else "not before every replica has made its store"),
+            ("initialized", "yes" if shard.formed else "no, waiting for every replica to create its store"),
             ("lost primaries", names(lost)),
             ("quarantine", shard.quarantine or "no"),
-            ("damage", (figure.damage if figure is not None else "") or "none is known"),
+            ("corruption", (figure.damage if figure is not None else "") or "none detected"),
         ]
     )
 
 
 def locations_table(locations: Iterable[cluster_pb2.LocateKeysResponse.Location]) -> str:
-    """Where users live, for people."""
+    """Format user locations as a table."""
     rows = [
         [
             location.key,
@@ -116,14 +116,16 @@ def locations_table(locations: Iterable[cluster_pb2.LocateKeysResponse.Location]
 
 @click.group(cls=Group)
 def shards() -> None:
-    """See the shards, find the shard of a user, split, merge and release them."""
+    """Inspect, locate, split and merge shards."""
 
 
 @shards.command("list")
 @click.option("--node", type=NODE, default="", help="Only shards that this worker holds or receives.")
 @pass_session
 def list_shards(session: Session, node: str) -> None:
-    """List the shards by range: how much is in them, who is primary, in sync, joining, and whose place is kept.
+    """List the shards with their size and replicas.
+
+    ABSENT lists replicas that are offline and expected to return.
 
     \b
     Examples:
@@ -133,7 +135,7 @@ def list_shards(session: Session, node: str) -> None:
     """
     answer = session.client().shards.list(node_id=node, with_figures=True)
     if node and not answer.shards:
-        ask_node(session.client(), node)  # Nobody shall take a mistyped worker for an empty one.
+        ask_node(session.client(), node)  # Report a mistyped ID instead of printing an empty list.
     session.show(answer, lambda: shards_table(answer.shards, answer.figures))
 
 
@@ -141,7 +143,7 @@ def list_shards(session: Session, node: str) -> None:
 @click.argument("shard", type=click.IntRange(min=0))
 @pass_session
 def show_shard(session: Session, shard: int) -> None:
-    """Show one shard: where it is, how much is in it, whether it is in quarantine, or its last copy damaged.
+    """Show a shard's replicas, size and health.
 
     \b
     Example:
@@ -150,7 +152,7 @@ def show_shard(session: Session, shard: int) -> None:
     answer = session.client().shards.list(shard_ids=[shard], with_figures=True)
     found = next((item for item in answer.shards if item.id == shard), None)
     if found is None:
-        raise Refused(RefusalReason.NOT_FOUND, f"no shard has the id {shard}; a split or a merge gives new ids")
+        raise Refused(RefusalReason.NOT_FOUND, f"unknown shard {shard}; IDs change after a split or merge")
     figure = next(iter(answer.figures), None)
     plain = {**to_plain(found), "figure": to_plain(figure) if figure is not None else None}
     session.show(plain, lambda: shard_text(found, figure))
@@ -160,7 +162,7 @@ def show_shard(session: Session, shard: int) -> None:
 @click.argument("users", nargs=-1, required=True, metavar="USER...")
 @pass_session
 def locate(session: Session, users: tuple[str, ...]) -> None:
-    """Find where users live: the shard, and the worker that answers for it.
+    """Find the shard and primary of each user.
 
     \b
     Examples:
@@ -173,14 +175,15 @@ def locate(session: Session, users: tuple[str, ...]) -> None:
 
 @shards.command("split")
 @click.argument("shard", type=click.IntRange(min=0))
-@click.option("--at", type=HashValue(), default=None, help="First key hash of the upper half, else the median.")
+@click.option("--at", type=HashValue(), default=None, help="First key hash of the upper half (default: median).")
 @pass_session
 def split(session: Session, shard: int, at: int | None) -> None:
-    """Cut a shard in two, and wait until it is. Both halves stay where they are and have new ids.
-    Its users wait meanwhile, as long as its data takes to copy.
+    """Split a shard in two and wait for completion.
 
-    Without --at each half gets as many users as the other, or half of the range of an empty shard. A last copy is read
-    whole first; where that took too long, a second try within ten minutes need not.
+    Both halves stay on the same workers and get new IDs. Requests for the shard wait while its data is copied.
+
+    Without --at, the split is at the median user, or the midpoint of an empty shard. A sole replica is verified first.
+    If that times out, a retry within ten minutes reuses the verification.
 
     \b
     Examples:
@@ -198,10 +201,10 @@ def split(session: Session, shard: int, at: int | None) -> None:
 @click.argument("upper", type=click.IntRange(min=0))
 @pass_session
 def merge(session: Session, lower: int, upper: int) -> None:
-    """Join two neighbours that the same workers hold into one shard with a new id, and wait until they are.
-    Their users wait meanwhile, as long as the data takes to copy.
+    """Merge two adjacent shards and wait for completion.
 
-    LOWER is the one whose range ends where the range of UPPER begins.
+    Both must be on the same workers, and LOWER must end where UPPER begins. The result gets a new ID. Requests for both
+    shards wait while their data is copied.
 
     \b
     Example:
@@ -215,10 +218,10 @@ def merge(session: Session, lower: int, upper: int) -> None:
 @click.argument("shard", type=click.IntRange(min=0))
 @pass_session
 def release(session: Session, shard: int) -> None:
-    """End the quarantine of a shard: it may move again, and goes to a worker that can serve it.
+    """Release a shard from quarantine so that it can move again.
 
-    A shard is put there when several workers were lost one after the other while they were its primary. Find out why
-    first: `clusterctl shards show` and `clusterctl events` say which, and when.
+    A shard is quarantined after several of its primaries fail in a row. Investigate first: `clusterctl shards show` and
+    `clusterctl events` list the failures.
 
     \b
     Example:

@@ -1,4 +1,4 @@
-"""clusterctl state: what users keep in the cluster, seen and changed one user at a time."""
+"""clusterctl state: read and write user state."""
 
 from __future__ import annotations
 
@@ -18,23 +18,21 @@ from coordinator.model.errors import RefusalReason, Refused
 COLUMNS = (Column("KEY"), Column("VERSION", right=True), Column("BYTES", right=True), Column("VALUE", wrap=True))
 PAGE_ITEMS_MAX = 1_000
 SHOWN_CHARACTERS = 200
-"""So much of a value is shown where it stands alone."""
+"""The display limit for a single value."""
 MORE = " ..."
 VALUE_WIDTH_MIN = 24
-"""So much of each in a list at least, however long the keys are."""
+"""The minimum width of the value column, however long the keys are."""
 
 expected_version = click.option(
     "--expected-version",
     type=click.IntRange(min=0),
-    help="Only if the key has this version now; 0: only if it does not exist.",
+    help="Fail unless the key has this version. 0 means that it must not exist.",
 )
-stale = click.option(
-    "--stale", is_flag=True, help="Ask any replica, which may be behind; the answer says by how much at most."
-)
+stale = click.option("--stale", is_flag=True, help="Read from any replica and report the maximum staleness.")
 
 
 def entry_structure(entry: Entry) -> dict[str, Plain]:
-    """One key for scripts: its value as `value` when it is UTF-8 text, else as `value_base64`."""
+    """Convert an entry for JSON or YAML. The value is in `value` if it is UTF-8, otherwise in `value_base64`."""
     found: dict[str, Plain] = {"key": entry.key, "version": entry.version}
     try:
         found["value"] = entry.value.decode("utf-8")
@@ -44,17 +42,17 @@ def entry_structure(entry: Entry) -> dict[str, Plain]:
 
 
 def age_text(age_s: float) -> str:
-    """What a stale answer is worth, for people."""
+    """Format the staleness bound of a read."""
     return f"at most {age_s:.1f} s old"
 
 
 def line_text(text: str) -> str:
-    """Text of users, on one line and without what a terminal would obey."""
+    """Escape newlines and terminal control characters in user data."""
     return "".join(one if one.isprintable() else repr(one)[1:-1] for one in text)
 
 
 def value_text(value: bytes, width: int = SHOWN_CHARACTERS) -> str:
-    """A value for people, on one line, cut to a width."""
+    """Format a value on one line, truncated to `width`."""
     try:
         text = value.decode("utf-8")
     except UnicodeDecodeError:
@@ -66,9 +64,9 @@ def value_text(value: bytes, width: int = SHOWN_CHARACTERS) -> str:
 
 
 def entries_table(entries: list[Entry]) -> str:
-    """Keys for people: of one all that a few lines hold, of several one line each."""
+    """Format entries as a table. A single value may wrap; several are truncated to one line each."""
     if not entries:
-        return "no key"
+        return "no keys"
     rows = [[line_text(entry.key), str(entry.version), str(len(entry.value))] for entry in entries]
     width = SHOWN_CHARACTERS
     if len(entries) > 1:
@@ -78,7 +76,7 @@ def entries_table(entries: list[Entry]) -> str:
 
 
 def description_text(user: str, about: UserDescription) -> str:
-    """How much a user keeps, for people."""
+    """Format a user's storage usage and limits."""
     return facts(
         [
             ("user", user),
@@ -92,10 +90,12 @@ def description_text(user: str, about: UserDescription) -> str:
 
 @click.group(cls=Group)
 def state() -> None:
-    """See and change what a user keeps: a small ordered map of keys and values.
+    """Read and write user state.
+
+    Each user has a small ordered key-value map.
 
     \b
-    Begin with:
+    Examples:
       clusterctl state put ann name Ann
       clusterctl state get ann name
       clusterctl state scan ann
@@ -106,11 +106,12 @@ def state() -> None:
 @click.argument("user")
 @click.argument("key")
 @stale
-@click.option("--raw", is_flag=True, help="Print the bytes of the value and nothing else, to redirect them.")
+@click.option("--raw", is_flag=True, help="Print only the value's raw bytes.")
 @pass_session
 def get_key(session: Session, user: str, key: str, stale: bool, raw: bool) -> None:
-    """Show one key of USER. With -o json the value is text, or base64 in value_base64 when it is no text; with --stale
-    age_s says how old the answer is at most.
+    """Show one key of USER.
+
+    With -o json, a value that is not UTF-8 appears in value_base64. With --stale, age_s is its maximum staleness.
 
     \b
     Examples:
@@ -121,7 +122,7 @@ def get_key(session: Session, user: str, key: str, stale: bool, raw: bool) -> No
     found = session.client().state.read(user, [key], stale=stale)
     entry = next(iter(found.entries), None)
     if entry is None:
-        advice = f"`clusterctl state scan {user}` lists those that there are"
+        advice = f"`clusterctl state scan {user}` lists the keys"
         raise Refused(RefusalReason.NOT_FOUND, f"user {user} has no key {key!r}; {advice}")
     if raw:
         sys.stdout.buffer.write(entry.value)
@@ -141,7 +142,7 @@ def get_key(session: Session, user: str, key: str, stale: bool, raw: bool) -> No
 def put_key(
     session: Session, user: str, key: str, value: str | None, path: Path | None, expected_version: int | None
 ) -> None:
-    """Store VALUE under a key of USER; "-" takes it from standard input.
+    """Store VALUE under a key of USER. Use "-" to read it from standard input.
 
     \b
     Examples:
@@ -162,7 +163,7 @@ def put_key(
 @expected_version
 @pass_session
 def delete_key(session: Session, user: str, key: str, expected_version: int | None) -> None:
-    """Remove a key of USER; one that is not there is no error.
+    """Delete a key of USER. A missing key is not an error.
 
     \b
     Examples:
@@ -171,18 +172,18 @@ def delete_key(session: Session, user: str, key: str, expected_version: int | No
     """
     written = session.client().state.delete(user, key, expected_version=expected_version)
     answer: dict[str, Plain] = {"key": key, "version": written.version}
-    session.show(answer, lambda: f"{user} has no key {key!r} now (version {written.version})")
+    session.show(answer, lambda: f"deleted key {key!r} of {user} (version {written.version})")
 
 
 @state.command("scan")
 @click.argument("user")
 @click.option("--prefix", default="", help="Only keys that begin with this.")
 @click.option("--from", "from_key", default="", metavar="KEY", help="Begin at this key.")
-@click.option("--limit", type=click.IntRange(min=1), help="At most so many keys; all of them when it is left out.")
+@click.option("--limit", type=click.IntRange(min=1), help="Maximum number of keys. Defaults to all.")
 @stale
 @pass_session
 def scan_keys(session: Session, user: str, prefix: str, from_key: str, limit: int | None, stale: bool) -> None:
-    """List the keys of USER, in the order of their bytes. Each page of up to 1,000 keys is as of one moment.
+    """List the keys of USER in byte order. Each page of up to 1,000 keys is a consistent snapshot.
 
     \b
     Examples:
@@ -209,7 +210,7 @@ def scan_keys(session: Session, user: str, prefix: str, from_key: str, limit: in
 @click.argument("user")
 @pass_session
 def describe_user(session: Session, user: str) -> None:
-    """Show how much USER keeps and may keep, and in which shard.
+    """Show the storage usage, limits and shard of USER.
 
     \b
     Example:
@@ -229,9 +230,9 @@ def describe_user(session: Session, user: str) -> None:
 
 
 def _content(value: str | None, path: Path | None) -> bytes:
-    """The value to store. Raises click's usage errors."""
+    """Read the value to store from the argument, standard input or a file. Raise UsageError on bad input."""
     if (value is None) == (path is None):
-        raise click.UsageError("name the value: as VALUE, as - for standard input, or with --file, one of them")
+        raise click.UsageError("specify exactly one of VALUE, - (standard input) or --file")
     if path is not None:
         try:
             return path.read_bytes()
@@ -239,5 +240,5 @@ def _content(value: str | None, path: Path | None) -> bytes:
             raise click.BadParameter(f"{path}: cannot be read: {error.strerror}", param_hint="--file") from None
     if value == "-":
         return sys.stdin.buffer.read()
-    # What the shell passed that is no UTF-8 arrives as it was.
+    # Preserve argument bytes that are not valid UTF-8.
     return (value or "").encode("utf-8", "surrogateescape")

@@ -1,4 +1,4 @@
-"""clusterctl status: the cluster at a glance, what is wrong first."""
+"""clusterctl status: summarize the cluster's health."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ STALE = cluster_pb2.CONSISTENCY_STALE
 
 
 def status_text(answer: cluster_pb2.GetStatusResponse) -> str:
-    """The status for people."""
+    """Format the status, with warnings first."""
     warnings = [paragraph(problem, "warning: ") for problem in answer.problems]
     states = ", ".join(f"{count} {state}" for state, count in sorted(answer.nodes_by_state.items()) if count)
     shards = f"{answer.shards}, {answer.settings.replicas} replicas each"
     if answer.shards_short_of_replicas:
-        shards += f"; {answer.shards_short_of_replicas} short of replicas"
+        shards += f"; {answer.shards_short_of_replicas} under-replicated"
     if answer.shards_unavailable:
         shards += f"; {answer.shards_unavailable} unavailable"
     jobs = f"{answer.jobs}, {answer.launches_in_progress} launches in progress"
@@ -31,7 +31,7 @@ def status_text(answer: cluster_pb2.GetStatusResponse) -> str:
     moves = f"{answer.moves} in progress" + ("; rebalancing is paused" if answer.settings.rebalance_paused else "")
     pairs = [
         ("cluster", f"{answer.cluster_name} ({answer.cluster_id})" if answer.cluster_id else answer.cluster_name),
-        ("health", f"{len(answer.problems)} problems, see above" if answer.problems else "good, nothing is wrong"),
+        ("health", f"{len(answer.problems)} problems, see above" if answer.problems else "good, no problems"),
         ("leader", f"{answer.leader_id or 'none'}, term {answer.term}, index {answer.index}"),
         ("workers", states or "none"),
         ("shards", shards),
@@ -46,9 +46,9 @@ def status_text(answer: cluster_pb2.GetStatusResponse) -> str:
 @click.command(cls=Command)
 @pass_session
 def status(session: Session) -> int:
-    """Show the cluster at a glance: leader, masters, workers, shards, moves, jobs, and what is wrong.
+    """Show the cluster's health and a summary of its resources.
 
-    While nobody leads it shows what the asked master knows, with a warning, and exits with 1.
+    If there is no leader, shows one master's view with a warning and exits with status 1.
 
     \b
     Examples:
@@ -60,6 +60,6 @@ def status(session: Session) -> int:
         answer, exit_status = client.status(), 0
     except (NoLeader, NotLeader, IndefiniteError) as error:
         answer, exit_status = client.status(consistency=STALE), 1
-        answer.problems.insert(0, f"{error}; what follows is what one master knows, and may be old")
+        answer.problems.insert(0, f"{error}; showing one master's view, which may be stale")
     session.show(answer, lambda: status_text(answer))
     return exit_status

@@ -1,11 +1,11 @@
-"""Protobuf messages as plain values for `-o json` and `-o yaml`: the form that scripts rely on.
+"""Convert protobuf messages to plain values for `-o json` and `-o yaml`. Scripts depend on this format.
 
-Keys are the field names of the .proto files. Every field is there, also when it has its default, except messages and
-`optional` fields that are absent. Integers are numbers, 64-bit ones too; enums are their short lower-case names
-("active"); bytes are text. New fields may appear with new versions; none is renamed or removed within v1.
+Keys are proto field names. Fields with default values are included; unset messages and `optional` fields are not. All
+integers are numbers, enums are short lowercase names ("active"), and bytes are text. Within v1, fields may be added but
+are never renamed or removed.
 
-Key hashes have 64 bits, and many readers of JSON (jq, JavaScript) round numbers above 2^53. So each is there as text
-too: `key_hash_hex`, `lo_hex`, and for `hi`, which is 0 at the very end, `last_hex`, the last hash of the range.
+Many JSON parsers round numbers above 2^53, so 64-bit key hashes also appear as strings: `key_hash_hex`, `lo_hex` and
+`last_hex`. The last one is the inclusive form of `hi`, which is 0 at the end of the key space.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Plain = None | bool | int | float | str | list["Plain"] | dict[str, "Plain"]
 
 
 def to_plain(message: Message) -> dict[str, Plain]:
-    """The message's fields by name, in the order of the .proto file."""
+    """Convert a message to a dict, in field declaration order."""
     result: dict[str, Plain] = {}
     for field in cast("Sequence[FieldDescriptor]", message.DESCRIPTOR.fields):
         value = getattr(message, field.name)
@@ -39,7 +39,7 @@ def to_plain(message: Message) -> dict[str, Plain]:
 
 
 def hex_texts(plain: dict[str, Plain]) -> dict[str, Plain]:
-    """The key hashes of a structure as text, all equally long, so that they sort like the numbers."""
+    """Return the key hash fields as fixed-width hexadecimal strings, which sort numerically."""
     found: dict[str, Plain] = {}
     for name in ("key_hash", "lo", "hi", "median_hash"):
         value = plain.get(name)
@@ -63,4 +63,4 @@ def _single(field: FieldDescriptor, value: object) -> Plain:
         return enum_name(field.enum_type, value)
     if value is None or isinstance(value, bool | int | float | str):
         return value
-    raise TypeError(f"{field.full_name} has a value of {type(value).__name__}, which no output format knows")
+    raise TypeError(f"{field.full_name} has unsupported type {type(value).__name__}")

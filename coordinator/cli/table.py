@@ -1,111 +1,110 @@
-"""Tables for people: at most 100 columns, on a terminal and in a pipe alike, and nothing cut off. Pure.
+"""Render tables of at most 100 columns, identically on a terminal and in a pipe, without truncating anything.
 
-Columns have the width of what they hold. What people wrote (reasons, messages) and long lists may wrap; ids never do.
-Where the columns that may not wrap need more room than there is, each row becomes a block of lines instead.
+Messages and lists may wrap; IDs never do. If the columns still do not fit, each row becomes a block of lines.
 """
 
 from __future__ import annotations
 
+import io
 import textwrap
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from rich.cells import cell_len
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
 WIDTH = 100
 GAP = "  "
 WRAPPED_WIDTH_MIN = 16
-"""A column that wraps gets at least so much room, else the table becomes blocks."""
+"""The minimum width of a wrapping column."""
 
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """One column."""
+    """A table column."""
 
     title: str
     wrap: bool = False
-    """True when its text may go on in the next line."""
+    """Whether cells may span several lines."""
     right: bool = False
-    """True for figures, which line up on the right."""
+    """Whether to align cells to the right, as for numbers."""
 
 
 def table(columns: Sequence[Column], rows: Sequence[Sequence[str]], width: int = WIDTH) -> str:
-    """The table's lines, the titles first, each at most `width` wide; the titles alone when there is no row."""
+    """Render a header and rows within `width` terminal cells."""
     widths = _widths(columns, rows, width)
     if widths is None:
         return _blocks(columns, rows, width)
-    lines = [_line([column.title for column in columns], columns, widths)]
-    for row in rows:
-        cells = [
-            _wrapped(cell, cell_width) if column.wrap else [cell]
-            for column, cell, cell_width in zip(columns, row, widths, strict=True)
-        ]
-        height = max(len(cell) for cell in cells)
-        lines += [
-            _line([cell[index] if index < len(cell) else "" for cell in cells], columns, widths)
-            for index in range(height)
-        ]
-    return "\n".join(lines)
+    return _render(columns, [[column.title for column in columns], *rows], widths)
 
 
 def facts(pairs: Sequence[tuple[str, str]], width: int = WIDTH) -> str:
-    """Names and values below each other, the values lined up and wrapped."""
-    name_width = max((len(name) for name, _ in pairs), default=0)
-    lines = []
-    for name, value in pairs:
-        wrapped = _wrapped(value, max(WRAPPED_WIDTH_MIN, width - name_width - len(GAP)))
-        lines += [
-            f"{name if index == 0 else '':<{name_width}}{GAP}{part}".rstrip() for index, part in enumerate(wrapped)
-        ]
-    return "\n".join(lines)
+    """Render name-value pairs, one per line, with the values aligned and wrapped."""
+    name_width = max((cell_len(name) for name, _ in pairs), default=0)
+    value_width = max(WRAPPED_WIDTH_MIN, width - name_width - len(GAP))
+    # An overlong word may be an ID or a path, so it widens its own row instead of being split.
+    return "\n".join(
+        _render((Column(""), Column("")), [pair], (name_width, max(value_width, _longest_word(pair[1]))))
+        for pair in pairs
+    )
 
 
 def paragraph(text: str, first: str = "", width: int = WIDTH) -> str:
-    """Text wrapped to the width, with `first` before its first line and as much room before the others."""
-    return "\n".join(_fold(text, width, first, " " * len(first)))
+    """Wrap text between words, with `first` as a prefix and a matching hanging indent."""
+    indent = " " * len(first)
+    return textwrap.fill(
+        text, width, initial_indent=first, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
+    )
+
+
+def _longest_word(text: str) -> int:
+    return max(map(cell_len, text.split()), default=0)
 
 
 def _widths(columns: Sequence[Column], rows: Sequence[Sequence[str]], width: int) -> list[int] | None:
-    natural = [max([len(column.title), *(len(row[index]) for row in rows)]) for index, column in enumerate(columns)]
-    longest_word = [
-        max((len(word) for row in rows for word in row[index].split()), default=0) for index in range(len(columns))
-    ]
+    """Choose column widths that split no word, or return None if there are none. rich alone would truncate."""
+    cells = [[column.title, *(row[index] for row in rows)] for index, column in enumerate(columns)]
+    natural = [max(map(cell_len, column)) for column in cells]
+    longest_word = [_longest_word(" ".join(column)) for column in cells]
     over = sum(natural) + len(GAP) * (len(columns) - 1) - width
-    # The widest column gives first, so that a short list stays on one line beside a long sentence.
+    # Shrink the widest column first, so that a short list stays on one line beside a long sentence.
     while over > 0:
-        giving = [
+        shrinkable = [
             index
             for index, column in enumerate(columns)
             if column.wrap and natural[index] > max(WRAPPED_WIDTH_MIN, longest_word[index])
         ]
-        if not giving:
+        if not shrinkable:
             return None
-        widest = max(giving, key=lambda index: natural[index])
+        widest = max(shrinkable, key=lambda index: natural[index])
         natural[widest] -= 1
         over -= 1
     return natural
 
 
-def _line(cells: Sequence[str], columns: Sequence[Column], widths: Sequence[int]) -> str:
-    padded = [
-        f"{cell:>{width}}" if column.right else f"{cell:<{width}}"
-        for cell, column, width in zip(cells, columns, widths, strict=True)
-    ]
-    return GAP.join(padded).rstrip()
+def _render(columns: Sequence[Column], rows: Sequence[Sequence[str]], widths: Sequence[int]) -> str:
+    lines = []
+    for row in rows:
+        cells = list(zip(columns, row, widths, strict=True))
+        if all(cell_len(cell) <= width and cell.isprintable() for _, cell, width in cells):
+            # rich lays out about a thousand rows per second, and a cluster may have 65,536 shards.
+            lines.append(GAP.join(_pad(*cell) for cell in cells))
+            continue
+        grid, output = Table.grid(), io.StringIO()
+        for column, _, width in cells:
+            grid.add_column(width=width, justify="right" if column.right else "left", overflow="fold")
+            grid.add_column(width=len(GAP))
+        grid.add_row(*(Text(text) for cell in row for text in (cell, "")))  # Text disables markup in user data.
+        Console(file=output, width=sum(widths) + len(GAP) * len(widths), force_terminal=False).print(grid)
+        lines += output.getvalue().splitlines()
+    return "\n".join(line.rstrip() for line in lines)
 
 
-def _wrapped(text: str, width: int) -> list[str]:
-    return [line for part in text.splitlines() or [""] for line in _fold(part, width, "", "") or [""]]
-
-
-def _fold(text: str, width: int, first: str, others: str) -> list[str]:
-    # A word longer than the line goes over the edge rather than in two: it may be an id.
-    return textwrap.wrap(
-        text,
-        width,
-        initial_indent=first,
-        subsequent_indent=others,
-        break_long_words=False,
-        break_on_hyphens=False,
-    )
+def _pad(column: Column, cell: str, width: int) -> str:
+    padding = " " * (width - cell_len(cell))
+    return padding + cell if column.right else cell + padding
 
 
 def _blocks(columns: Sequence[Column], rows: Sequence[Sequence[str]], width: int) -> str:

@@ -1,4 +1,4 @@
-"""Times on the command line: `2026-11-23 19:55:47+00:00` as the tables print them, or how long ago, `2h30m`."""
+"""Parse command-line times: absolute (`2026-11-23 19:55:47+00:00`) or relative to now (`2h30m` ago)."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ _UNITS_S = (86_400, 3_600, 60, 1)
 if TYPE_CHECKING:
     MomentType = click.ParamType[int]
 else:
-    # Not generic in every version of click that will do.
+    # ParamType is not generic in all supported versions of click.
     MomentType = click.ParamType
 
 
 class Moment(MomentType):
-    """A time, as milliseconds since 1970. Without an offset from UTC it is read in the local zone."""
+    """A time parameter. Values without a UTC offset use the local time zone."""
 
     name = "time"
 
     def convert(self, value: object, parameter: click.Parameter | None, context: click.Context | None) -> int:
-        """The milliseconds; fails with one line."""
+        """Convert the value to Unix milliseconds, or raise a usage error."""
         text = str(value).strip()
         ago = _AGO.fullmatch(text)
         if text and ago is not None:
@@ -37,8 +37,8 @@ class Moment(MomentType):
             moment = datetime.fromisoformat(text).astimezone(UTC)
         except (ValueError, OverflowError, OSError):
             self.fail(
-                f'{text!r} is no time; write "2026-11-23 19:55:47+00:00", "2026-11-23 19:55" (local), or how long '
-                'ago: "90s", "2h30m", "1d"',
+                f'{text!r} is not a valid time; use "2026-11-23 19:55:47+00:00", "2026-11-23 19:55" (local), or an '
+                'age: "90s", "2h30m", "1d"',
                 parameter,
                 context,
             )

@@ -71,7 +71,7 @@ def test_a_lost_disk_is_replaced(tmp_path: Path, capsys: pytest.CaptureFixture[s
         cluster.wait_leader()
 
         assert cli_main.run(["--config", config, "masters", "replace", lost]) == 0
-        assert f"{lost} votes with its new disk" in capsys.readouterr().out
+        assert f"{lost} promoted to voter" in capsys.readouterr().out
         assert cli_main.run(["--config", config, "masters", "replace", lost]) == 0
         assert master(cluster, lost).role in ("follower", "leader")
         cluster.kill(other)

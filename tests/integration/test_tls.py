@@ -262,7 +262,7 @@ def test_clusterctl_says_in_words_why_it_is_refused(cluster: LocalCluster, tmp_p
     certified(cluster, tmp_path / "ours", Role.READER, "bob")
     address = cluster.config.masters[0].grpc_address
     for directory, arguments, words in (
-        ("foreign", ["status"], "can be talked to: its certificate is not accepted"),
+        ("foreign", ["status"], "): its certificate is not accepted"),
         ("ours", ["nodes", "remove", "w1"], "bob may not call ClusterService/RemoveNode: its role is reader, and"),
     ):
         shown = ["--address", address, "--certificate-directory", str(tmp_path / directory)]

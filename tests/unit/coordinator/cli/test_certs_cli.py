@@ -66,7 +66,7 @@ def test_from_nothing_to_a_certificate(place: Path, capsys: pytest.CaptureFixtur
     assert len(second["fingerprint_sha256"]) == 64
     assert cli_main.run(["certs", "show", "for-w4/worker-w4.crt"]) == 0
     said = capsys.readouterr().out
-    assert "warning: worker-w4.crt ends in 19 days" in said
+    assert "warning: worker-w4.crt expires in 19 days" in said
     assert second["fingerprint_sha256"][:16] in said
 
 
@@ -86,7 +86,7 @@ def test_what_cannot_be_is_one_line(place: Path, capsys: pytest.CaptureFixture[s
     """Shows the line for each thing that is missing or wrong."""
     assert "--name CLUSTER" in failed(capsys, "certs", "init")
     assert "make one with `clusterctl certs init`" in failed(capsys, "certs", "issue", "--role", "reader", "--id", "x")
-    assert "no certificate there" in failed(capsys, "certs", "show")
+    assert "no certificates found" in failed(capsys, "certs", "show")
     assert "cannot be the cluster" in failed(capsys, "certs", "init", "--name", "a/b")
     assert cli_main.run(["certs", "init", "--name", "fleet"]) == 0
     assert "there is an authority" in failed(capsys, "certs", "init", "--name", "fleet")
@@ -165,7 +165,7 @@ def test_a_leaf_does_not_outlive_its_authority(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="make another authority"):
         issue(tmp_path / "over", Identity("fleet", Role.READER, "x"), NOW)
     found = [(files.authority, describe(tmp_path / "over" / "authority.crt"))]
-    assert "authority.crt has ended; make another authority" in certs_text(found, NOW)
+    assert "authority.crt has expired; create a new CA" in certs_text(found, NOW)
 
 
 def test_a_tool_keeps_what_is_good(tmp_path: Path) -> None:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 import datetime
+import io
 import json
 import re
 import socket
+import subprocess
+import sys
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
@@ -80,7 +83,11 @@ def all_commands() -> Iterator[tuple[list[str], click.Command]]:
         path, command = waiting.pop()
         yield path, command
         if isinstance(command, click.Group):
-            waiting += [([*path, name], sub) for name, sub in command.commands.items()]
+            context = click.Context(command)
+            for name in command.list_commands(context):
+                subcommand = command.get_command(context, name)
+                assert subcommand is not None
+                waiting.append(([*path, name], subcommand))
 
 
 def free_address() -> str:
@@ -129,6 +136,11 @@ class TestWords:
 
 
 class TestTable:
+    def test_wide_characters_and_markup(self) -> None:
+        """Columns align by terminal width, and user data is never parsed as markup."""
+        text = table((Column("ID"), Column("VALUE", wrap=True)), [["日本", "a"], ["b", "[red]x[/red]\n:smile:"]])
+        assert text.splitlines() == ["ID    VALUE", "日本  a", "b     [red]x[/red]", "      :smile:"]
+
     def test_wraps_only_what_may_wrap(self) -> None:
         """Shows that a long reason goes on in the next line while ids stay whole."""
         text = table((Column("ID"), Column("WHY", wrap=True)), [["w" * 40, "because " * 20]])
@@ -386,6 +398,15 @@ retry = "sometimes"
 
 
 class TestProgress:
+    def test_spinner_on_a_terminal(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """A terminal shows the status verbatim and gets its cursor back afterwards."""
+        stream = io.StringIO()
+        monkeypatch.setattr(stream, "isatty", lambda: True)
+        monkeypatch.setenv("TERM", "xterm")
+        with Progress(stream) as progress:
+            progress.update("[bold] 3 left")
+        assert "\x1b[?25h" in stream.getvalue().partition("[bold] 3 left")[2]
+
     def test_plain_lines_where_there_is_no_terminal(self, capsys: pytest.CaptureFixture[str]) -> None:
         """Shows that a log gets few lines, and none twice."""
         now_s = [0.0]
@@ -410,6 +431,13 @@ class TestProgress:
 
 
 class TestCommands:
+    def test_help_imports_no_commands(self) -> None:
+        """The top-level help lists feature commands without importing them or any slow library."""
+        code = "import sys; from coordinator.cli.main import run; run(['--help']); print(*sys.modules)"
+        *lines, modules = subprocess.check_output([sys.executable, "-c", code], text=True).splitlines()
+        assert any(line.startswith("  cron ") for line in lines)
+        assert not {"grpc", "rich", "pydantic", "asyncio", "coordinator.cron"} & set(modules.split())
+
     @pytest.mark.parametrize(
         ("path", "command"), list(all_commands()), ids=[" ".join(path) or "clusterctl" for path, _ in all_commands()]
     )
@@ -423,7 +451,7 @@ class TestCommands:
             assert "Example" in result.output
 
     def test_the_tree_is_complete(self) -> None:
-        """Shows that every command of DESIGN.md section 11 that belongs to this version is there."""
+        """Shows that every documented command exists."""
         wanted = """status; nodes list; nodes show; nodes drain; nodes undrain; nodes remove; nodes set-weight;
         shards list; shards show; shards split; shards merge; shards locate; rebalance; moves list; moves show;
         moves abort; cron list; cron show; cron apply; cron delete; cron pause; cron resume; cron trigger;
@@ -522,7 +550,7 @@ def test_rebalance_changes_the_number_of_replicas() -> None:
     client = mock.Mock()
     client.change_settings.return_value.settings = types_pb2.Settings(replicas=3)
     result = CliRunner().invoke(cli_main.cli, ["rebalance", "--replicas", "3"], obj=Session(_client=client))
-    assert result.output == "rebalancing is on; each shard gets 3 replicas; the rate of copies is not limited\n"
+    assert result.output == "rebalancing is on; each shard gets 3 replicas; the copy rate is not limited\n"
     client.change_settings.assert_called_once_with(rebalance_paused=None, copy_bytes_per_s=None, replicas=3)
 
 

@@ -92,7 +92,7 @@ def test_a_worker_is_empty_once_its_runs_have_ended() -> None:
     now_s[0] += SETTLE_S
     cluster.running, cluster.counted = [], 1
     now_s[0] += LOOK_EVERY_S
-    assert waiting.left() == "w1: runs left: 1 more by the worker's own count"
+    assert waiting.left() == "w1: runs left: 1 more reported by the worker"
     cluster.counted = 0
     assert waiting.left() is None
 
@@ -127,7 +127,7 @@ def test_drain_says_what_is_left_and_what_becomes_of_it() -> None:
     said = " ".join(late.output.split())
     assert late.return_value == 1
     assert "error: w1 is not empty after " in said
-    assert f"{fate} over elsewhere. The drain goes on" in said
+    assert f"{fate} over elsewhere. The drain continues" in said
     forced = drain(PlayedCluster("nightly", "tick"), "--wait", "--force")
     said = " ".join(forced.output.split())
     assert forced.return_value == 0

@@ -86,11 +86,11 @@ async def test_the_whole_tour(
         assert [entry["key"] for entry in whole["entries"]] == ["empty", "name", "photo"]
         status, printed = await terminal.run("get", "ann", "name", "--stale")
         assert printed.decode().splitlines()[1:] == ["name        1      4  Änn", "at most 0.0 s old"]
-        assert await terminal.run("scan", "bob") == (0, b"no key\n")
+        assert await terminal.run("scan", "bob") == (0, b"no keys\n")
         status, printed = await terminal.run("describe", "ann")
         assert b"keys   3 of 10000\nsize   22 B of 64 MiB" in printed
         deleted = await terminal.run("delete", "ann", "photo", "--expected-version", "2")
-        assert deleted == (0, b"ann has no key 'photo' now (version 4)\n")
+        assert deleted == (0, b"deleted key 'photo' of ann (version 4)\n")
 
 
 async def test_what_is_refused_is_told_in_one_line(
@@ -108,8 +108,8 @@ async def test_what_is_refused_is_told_in_one_line(
             (("put", "ann", "seen", "x", "--expected-version", "0"), 1, b"key 'seen' has version 1, and the write"),
             (("get", "ann", "name"), 1, b"user ann has no key 'name'; `clusterctl state scan ann` lists"),
             (("get", "", "name"), 1, b"a user has 1 to 512 bytes of UTF-8, this one has 0"),
-            (("put", "ann", "name"), 2, b"name the value: as VALUE, as - for standard input, or with --file"),
-            (("put", "ann", "name", "x", "--file", "y"), 2, b"one of them"),
+            (("put", "ann", "name"), 2, b"specify exactly one of VALUE, - (standard input) or --file"),
+            (("put", "ann", "name", "x", "--file", "y"), 2, b"exactly one of"),
             (("put", "ann", "name", "--file", str(tmp_path / "none")), 2, b"cannot be read: No such file"),
         ):
             status, printed = await terminal.run(*arguments)

@@ -238,7 +238,7 @@ class TestMoments:
     @pytest.mark.parametrize("text", ["", "yesterday", "5", "-1h", "2024-13-01", "9999-12-31T23:59:59-12:00"])
     def test_what_is_no_time(self, text: str) -> None:
         """Shows one line with the forms that will do."""
-        with pytest.raises(click.BadParameter, match='is no time; write "2026'):
+        with pytest.raises(click.BadParameter, match='is not a valid time; use "2026'):
             MOMENT.convert(text, None, None)
 
 

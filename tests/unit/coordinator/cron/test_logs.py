@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from coordinator.api.v1 import cron_pb2, launch_pb2, types_pb2
-from coordinator.cli.main import EXIT_FAILED, explain
+from coordinator.cli.errors import EXIT_FAILED, explain
 from coordinator.cli.session import Session
 from coordinator.client.workers import WorkerLinks
 from coordinator.cron import output_reader
