@@ -14,15 +14,18 @@ from typing import Protocol
 
 from coordinator.api.v1 import cluster_pb2, command_pb2, cron_pb2, cron_pb2_grpc, types_pb2
 from coordinator.config.settings import ClusterConfig
-from coordinator.cron.codec import job_spec_from_proto, job_to_proto, launch_to_proto
+from coordinator.cron.codec import job_spec_from_proto, job_spec_to_proto, job_to_proto, launch_to_proto
 from coordinator.cron.job_specs import changed_options, check_job_spec
 from coordinator.cron.launches.job_workers import serving_workers, why_none_serves
 from coordinator.cron.model import CronJob, CronJobSpec, Launch, LaunchState
+from coordinator.cron.redaction import redact_job, redact_option, restore_redacted
 from coordinator.cron.schedule.parser import compile_schedule, format_wall
 from coordinator.cron.scheduler.commit_ahead import is_ahead
 from coordinator.machine.state import State
 from coordinator.model import Clock, WallMs
 from coordinator.model.errors import InvalidRequest, RefusalReason, Refused
+from coordinator.security.authorization import READ_OUTPUT, is_allowed
+from coordinator.security.interceptor import caller_of
 from coordinator.server.rpc.context import Call
 
 NEXT_MAX = 1_000
@@ -107,6 +110,7 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
         changed: list[CronJobSpec] = []
         for spec in specs:
             job = state.jobs.get(spec.id)
+            spec = restore_redacted(spec, job)
             if job is not None and job.spec == spec:
                 response.unchanged.append(spec.id)
                 continue
@@ -119,9 +123,8 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
                 job_id for job_id in sorted(state.jobs) if state.jobs[job_id].source == "api" and job_id not in stay
             )
         if not request.dry_run:
-            messages = {message.id: message for message in request.jobs}
             commands = {
-                spec.id: command_pb2.Command(apply_job=command_pb2.ApplyJob(spec=messages[spec.id], source="api"))
+                spec.id: command_pb2.Command(apply_job=command_pb2.ApplyJob(spec=job_spec_to_proto(spec), source="api"))
                 for spec in changed
             }
             for job_id in response.deleted:
@@ -195,7 +198,7 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
             # One has ended by itself meanwhile; the others are told.
         state = await self._master.read(cluster_pb2.CONSISTENCY_LINEARIZABLE, context)
         told = [state.launches.get((job.id, scheduled_at_ms)) for scheduled_at_ms in times]
-        return cron_pb2.CancelLaunchesResponse(launches=[launch_to_proto(item) for item in told if item])
+        return cron_pb2.CancelLaunchesResponse(launches=[_without_output(item) for item in told if item])
 
     async def ListLaunches(self, request: cron_pb2.ListLaunchesRequest, context: Call) -> cron_pb2.ListLaunchesResponse:
         """The launches that are kept, the latest scheduled time first."""
@@ -206,12 +209,14 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
         since_ms = request.since_unix_ms
         histories = [_history(state, job_id, since_ms) for job_id in job_ids]
         latest_first = heapq.merge(*histories, key=lambda launch: (-launch.scheduled_at_ms, launch.job_id))
-        response = cron_pb2.ListLaunchesResponse()
+        response = cron_pb2.ListLaunchesResponse(output_redacted=not _may_read_output(context))
         outputs_bytes = 0
         for number, launch in enumerate(latest_first, start=1):
             if len(response.launches) == (request.latest or LATEST_DEFAULT):
                 break
             if not request.missed or _did_not_run(launch):
+                if response.output_redacted:
+                    launch = replace(launch, output=b"")
                 outputs_bytes += len(launch.output)
                 is_full = outputs_bytes > OUTPUTS_BYTES_MAX
                 response.launches.append(_without_output(launch) if is_full else launch_to_proto(launch))
@@ -219,6 +224,12 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
             if number % LAUNCHES_PER_TURN == 0:
                 await asyncio.sleep(0)
         return response
+
+
+def _may_read_output(call: Call) -> bool:
+    # A caller has no identity only in plaintext mode, which has no roles. With TLS the interceptor rejects it.
+    caller = caller_of(call)
+    return caller is None or is_allowed(caller.role, READ_OUTPUT)
 
 
 def _without_output(launch: Launch) -> types_pb2.Launch:
@@ -270,6 +281,7 @@ def _checked_specs(request: cron_pb2.ApplyJobsRequest) -> list[CronJobSpec]:
 def _changes(before: CronJobSpec | None, after: CronJobSpec) -> Iterator[cron_pb2.JobFieldChange]:
     """What differs, field by field; of a new job what it says beyond the defaults."""
     for field, old, new in changed_options(before or CronJobSpec(id=after.id, schedule=""), after):
+        old, new = redact_option(field, old), redact_option(field, new)
         yield cron_pb2.JobFieldChange(job_id=after.id, field=field, before=old if before is not None else "", after=new)
 
 
@@ -290,7 +302,7 @@ async def _next_times(state: State, job: CronJob, wall_ms: WallMs, count: int) -
 
 
 def _view(state: State, job: CronJob, wall_ms: WallMs, next_ms: Sequence[WallMs], count: int) -> cron_pb2.CronJobView:
-    view = cron_pb2.CronJobView(job=job_to_proto(job), next_unix_ms=next_ms)
+    view = cron_pb2.CronJobView(job=job_to_proto(redact_job(job)), next_unix_ms=next_ms)
     starved_ms = _starved_since(state, job, wall_ms)
     if starved_ms is not None:
         view.starved_since_unix_ms = starved_ms

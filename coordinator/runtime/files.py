@@ -2,11 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from pathlib import Path
 
 SYNC_BYTES = 1 << 20
 """Large files are synced in pieces of this size, so that a log's fsync never queues behind many dirty pages."""
+PRIVATE_FILE_MODE = 0o600
+PRIVATE_DIRECTORY_MODE = 0o700
+"""Data files hold job environments, run output and user state, so only their owner may read them."""
+
+
+def make_private_directory(path: Path) -> None:
+    """Create a directory that only its owner can access, or restrict an existing one. Raises OSError."""
+    path.mkdir(PRIVATE_DIRECTORY_MODE, parents=True, exist_ok=True)
+    # A mounted volume can belong to another user. The files created in it are still private.
+    with contextlib.suppress(PermissionError):
+        path.chmod(path.stat().st_mode & PRIVATE_DIRECTORY_MODE)
 
 
 def sync_directory(directory: Path) -> None:
@@ -22,6 +34,7 @@ def sync_directory(directory: Path) -> None:
 
 def write_and_sync(path: Path, content: bytes) -> None:
     """Write a file in place and fsync it. This is not atomic and does not sync the directory."""
+    path.touch(PRIVATE_FILE_MODE)
     with path.open("wb") as file:
         for start in range(0, max(len(content), 1), SYNC_BYTES):
             file.write(content[start : start + SYNC_BYTES])

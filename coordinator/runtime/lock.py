@@ -14,6 +14,7 @@ from types import TracebackType
 from typing import BinaryIO
 
 from coordinator.model.errors import DefiniteError
+from coordinator.runtime.files import make_private_directory
 
 FILE_NAME = "lock"
 _LOCKED_BYTE_OFFSET = 1 << 30
@@ -38,7 +39,7 @@ class DirectoryLock:
 
     def acquire(self) -> None:
         """Takes the lock without waiting."""
-        self._path.parent.mkdir(parents=True, exist_ok=True)
+        make_private_directory(self._path.parent)
         # Not "w": opening must not empty the file of the daemon that holds the lock.
         file = os.fdopen(os.open(self._path, os.O_RDWR | os.O_CREAT, 0o644), "r+b")
         try:

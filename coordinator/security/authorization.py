@@ -22,6 +22,8 @@ _STATE_SIZES = _STATE_CONTENTS | {Role.READER}
 _CLUSTER = "/coordinator.api.v1.ClusterService/"
 _CRON = "/coordinator.api.v1.CronService/"
 _STATE = "/coordinator.api.v1.StateService/"
+READ_OUTPUT = "/coordinator.api.v1.LaunchService/ReadOutput"
+"""A run can print secrets. The roles allowed to call this method also see the output tails in the launch history."""
 
 ALLOWED: dict[str, frozenset[Role]] = {
     _CLUSTER + "GetStatus": _LOOKS,
@@ -54,7 +56,7 @@ ALLOWED: dict[str, frozenset[Role]] = {
     _CRON + "TriggerJob": _SERVES,
     _CRON + "CancelLaunches": _CHANGES,
     _CRON + "ListLaunches": _LOOKS,
-    "/coordinator.api.v1.LaunchService/ReadOutput": _LOOKS,
+    READ_OUTPUT: _CHANGES,
     _STATE + "Write": _STATE_CONTENTS,
     _STATE + "Read": _STATE_CONTENTS,
     _STATE + "Scan": _STATE_CONTENTS,

@@ -19,10 +19,10 @@ from worker_agent.process import exec_limited
 from worker_agent.process.exec_limited import NOT_STARTED_STATUS
 
 IS_POSIX = os.name == "posix"
-SECRET_VARIABLES = ("CONSUL_HTTP_TOKEN",)
+SECRET_VARIABLES = ("CONSUL_HTTP_TOKEN", "CLUSTER__DISCOVERY__CONSUL__TOKEN")
 """The agent's own secrets; runs do not inherit them."""
-USER_VARIABLES = ("HOME", "USER", "LOGNAME", "SHELL", "MAIL")
-"""Those of the agent's own user; runs of other users get their own."""
+SHARED_VARIABLES = ("PATH", "TZ", "LANG", "LANGUAGE", "LD_LIBRARY_PATH", "PYTHONHOME", "PYTHONPATH")
+"""With LC_*, the only variables that a job with a `user` inherits: any other may hold a secret of the worker."""
 
 
 Named: TypeAlias = (
@@ -43,8 +43,7 @@ def token_of(launch: Named) -> str:
 
 def arguments_of(spec: types_pb2.CronJobSpec) -> list[str]:
     """The program and its arguments, through process/exec_limited.py where the job asks for what that sets."""
-    program = [sys.executable, "-m", "worker_agent.cron.run_python", spec.python] if spec.python else list(spec.command)
-    options = _options(spec)
+    program, options = _program(spec), _options(spec)
     if not options:
         return program
     # -I and -S: neither the job's environment nor the site's packages decide what runs before the limits are set.
@@ -56,31 +55,41 @@ def refusal_of(spec: types_pb2.CronJobSpec) -> str:
     if IS_POSIX or not _options(spec):
         return ""
     return (
-        "working_directory, user, memory_bytes_max, cpu_s_max and open_files_max need a POSIX system, and this"
-        f" worker runs on {sys.platform}; leave them out, or keep the job away with required_labels"
+        "secret_files, working_directory, user, memory_bytes_max, cpu_s_max and open_files_max need a POSIX"
+        f" system, but this worker runs on {sys.platform}; remove them, or select other workers with required_labels"
     )
+
+
+def _program(spec: types_pb2.CronJobSpec) -> list[str]:
+    return [sys.executable, "-m", "worker_agent.cron.run_python", spec.python] if spec.python else list(spec.command)
 
 
 def _options(spec: types_pb2.CronJobSpec) -> list[str]:
     wanted = {
         "--memory": str(spec.memory_bytes_max or ""),
-        "--processor": f"{spec.cpu_s_max:g}" if spec.cpu_s_max else "",
+        "--cpu": f"{spec.cpu_s_max:g}" if spec.cpu_s_max else "",
         "--files": str(spec.open_files_max or ""),
         "--user": spec.user,
         "--directory": spec.working_directory,
     }
-    return [part for name, value in wanted.items() if value for part in (name, value)]
+    options = [(name, value) for name, value in wanted.items() if value]
+    options += [("--secret", f"{name}={path}") for name, path in sorted(spec.secret_files.items())]
+    if spec.python and spec.user:
+        # The interpreter, the standard library and this package can each be in a private directory.
+        options += [("--python-file", path) for path in (sys.executable, os.__file__, __file__)]
+    return [part for option in options for part in option]
 
 
 def environment_of(order: session_pb2.LaunchOrder, worker_id: str) -> dict[str, str]:
     """The environment of a run: the agent's own, the job's, and which launch it is."""
     launch, spec = order.launch, order.spec
-    left_out = (*SECRET_VARIABLES, *USER_VARIABLES) if spec.user else SECRET_VARIABLES
-    environment = dict(os.environ)
-    for name in left_out:
-        environment.pop(name, None)
+    environment = {name: value for name, value in os.environ.items() if _is_inherited(name, spec)}
     environment["PYTHONUNBUFFERED"] = "1"  # Else a run that is killed takes its last lines with it.
     environment.update(spec.environment)
+    for name, source in spec.secret_variables.items():
+        if source not in os.environ:
+            raise ValueError(f"secret_variables.{name}: {source} is not set in the environment of worker {worker_id}")
+        environment[name] = os.environ[source]
     environment.update(
         LAUNCH_JOB=launch.job_id,
         LAUNCH_SCHEDULED_AT=format_wall(WallMs(launch.scheduled_at_unix_ms)),
@@ -91,11 +100,19 @@ def environment_of(order: session_pb2.LaunchOrder, worker_id: str) -> dict[str, 
     return environment
 
 
+def _is_inherited(name: str, spec: types_pb2.CronJobSpec) -> bool:
+    if spec.user:
+        return name in SHARED_VARIABLES or name.startswith("LC_")
+    return name.upper() not in SECRET_VARIABLES
+
+
 def failure_of(status: int, spec: types_pb2.CronJobSpec, output: bytes) -> str:
     """Why a run with this exit status failed; empty when it did not."""
     if status == 0:
         return ""
-    if status == NOT_STARTED_STATUS and _options(spec) and output.startswith(exec_limited.FAULT.encode()):
+    # Every role can read the reason, so quote only the wrapper's own error and never the job's output.
+    prefix = exec_limited.error_prefix(_program(spec)[0]).encode()
+    if status == NOT_STARTED_STATUS and _options(spec) and output.startswith(prefix):
         return output.partition(b"\n")[0].decode("utf-8", errors="replace")
     if status > 0:
         return f"exit status {status}"

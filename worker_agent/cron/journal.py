@@ -41,7 +41,7 @@ from google.protobuf.message import DecodeError
 
 from coordinator.api.v1 import session_pb2
 from coordinator.model.errors import Damaged
-from coordinator.runtime.files import write_durably
+from coordinator.runtime.files import PRIVATE_FILE_MODE, write_durably
 
 FILE_NAME = "launches.jsonl"
 TOKENS_KEPT = 2_000
@@ -248,6 +248,7 @@ class LaunchJournal:
         write_durably(self._path, b"".join(_line(change) for change in changes))
         self._lines = len(changes)
         self._is_torn = False
+        self._path.touch(PRIVATE_FILE_MODE)
         return self._path.open("ab")
 
     def _prune(self) -> None:

@@ -31,6 +31,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
+from coordinator.runtime.files import PRIVATE_FILE_MODE
+
 DIRECTORY_NAME = "runs"
 BLOCK_BYTES = 4_096
 PIECE_BYTES_MAX = 65_536
@@ -91,6 +93,7 @@ class OutputFile:
         """Adds to the output; the size of the file. Raises OSError."""
         if self._file is None:
             self._path.parent.mkdir(parents=True, exist_ok=True)
+            self._path.touch(PRIVATE_FILE_MODE)
             self._file = self._path.open("w+b", buffering=0)
         for start in range(0, len(data), SLACK):
             self._append(self._file, memoryview(data)[start : start + SLACK])

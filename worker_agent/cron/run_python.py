@@ -9,10 +9,13 @@ with its traceback and exit status 1; a callable that cannot be found, with one 
 from __future__ import annotations
 
 import asyncio
+import atexit
+import contextlib
 import importlib
 import inspect
 import os
 import re
+import signal
 import sys
 import traceback
 from collections.abc import Callable
@@ -22,6 +25,10 @@ from typing import Any
 STATUS_MAX = 255
 """The system keeps no more of an exit status than this: 256 would be 0."""
 _FORM = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*")
+
+
+class InvalidTarget(Exception):
+    """The job's `python` option does not name a callable that can run as a job."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,20 +64,20 @@ def context_from_environment() -> LaunchContext:
 def load(target: str) -> Callable[..., Any]:
     """The callable. Raises ValueError with one line when there is none, and what the module's import raises."""
     if not is_well_formed(target):
-        raise ValueError(f"python {target!r} is not of the form package.module:function")
+        raise InvalidTarget(f"python {target!r} is not of the form package.module:function")
     module_name, _, path = target.partition(":")
     try:
         found: Any = importlib.import_module(module_name)
     except ModuleNotFoundError as error:
         if error.name is not None and f"{module_name}.".startswith(f"{error.name}."):
-            raise ValueError(f"python {target!r}: there is no module {error.name!r} on this worker") from None
+            raise InvalidTarget(f"python {target!r}: there is no module {error.name!r} on this worker") from None
         raise
     for name in path.split("."):
         if not hasattr(found, name):
-            raise ValueError(f"python {target!r}: {module_name!r} has no {path!r}")
+            raise InvalidTarget(f"python {target!r}: {module_name!r} has no {path!r}")
         found = getattr(found, name)
     if not callable(found):
-        raise ValueError(f"python {target!r} is no callable, but a {type(found).__name__}")
+        raise InvalidTarget(f"python {target!r} is no callable, but a {type(found).__name__}")
     called: Callable[..., Any] = found
     return called
 
@@ -94,13 +101,60 @@ def call(function: Callable[..., Any], context: LaunchContext) -> int:
     result = function(context) if takes_context(function) else function()
     if inspect.isawaitable(result):
         result = asyncio.run(_await(result))
+    # Check the result and not the function: a decorator can hide a generator, or run it to completion.
+    if inspect.isgenerator(result) or inspect.isasyncgen(result) or _is_context_generator(result):
+        raise InvalidTarget(
+            "the job's callable returned a generator, so its body did not run; remove `yield`, or use a function that"
+            " consumes the generator"
+        )
     if isinstance(result, int) and not isinstance(result, bool):
         return result if 0 <= result <= STATUS_MAX else 1
     return 0
 
 
-async def _await(awaitable: Any) -> Any:
-    return await awaitable
+def _is_context_generator(result: object) -> bool:
+    """Return whether `result` came from a `@contextmanager` or `@asynccontextmanager` function."""
+    return isinstance(result, contextlib.ContextDecorator | contextlib.AsyncContextDecorator)
+
+
+async def _await(result: Any) -> Any:
+    while inspect.isawaitable(result):
+        result = await result
+    return result
+
+
+def unwind_on_stop() -> None:
+    """Turn the first stop signal into SystemExit, so that `finally` blocks and `atexit` handlers run.
+
+    The process then dies of that signal, so a job that swallows the exception does not report success.
+    """
+    if sys.platform == "win32":
+        return
+    signals = (signal.SIGTERM, signal.SIGXCPU)
+    received: list[int] = []
+
+    def on_signal(number: int, frame: object) -> None:
+        # Both the agent and its watchdog may send one. The second must not interrupt the cleanup.
+        if not received:
+            received.append(number)
+            raise SystemExit(128 + number)
+
+    def on_exit() -> None:
+        if received:
+            signal.signal(received[0], signal.SIG_DFL)
+            signal.raise_signal(received[0])
+
+    def on_fork() -> None:
+        # multiprocessing relies on SIGTERM killing its children at once.
+        received.clear()
+        for number in signals:
+            if signal.getsignal(number) is on_signal:
+                signal.signal(number, signal.SIG_DFL)
+
+    atexit.register(on_exit)  # Registered before the job's handlers, so it runs after them.
+    os.register_at_fork(after_in_child=on_fork)
+    for number in signals:
+        signal.signal(number, on_signal)
 
 
 def main(arguments: list[str]) -> int:
@@ -108,17 +162,13 @@ def main(arguments: list[str]) -> int:
     if len(arguments) != 1:
         sys.stderr.write("usage: python -m worker_agent.cron.run_python package.module:function\n")
         return 2
+    sys.argv = arguments
+    unwind_on_stop()
     try:
-        function = load(arguments[0])
-    except ValueError as error:
+        return call(load(arguments[0]), context_from_environment())
+    except InvalidTarget as error:
         sys.stderr.write(f"{error}\n")
         return 2
-    except Exception:
-        traceback.print_exc()
-        return 1
-    sys.argv = arguments
-    try:
-        return call(function, context_from_environment())
     except Exception:
         traceback.print_exc()
         return 1

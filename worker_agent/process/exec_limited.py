@@ -1,103 +1,131 @@
-"""Becomes a run: sets its limits, its user and its folder, then executes the program in its own place.
+"""Load a run's secret files, apply its limits, user and working directory, then exec its program.
 
-    python -I -S exec_limited.py [--memory BYTES] [--processor SECONDS] [--files COUNT] [--user NAME] [--directory PATH]
-        -- PROGRAM [ARGUMENT...]
+    python -I -S exec_limited.py [--secret NAME=PATH]... [--memory BYTES] [--cpu SECONDS] [--files COUNT]
+        [--user NAME] [--python-file PATH]... [--directory PATH] -- PROGRAM [ARGUMENT...]
 
-The launcher starts jobs that ask for such things through this, in a process of its own: what cannot be done ends with
-one line on standard error, that begins with FAULT, and exit status 127, as shells have it. Nothing is imported but the
-standard library, and none of the site's packages, so it costs some 10 ms.
+Only jobs that use one of these options start through this script. It imports only the standard library and adds about
+10 ms. On failure it prints one line that starts with `error_prefix()` and exits with status 127, like a shell.
 
-Memory is what a process may have of its own (RLIMIT_DATA; where the system is not Linux, all that it may map,
-RLIMIT_AS). At the end of its processor time a process gets SIGXCPU, one second later SIGKILL. The folder is entered as
-the user that the run belongs to.
+Order rules:
+- Secret files are read here, so that a hung mount blocks the run and not the agent. They are read before the user
+  changes, so they can stay private to the worker. Their contents never appear in arguments or errors.
+- Nothing is imported after the user changes, because the new user may be unable to read the standard library.
+- The working directory is entered after the user changes, so that the user's permissions apply.
+
+The memory limit is RLIMIT_DATA on Linux and RLIMIT_AS elsewhere. At its CPU time limit a process receives SIGXCPU, and
+SIGKILL one second later.
 """
 
 from __future__ import annotations
 
 import math
 import os
+import signal
 import sys
+import warnings  # noqa: F401  # os.execvpe() would import it after the user changes.
 
-FAULT = "could not start "
 NOT_STARTED_STATUS = 127
+SECRET_BYTES_MAX = 65_536
+"""Linux limits one environment variable to 128 KiB."""
 
 
-class Impossible(Exception):
-    """Something that the job asks for cannot be had; one line for people."""
+class SetupError(Exception):
+    """One of the job's options cannot be applied."""
 
 
-def parse(arguments: list[str]) -> tuple[dict[str, str], list[str]]:
-    """The options and the program with its arguments."""
-    end = arguments.index("--")
-    options = arguments[:end]
-    return {name.removeprefix("--"): value for name, value in zip(options[::2], options[1::2], strict=True)}, arguments[
-        end + 1 :
-    ]
+def error_prefix(program: str) -> str:
+    """Return the start of the line that reports a setup failure."""
+    return f"could not start {program!r}: "
 
 
-def limit(options: dict[str, str]) -> None:
-    """Sets what each process of the run may use."""
+def load_secret(name: str, path: str) -> None:
+    """Set an environment variable to the contents of a file, without trailing newlines."""
+    try:
+        with open(path, "rb") as file:
+            value = file.read(SECRET_BYTES_MAX + 1)
+    except OSError as error:
+        raise SetupError(f"secret_files.{name}: cannot read {path!r}: {error.strerror}") from None
+    if len(value) > SECRET_BYTES_MAX or b"\0" in value:
+        raise SetupError(f"secret_files.{name}: {path!r} must have at most {SECRET_BYTES_MAX} bytes and no NUL byte")
+    os.environ[name] = os.fsdecode(value.rstrip(b"\r\n"))
+
+
+def set_limits(options: dict[str, str]) -> None:
+    """Set the resource limits that each process of the run inherits."""
     import resource
 
     memory = resource.RLIMIT_DATA if sys.platform == "linux" else resource.RLIMIT_AS
-    for name, which, extra in (
+    for name, kind, headroom in (
         ("memory", memory, 0),
-        ("processor", resource.RLIMIT_CPU, 1),
+        ("cpu", resource.RLIMIT_CPU, 1),
         ("files", resource.RLIMIT_NOFILE, 0),
     ):
         if name in options:
-            most = math.ceil(float(options[name])) if which == resource.RLIMIT_CPU else int(options[name])
+            limit = math.ceil(float(options[name])) if kind == resource.RLIMIT_CPU else int(options[name])
             try:
-                resource.setrlimit(which, (most, most + extra))
+                resource.setrlimit(kind, (limit, limit + headroom))
             except (ValueError, OSError) as error:
-                raise Impossible(f"its limit of {name} cannot be {options[name]}: {error}") from None
+                raise SetupError(f"cannot set the {name} limit to {options[name]}: {error}") from None
 
 
-def become(name: str) -> None:
-    """Gives the process to a user, with all groups of that user."""
+def switch_user(name: str) -> None:
+    """Switch to a user, including that user's supplementary groups."""
     import pwd
 
     try:
         user = pwd.getpwnam(name)
     except KeyError:
-        raise Impossible(f"there is no user {name!r} on this machine") from None
+        raise SetupError(f"there is no user {name!r} on this machine") from None
     if user.pw_uid != os.geteuid() or os.geteuid() == 0:
         try:
             os.initgroups(name, user.pw_gid)
             os.setgid(user.pw_gid)
             os.setuid(user.pw_uid)
         except PermissionError:
-            raise Impossible(
-                f"this worker may not act as user {name!r}; that takes a worker that runs as root"
-            ) from None
+            raise SetupError(f"cannot switch to user {name!r}; run the worker as root") from None
     for variable, value in (("HOME", user.pw_dir), ("USER", name), ("LOGNAME", name), ("SHELL", user.pw_shell)):
         os.environ.setdefault(variable, value)
 
 
-def prepare(options: dict[str, str]) -> None:
-    """Everything before the program. Raises Impossible."""
-    limit(options)
+def prepare(arguments: list[str]) -> None:
+    """Apply the `--name value` options to this process. Raises SetupError."""
+    pairs = [(name.removeprefix("--"), value) for name, value in zip(arguments[::2], arguments[1::2], strict=True)]
+    options = dict(pairs)
+    for name, value in pairs:
+        if name == "secret":
+            load_secret(*value.split("=", 1))
+    set_limits(options)
     if "user" in options:
-        become(options["user"])
+        switch_user(options["user"])
+    for name, path in pairs:
+        if name == "python-file" and not os.access(path, os.R_OK):
+            raise SetupError(
+                f"user {options['user']!r} cannot read {path!r}; make the worker's Python environment readable by"
+                " that user, or use `command` instead of `python`"
+            )
     if "directory" in options:
         try:
             os.chdir(options["directory"])
         except OSError as error:
-            raise Impossible(f"its folder {options['directory']!r} cannot be used: {error.strerror}") from None
+            raise SetupError(f"cannot enter working directory {options['directory']!r}: {error.strerror}") from None
         os.environ["PWD"] = os.getcwd()
+    # Python ignores these signals, and the program would inherit that.
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):
+        signal.signal(number, signal.SIG_DFL)
 
 
 def main(arguments: list[str]) -> int:
-    """Returns only when the program could not be started."""
-    options, command = parse(arguments)
+    """Exec the program, or return NOT_STARTED_STATUS if that fails."""
+    separator = arguments[::2].index("--") * 2
+    command = arguments[separator + 1 :]
     try:
-        prepare(options)
+        prepare(arguments[:separator])
         os.execvpe(command[0], command, os.environ)
-    except Impossible as error:
+    except SetupError as error:
         reason = str(error)
     except OSError as error:
         reason = error.strerror or str(error)
-    sys.stderr.write(f"{FAULT}{command[0]!r}: {reason}\n")
+    sys.stderr.write(f"{error_prefix(command[0])}{reason}\n")
     return NOT_STARTED_STATUS
 
 

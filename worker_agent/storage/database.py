@@ -37,6 +37,7 @@ from zlib import crc32
 from google.protobuf.message import DecodeError
 
 from coordinator.model.keys import HASH_SPACE
+from coordinator.runtime.files import PRIVATE_FILE_MODE
 from worker_agent.storage.codec import size_proof, to_stored, user_hash
 from worker_agent.storage.files import beside, damaged
 from worker_agent.storage.interface import LogRecord, StoreFull
@@ -229,6 +230,7 @@ def make_database(new_path: Path, meta: Meta) -> sqlite3.Connection:
     """A new database under a name that counts for nothing: no sync, no log; `close_made` ends that."""
     for leftover in (new_path, new_path.with_name(new_path.name + "-journal")):
         leftover.unlink(missing_ok=True)
+    new_path.touch(PRIVATE_FILE_MODE)
     connection = sqlite3.connect(
         f"{new_path.absolute().as_uri()}?mode=rwc", uri=True, isolation_level=None, check_same_thread=False
     )

@@ -13,7 +13,7 @@ import os
 import shutil
 from pathlib import Path
 
-from coordinator.runtime.files import sync_directory
+from coordinator.runtime.files import PRIVATE_FILE_MODE, sync_directory
 from worker_agent.storage.database import told
 from worker_agent.storage.files import beside
 from worker_agent.storage.store import ShardStore
@@ -22,6 +22,7 @@ from worker_agent.storage.store import ShardStore
 def write_log_anew(path: Path) -> None:
     """Makes a copy of the write-ahead log, durably; nobody may write to it meanwhile. Raises StoreFull, OSError."""
     with told(path), beside(path, "wal").open("a+b") as log, beside(path, "again").open("wb") as copy:
+        beside(path, "again").chmod(PRIVATE_FILE_MODE)
         log.seek(0)
         shutil.copyfileobj(log, copy)
         copy.flush()

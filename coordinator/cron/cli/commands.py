@@ -257,7 +257,9 @@ def history(
 
     def text() -> str:
         parts = [launches_table(answer.launches)]
-        if output_of_runs:
+        if output_of_runs and answer.output_redacted:
+            parts.append("\nrun output is hidden; reading it requires an operator certificate")
+        elif output_of_runs:
             told = len(answer.launches) - answer.without_output
             for launch in answer.launches[:told]:
                 printed = launch.output.decode("utf-8", errors="replace").rstrip()

@@ -152,6 +152,8 @@ def _run_facts(spec: types_pb2.CronJobSpec) -> list[tuple[str, str]]:
     return [
         ("runs", shlex.join(spec.command) if spec.command else spec.python or NOTHING),
         ("environment", _pairs(spec.environment)),
+        ("secret files", _pairs(spec.secret_files)),
+        ("secret variables", _pairs(spec.secret_variables)),
         ("working directory", spec.working_directory),
         ("user", spec.user),
         ("limits", ", ".join(f"{what} {limit}" for what, limit in limits if limit)),

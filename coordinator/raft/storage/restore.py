@@ -19,7 +19,7 @@ from coordinator.raft.storage.files import SNAPSHOT_NAME
 from coordinator.raft.storage.identity import Identity
 from coordinator.raft.storage.journal import Journal
 from coordinator.raft.storage.snapshot import Snapshot, encode_file
-from coordinator.runtime.files import write_durably
+from coordinator.runtime.files import make_private_directory, write_durably
 
 IGNORED_NAMES = frozenset({"lock", "lost+found"})
 """What may be in the directory of a master that has no state."""
@@ -41,7 +41,7 @@ def require_empty(directory: Path) -> None:
 def restore_data_directory(directory: Path, owner: str, masters: Iterable[str], state: State, term: int) -> None:
     """Makes the directory of one of the `masters`; `owner` is "<cluster name>/<its id>". Raises Refused, OSError."""
     require_empty(directory)
-    directory.mkdir(parents=True, exist_ok=True)
+    make_private_directory(directory)
     identity = Identity(directory)
     identity.set_cluster_id(state.cluster_id)
     identity.set_masters(masters)

@@ -40,7 +40,7 @@ from coordinator.model.errors import Damaged
 from coordinator.raft.stats import SnapshotStats
 from coordinator.raft.storage.files import ADVICE, PREVIOUS_NAME, SNAPSHOT_NAME
 from coordinator.raft.storage.journal import Entry
-from coordinator.runtime.files import sync_directory, write_and_sync
+from coordinator.runtime.files import PRIVATE_FILE_MODE, sync_directory, write_and_sync
 
 CHUNK_BYTES = 256 << 10
 """Bytes of a snapshot per frame."""
@@ -349,6 +349,7 @@ class SnapshotStore:
         content, is_first, is_last = data
         if is_first:
             self._close(self._incoming)
+            self._temporary("received").touch(PRIVATE_FILE_MODE)
             self._incoming = self._temporary("received").open("wb")
         if self._incoming is None:
             return False

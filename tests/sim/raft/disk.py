@@ -199,6 +199,9 @@ class DiskPath:
     def mkdir(self, parents: bool = False, exist_ok: bool = False) -> None:
         """The only directory is there."""
 
+    def touch(self, mode: int) -> None:
+        """Do nothing: permissions are not simulated, and the `open` that follows creates the file."""
+
     def exists(self) -> bool:
         return self.name in self.disk.names
 

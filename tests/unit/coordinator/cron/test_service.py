@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -22,8 +23,8 @@ from coordinator.server.rpc.context import Call
 from tests.support.cron_harness import START_MS, CronHarness
 from tests.support.machine_driver import late_enough
 
-CALL = cast(Call, None)
-"""This servicer hands the call on to its master, which here has no deadline to read from it."""
+CALL = cast(Call, SimpleNamespace(auth_context=dict))
+"""A call on a plaintext port: it has no caller identity."""
 
 
 class OneMaster:
@@ -131,8 +132,8 @@ async def test_apply_tells_each_field_that_changes(service: CronService) -> None
     assert await told(first, dry_run=True) == [
         ("a", "schedule", "", '"* * * * *"'),
         ("a", "command", "", '["true"]'),
-        ("a", "environment.GONE", "", '"2"'),
-        ("a", "environment.KEPT", "", '"1"'),
+        ("a", "environment.GONE", "", "<redacted>"),
+        ("a", "environment.KEPT", "", "<redacted>"),
     ]
     await apply_jobs(service, first)
     second = spec(
@@ -142,8 +143,8 @@ async def test_apply_tells_each_field_that_changes(service: CronService) -> None
         ("a", "priority", '"low"', '"high"'),
         ("a", "command", '["true"]', ""),
         ("a", "python", "", '"m:f"'),
-        ("a", "environment.GONE", '"2"', ""),
-        ("a", "environment.NEW", "", '""'),
+        ("a", "environment.GONE", "<redacted>", ""),
+        ("a", "environment.NEW", "", "<redacted>"),
         ("a", "jitter_s", "0.0", "30.0"),
         ("a", "overlap", '"skip"', '"queue"'),
     ]

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import os
 import pwd
+import subprocess
+import sys
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from coordinator.api.v1 import session_pb2, types_pb2
-from tests.unit.worker_agent.cron.test_launcher import FAILED, SUCCEEDED, Desk, order_of, script
+from tests.unit.worker_agent.cron.test_launcher import FAILED, SETTINGS, SUCCEEDED, Desk, order_of, script
 from worker_agent.cron import command
 from worker_agent.cron.command import arguments_of
 from worker_agent.process import exec_limited
@@ -22,7 +25,7 @@ needs_root = pytest.mark.skipif(os.name == "posix" and os.geteuid() != 0, reason
 @pytest.fixture
 async def desk(tmp_path: Path) -> AsyncIterator[Desk]:
     """A launcher that runs, and is stopped at the end."""
-    desk = Desk(tmp_path / "data")
+    desk = Desk(tmp_path / "data", replace(SETTINGS, output_bytes_max=4_096))
     await desk.launcher.start()
     yield desk
     await desk.launcher.stop(0.1)
@@ -56,7 +59,7 @@ async def test_a_run_starts_in_its_folder(desk: Desk, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("fields", "reason"),
     [
-        ({"working_directory": "/nowhere"}, "its folder '/nowhere' cannot be used: No such file or directory"),
+        ({"working_directory": "/nowhere"}, "cannot enter working directory '/nowhere': No such file or directory"),
         ({"user": "nobody-of-that-name"}, "there is no user 'nobody-of-that-name' on this machine"),
     ],
 )
@@ -124,7 +127,7 @@ async def test_the_folder_is_entered_as_the_user(desk: Desk, tmp_path: Path) -> 
     closed.mkdir(mode=0o700)
     result = await result_of(desk, order_of("/bin/echo", user="nobody", working_directory=str(closed)))
     assert result.exit_status == 127
-    assert result.reason == f"could not start '/bin/echo': its folder {str(closed)!r} cannot be used: Permission denied"
+    assert result.reason == f"could not start '/bin/echo': cannot enter working directory '{closed}': Permission denied"
 
 
 @needs_root
@@ -132,7 +135,7 @@ async def test_a_worker_that_is_not_root_may_not_act_as_others(desk: Desk) -> No
     """Without the right to it, the refusal says what it takes. (A run of nobody plays the worker.)"""
     # nobody may not read this Python's own files, so the source is read, and what it imports, before.
     order = script(
-        "import math, os, pwd, resource, sys\n"
+        "import math, os, pwd, resource, signal, sys, warnings\n"
         f"source = open({exec_limited.__file__!r}).read()\n"
         "os.setgroups([]); os.setgid(65534); os.setuid(65534)\n"
         "sys.argv[1:] = ['--user', 'root', '--', '/bin/echo']\n"
@@ -141,7 +144,7 @@ async def test_a_worker_that_is_not_root_may_not_act_as_others(desk: Desk) -> No
     result = await result_of(desk, order)
     assert result.exit_status == 127
     assert result.output.decode() == (
-        "could not start '/bin/echo': this worker may not act as user 'root'; that takes a worker that runs as root\n"
+        "could not start '/bin/echo': cannot switch to user 'root'; run the worker as root\n"
     )
 
 
@@ -152,3 +155,70 @@ async def test_other_systems_refuse_clearly(desk: Desk, monkeypatch: pytest.Monk
     assert (result.decline, result.state, result.output) == (session_pb2.LAUNCH_DECLINE_UNFIT, 0, b"")
     assert "memory_bytes_max, cpu_s_max and open_files_max need a POSIX system" in result.reason
     assert (await result_of(desk, script("print('plain')", at=2))).state == SUCCEEDED
+
+
+def test_nothing_is_imported_after_the_user_changes() -> None:
+    """A command starts even if the standard library becomes unreadable when the wrapper switches user."""
+    source = (
+        "import os, sys\n"
+        "os.geteuid = lambda: 0\n"
+        "os.initgroups = os.setgid = lambda *arguments: None\n"
+        "os.setuid = lambda uid: sys.path.clear()\n"
+        f"exec(open({exec_limited.__file__!r}).read())"
+    )
+    arguments = [sys.executable, "-I", "-S", "-c", source, "--user", "root", "--", "echo", "ran"]
+    assert subprocess.check_output(arguments) == b"ran\n"
+
+
+@needs_root
+async def test_unreadable_python_environment_is_reported(
+    desk: Desk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A Python job whose user cannot read the interpreter fails with advice instead of a traceback."""
+    (tmp_path / "python").symlink_to(sys.executable)
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
+    result = await result_of(desk, order_of(python="os:getpid", user="nobody"))
+    assert f"user 'nobody' cannot read '{tmp_path}/python'; make" in result.reason
+
+
+@needs_root
+async def test_another_user_gets_only_the_named_secrets(
+    desk: Desk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Secrets that only the worker can read reach the job, and the rest of the worker's environment does not."""
+    monkeypatch.setenv("WANTED", "variable")
+    monkeypatch.setenv("OTHER", "leak")
+    key = tmp_path / "key"
+    key.touch(0o600)
+    key.write_text("file\n")
+    order = order_of(
+        "sh", "-c", 'echo "$A,$B,$OTHER"', user="nobody", secret_files={"A": str(key)}, secret_variables={"B": "WANTED"}
+    )
+    assert (await result_of(desk, order)).output == b"file,variable,\n"
+
+
+@pytest.mark.parametrize(
+    ("option", "source", "reason"),
+    [
+        ("secret_files", "/nowhere", "cannot read '/nowhere': No such file or directory"),
+        ("secret_files", "/dev/zero", "'/dev/zero' must have at most 65536 bytes and no NUL byte"),
+        ("secret_variables", "NOT_SET", "NOT_SET is not set in the environment of worker w1"),
+    ],
+)
+async def test_unavailable_secret_fails_the_launch(desk: Desk, option: str, source: str, reason: str) -> None:
+    """A job never starts without its secret, and the error names the source."""
+    order = order_of("true")
+    getattr(order.spec, option)["KEY"] = source
+    result = await result_of(desk, order)
+    assert (result.state, result.reason) == (FAILED, f"could not start 'true': {option}.KEY: {reason}")
+
+
+async def test_job_output_is_not_quoted_in_the_reason(desk: Desk) -> None:
+    """Output that resembles a setup error stays out of the reason, which every role can read."""
+    order = order_of("sh", "-c", "echo could not start db://user:password; exit 127", open_files_max=50)
+    assert (await result_of(desk, order)).reason == "exit status 127"
+
+
+async def test_sigpipe_has_its_default_action(desk: Desk) -> None:
+    """A pipeline behaves the same with and without the wrapper."""
+    assert (await result_of(desk, order_of("sh", "-c", "yes | head -1", open_files_max=50))).output == b"y\n"

@@ -1,0 +1,102 @@
+"""Job secrets in a real cluster: what each role and each local user can see."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from coordinator.api.v1 import types_pb2
+from coordinator.client import ClusterClient
+from coordinator.dev.daemons import program
+from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.model.errors import Forbidden
+from coordinator.security.certificates import Role, leaf_files
+from coordinator.security.credentials import load
+from coordinator.security.provision import ensure
+
+pytestmark = pytest.mark.skipif(os.name != "posix", reason="needs sh and file modes")
+SECRET = "inline-hunter2"
+FILE_SECRET = "file-hunter2"
+OUTPUT = f"{SECRET} {len(FILE_SECRET)}\n".encode()
+
+
+def clusterctl(cluster: LocalCluster, *arguments: str, status: int = 0) -> str:
+    """Run clusterctl, as the operator by default, and return all its output."""
+    command = [str(program("clusterctl")), "--config", str(cluster.config_path), *arguments]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode == status, result.stderr
+    return result.stdout + result.stderr
+
+
+def run_job(cluster: LocalCluster) -> bytes:
+    """Trigger the job and return its output as the operator sees it."""
+    client = cluster.client()
+    client.cron.trigger("leaky")
+    return wait_until(lambda: client.cron.history(job_id="leaky").launches[0].output, 30, "the job has run")
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    """A cluster with a job that has printed its secret and failed."""
+    key = tmp_path_factory.mktemp("secrets") / "key"
+    key.write_text(f"{FILE_SECRET}\n")
+    job = types_pb2.CronJobSpec(
+        id="leaky",
+        schedule="0 0 29 2 *",
+        command=["sh", "-c", "echo $API_KEY ${#FROM_FILE}; exit 1"],
+        environment={"API_KEY": SECRET},
+        secret_files={"FROM_FILE": str(key)},
+    )
+    with LocalCluster(tmp_path_factory.mktemp("cluster"), masters=1, workers=2) as running:
+        running.start()
+        running.wait_ready(60.0)
+        client = running.client()
+        assert SECRET not in str(client.cron.apply([job]))
+        wait_until(lambda: client.cron.list(job_id="leaky").jobs[0].job.owner, 30, "the job has an owner")
+        assert run_job(running) == OUTPUT
+        yield running
+
+
+@pytest.mark.parametrize("role", [Role.READER, Role.SERVICE, Role.WORKER])
+def test_other_roles_see_no_values_and_no_output(cluster: LocalCluster, role: Role) -> None:
+    """Definitions and history are readable but contain no secret, and the output is refused."""
+    ensure(cluster.certificates, cluster.config.name, [(role, "bob")])
+    credentials = load(leaf_files(cluster.certificates, role, "bob"))
+    with ClusterClient([cluster.config.masters[0].grpc_address], credentials=credentials) as client:
+        history = client.cron.history(job_id="leaky")
+        assert history.output_redacted
+        assert SECRET not in f"{history} {client.cron.list()} {client.status()}"
+        with pytest.raises(Forbidden):
+            list(client.cron.logs("leaky", history.launches[0].scheduled_at_unix_ms))
+
+
+def test_show_edit_apply_keeps_the_secret(cluster: LocalCluster, tmp_path: Path) -> None:
+    """Applying a redacted definition keeps the stored value. A copy under a new id has none and is refused."""
+    shown = clusterctl(cluster, "cron", "show", "leaky", "-o", "json")
+    assert SECRET not in shown
+    file = tmp_path / "job.json"
+    file.write_text(shown.replace("exit 1", "exit 2"))
+    diff = json.loads(clusterctl(cluster, "cron", "apply", str(file), "-o", "json"))
+    assert [change["field"] for change in diff["changes"]] == ["command"]
+    assert run_job(cluster) == OUTPUT
+    file.write_text(shown.replace("leaky", "copy"))
+    assert "environment.API_KEY is <redacted>" in clusterctl(cluster, "cron", "apply", str(file), status=1)
+
+
+def test_files_are_private_and_logs_are_clean(cluster: LocalCluster, tmp_path: Path) -> None:
+    """Only the owner can read data files and backups. A secret from a worker's file is in none of them."""
+    assert "hunter2" not in clusterctl(cluster, "events")
+    for log in (cluster.directory / "logs").iterdir():
+        assert "hunter2" not in log.read_text(), log
+    clusterctl(cluster, "backup", str(tmp_path / "backup"))
+    cluster.stop()
+    data = cluster.directory / "data"
+    files = [path for path in [*data.rglob("*"), tmp_path / "backup"] if path.is_file() and "lock" not in path.name]
+    assert [path for path in [*data.iterdir(), *files] if path.stat().st_mode & 0o077] == []
+    assert any(SECRET.encode() in path.read_bytes() for path in files)
+    assert not any(FILE_SECRET.encode() in path.read_bytes() for path in files)

@@ -1,0 +1,101 @@
+"""Python jobs in real processes: generators and cleanup on stop."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+JOBS = """
+import asyncio, contextlib, functools, signal, time
+
+def generator():
+    print("ran")
+    yield
+
+async def async_generator():
+    yield
+
+async def returns_generator():
+    return generator()
+
+wrapped = lambda: generator()
+context = contextlib.contextmanager(generator)
+async_context = contextlib.asynccontextmanager(async_generator)
+consumed = functools.wraps(generator)(lambda: list(generator()))
+
+async def returns_coroutine():
+    return asyncio.to_thread(consumed)
+
+def blocking():
+    try:
+        print("ready")
+        time.sleep(60)
+    finally:
+        signal.raise_signal(signal.SIGTERM)
+        print("cleaned up")
+
+async def awaiting():
+    try:
+        print("ready")
+        await asyncio.sleep(60)
+    finally:
+        await asyncio.sleep(0)
+        print("cleaned up")
+
+async def blocking_the_loop():
+    blocking()
+
+def swallowing():
+    with contextlib.suppress(BaseException):
+        blocking()
+"""
+
+
+@contextmanager
+def running(directory: Path, function: str) -> Iterator[subprocess.Popen[str]]:
+    """Start one function of JOBS as the launcher does."""
+    (directory / "jobs.py").write_text(JOBS)
+    arguments = [sys.executable, "-u", "-m", "worker_agent.cron.run_python", f"jobs:{function}"]
+    with subprocess.Popen(arguments, cwd=directory, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as job:
+        try:
+            yield job
+        finally:
+            job.kill()
+
+
+@pytest.mark.parametrize(
+    "function", ["generator", "async_generator", "returns_generator", "wrapped", "context", "async_context"]
+)
+def test_generator_is_an_error(tmp_path: Path, function: str) -> None:
+    """A callable whose body would never run fails with one line."""
+    with running(tmp_path, function) as job:
+        (line,) = job.communicate()[1].splitlines()
+    assert "returned a generator" in line
+    assert job.returncode == 2
+
+
+@pytest.mark.parametrize("function", ["consumed", "returns_coroutine"])
+def test_wrapped_work_runs(tmp_path: Path, function: str) -> None:
+    """A decorator may consume a generator, and a coroutine returned by a coroutine is awaited."""
+    with running(tmp_path, function) as job:
+        assert job.communicate() == ("ran\n", "")
+    assert job.returncode == 0
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="needs POSIX signals")
+@pytest.mark.parametrize("name", ["SIGTERM", "SIGXCPU"])
+@pytest.mark.parametrize("function", ["blocking", "awaiting", "blocking_the_loop", "swallowing"])
+def test_finally_runs_on_stop(tmp_path: Path, function: str, name: str) -> None:
+    """Cleanup completes despite a second signal, and the exit status still names the first."""
+    with running(tmp_path, function) as job:
+        assert job.stdout is not None
+        assert job.stdout.read(5) == "ready"
+        job.send_signal(signal.Signals[name])
+        assert job.stdout.read().strip() == "cleaned up"
+        assert job.wait() == -signal.Signals[name]
