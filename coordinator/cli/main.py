@@ -31,6 +31,7 @@ COMMANDS = (
     CliCommand("restore", "coordinator.cli.backup:restore", "Restore a cluster from a backup."),
     CliCommand("config", "coordinator.cli.config:config", "Check a configuration file."),
     CliCommand("certs", "coordinator.cli.certs:certs", "Create and inspect certificates."),
+    CliCommand("dev", "coordinator.cli.dev:dev", "Run a cluster on this machine until Ctrl-C."),
     CliCommand("completion", "coordinator.cli.completion:completion", "Print a shell completion script."),
     *(command for feature in FEATURES for command in feature.commands),
 )

@@ -11,6 +11,7 @@ from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.cli.completion import NODE
 from coordinator.cli.drain import Emptying, ask_node, runs_of
 from coordinator.cli.formatting import NOTHING, age, duration, local_time, percent, size, word
+from coordinator.cli.join_leave import join, leave
 from coordinator.cli.moves import planned_moves_table
 from coordinator.cli.progress import Progress, wait_until
 from coordinator.cli.session import Group, Session, now_unix_ms, pass_session
@@ -122,6 +123,10 @@ def moves_in_short(moves: Sequence[cluster_pb2.PlannedMove]) -> str:
 @click.group(cls=Group)
 def nodes() -> None:
     """Inspect and manage workers."""
+
+
+nodes.add_command(join)
+nodes.add_command(leave)
 
 
 @nodes.command("list")

@@ -1,186 +1,108 @@
-"""A real Consul agent on this machine: for tests, and for `tools/quickstart --consul`.
+"""A single-server Consul cluster on the loopback address, for `clusterctl dev --consul` and the tests.
 
-One server that is its own cluster, on loopback only. Unlike `consul agent -dev` it keeps its data in a directory, so
-that it can be stopped or killed and started again with what it knew, as a Consul in production is.
+Unlike `consul agent -dev` it stores its data on disk, so it survives a restart as a production server does.
 """
 
 from __future__ import annotations
 
 import contextlib
 import json
-import os
-import subprocess
+import shutil
 import time
-import urllib.error
 import urllib.request
+from collections.abc import Sequence
 from pathlib import Path
-from types import TracebackType
 
+from coordinator.config.settings import ConsulSettings
+from coordinator.dev.daemons import Daemon
+from coordinator.dev.errors import LocalError
 from coordinator.dev.ports import free_ports
-from tools.dev.consul_binary import install_consul
 
+DEFAULT_PORTS = (8500, 8300, 8301)
+"""Consul's standard HTTP, server and gossip ports, where its own tools look for it."""
 START_TIMEOUT_S = 30.0
-STOP_TIMEOUT_S = 10.0
-POLL_S = 0.05
 
 
-class ConsulAgentError(Exception):
-    """The agent does not run; one line for people, with where its log is."""
+def consul_get(settings: ConsulSettings, path: str) -> object:
+    """Fetch JSON from Consul's HTTP API, bypassing any proxy. Raises LocalError."""
+    url = f"{settings.scheme}://{settings.address}{path}"
+    request = urllib.request.Request(url, headers={"X-Consul-Token": settings.token} if settings.token else {})
+    try:
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=5.0) as response:
+            return json.load(response)
+    except (OSError, ValueError) as error:
+        reason = getattr(error, "reason", error)
+        raise LocalError(
+            f"cannot reach Consul at {settings.address} ({reason}); start it, or correct its address"
+        ) from None
 
 
-class ConsulAgent:
-    """One agent; a context manager that starts it and stops it.
+class ConsulAgent(Daemon):
+    """A Consul server. Use it as a context manager to start and stop it.
 
-    `directory` takes its configuration, data and log. A port of 0 means a free one, picked once, so that a restarted
-    agent answers where it did. `extra` is merged into Consul's configuration. Raises ConsulAgentError or
-    ConsulInstallError.
+    Args:
+        directory: Holds the configuration, data and log.
+        ports: The HTTP, server and gossip ports; free ones by default. They stay the same across restarts.
+        binary: The `consul` executable; found on PATH by default.
     """
 
-    def __init__(
-        self,
-        directory: Path,
-        *,
-        http_port: int = 0,
-        server_port: int = 0,
-        serf_port: int = 0,
-        node_name: str = "consul",
-        datacenter: str = "dc1",
-        binary: Path | None = None,
-        extra: dict[str, object] | None = None,
-    ) -> None:
+    def __init__(self, directory: Path, *, ports: Sequence[int] = (), binary: Path | None = None) -> None:
+        super().__init__("consul", "consul", directory / "consul.json", directory / "consul.log")
+        self._binary = binary or shutil.which("consul")
+        if self._binary is None:
+            raise LocalError("command consul not found; install Consul and add it to PATH")
         self.directory = directory
-        self.log_path = directory / "consul.log"
-        spare = iter(free_ports(3))
-        self.http_port = http_port or next(spare)
-        self.server_port = server_port or next(spare)
-        self.serf_port = serf_port or next(spare)
-        self.node_name = node_name
-        self.datacenter = datacenter
-        self._binary = binary
-        self._extra = extra or {}
-        self._process: subprocess.Popen[bytes] | None = None
-
-    @property
-    def address(self) -> str:
-        """host:port of the HTTP interface."""
-        return f"127.0.0.1:{self.http_port}"
-
-    @property
-    def ui_url(self) -> str:
-        """Where a browser finds the UI."""
-        return f"http://{self.address}/ui/"
-
-    @property
-    def process_id(self) -> int | None:
-        """The agent's process; None while it does not run."""
-        return self._process.pid if self._process is not None and self._process.poll() is None else None
+        self._ports = dict(zip(("http", "server", "serf_lan"), ports or free_ports(3), strict=True))
+        self.address = f"127.0.0.1:{self._ports['http']}"
+        self.ui_url = f"http://{self.address}/ui/"
 
     def __enter__(self) -> ConsulAgent:
         self.start()
         return self
 
-    def __exit__(
-        self,
-        exception_type: type[BaseException] | None,
-        exception: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         self.stop()
 
+    @property
+    def command(self) -> list[str]:
+        return [str(self._binary), "agent", "-server", "-bootstrap-expect=1", "-ui", f"-config-file={self.config}"]
+
     def start(self) -> None:
-        """Starts it and returns once it leads itself and shows its own node. Starting a running one does nothing."""
-        if self.process_id is not None:
-            return
-        binary = self._binary or install_consul()
+        """Start Consul unless it is running, and wait until it accepts registrations. Raises LocalError."""
+        settings = {
+            "node_name": self.id,
+            "bind_addr": "127.0.0.1",
+            "client_addr": "127.0.0.1",
+            "data_dir": str(self.directory / "data"),
+            "ports": self._ports | dict.fromkeys(("serf_wan", "dns", "grpc"), -1),  # -1 disables a port.
+            "performance": {"raft_multiplier": 1},  # The timing of `-dev`: there is no network latency.
+            "leave_on_terminate": False,
+            "skip_leave_on_interrupt": True,
+            "disable_update_check": True,
+        }
         self.directory.mkdir(parents=True, exist_ok=True)
-        configuration_path = self.directory / "consul.json"
-        configuration_path.write_text(json.dumps(self._configuration(), indent=2))
-        with open(self.log_path, "ab") as log:
-            self._process = subprocess.Popen(
-                [
-                    str(binary),
-                    "agent",
-                    "-server",
-                    "-bootstrap-expect=1",
-                    "-ui",
-                    "-client=127.0.0.1",
-                    "-bind=127.0.0.1",
-                    f"-data-dir={self.directory / 'data'}",
-                    f"-config-file={configuration_path}",
-                ],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=subprocess.STDOUT,
-                # A Ctrl-C for the program that started it reaches it through `stop`, in that program's order.
-                start_new_session=os.name != "nt",
-            )
+        self.config.write_text(json.dumps(settings, indent=2))
         try:
-            self._wait_until_ready()
+            super().start()
+            self._wait_ready()
         except BaseException:
             self.kill()
             raise
 
-    def stop(self) -> None:
-        """Ends it; its data stay. It does not leave its cluster, so a restart finds what it knew."""
-        process, self._process = self._process, None
-        if process is None:
-            return
-        if process.poll() is None:
-            process.terminate()
-            try:
-                process.wait(STOP_TIMEOUT_S)
-            except subprocess.TimeoutExpired:
-                process.kill()
-        process.wait()
-
-    def kill(self) -> None:
-        """Ends it at once, without letting it tidy up."""
-        process, self._process = self._process, None
-        if process is not None:
-            process.kill()
-            process.wait()
-
     def get(self, path: str) -> object:
-        """The JSON that the agent answers at a path of its API, for example `/v1/agent/self`."""
-        with urllib.request.urlopen(f"http://{self.address}{path}", timeout=5.0) as response:
-            return json.load(response)
+        """Fetch JSON from an API path such as `/v1/agent/self`."""
+        return consul_get(ConsulSettings(address=self.address), path)
 
-    def _configuration(self) -> dict[str, object]:
-        unused = -1
-        return {
-            "node_name": self.node_name,
-            "datacenter": self.datacenter,
-            "ports": {
-                "http": self.http_port,
-                "server": self.server_port,
-                "serf_lan": self.serf_port,
-                "serf_wan": unused,
-                "dns": unused,
-                "grpc": unused,
-            },
-            # The timing that `-dev` has too: on one machine there is no network to be patient with.
-            "performance": {"raft_multiplier": 1},
-            "leave_on_terminate": False,
-            "skip_leave_on_interrupt": True,
-            "disable_update_check": True,
-            **self._extra,
-        }
-
-    def _wait_until_ready(self) -> None:
+    def _wait_ready(self) -> None:
         deadline_s = time.monotonic() + START_TIMEOUT_S
-        while True:
-            process = self._process
-            if process is None or process.poll() is not None:
-                raise ConsulAgentError(f"consul ended while starting: {self._last_words()} (log: {self.log_path})")
-            with contextlib.suppress(OSError, ValueError):
-                # A leader is not enough: until it has written its own node, registrations do not show in the catalog.
-                if self.get("/v1/status/leader") and self.get(f"/v1/health/node/{self.node_name}"):
+        while self.process_id is not None:
+            with contextlib.suppress(LocalError):
+                # Registrations appear in the catalog only after the leader has registered its own node.
+                if self.get("/v1/status/leader") and self.get(f"/v1/health/node/{self.id}"):
                     return
             if time.monotonic() > deadline_s:
-                raise ConsulAgentError(f"consul has no leader after {START_TIMEOUT_S:.0f} s (log: {self.log_path})")
-            time.sleep(POLL_S)
-
-    def _last_words(self) -> str:
-        lines = [line.strip() for line in self.log_path.read_text(errors="replace").splitlines() if line.strip()]
-        faults = [line for line in lines if "==>" in line or "[ERROR]" in line] or lines or ["it said nothing"]
-        return faults[-1].removeprefix("==> ")
+                raise LocalError(f"Consul has no leader after {START_TIMEOUT_S:.0f} s; see {self.log}")
+            time.sleep(0.05)
+        errors = [line for line in self.log.read_text(errors="replace").splitlines() if "error" in line.lower()]
+        reason = errors[-1].strip() if errors else self.last_words()
+        raise LocalError(f"Consul exited during startup: {reason}; see {self.log}")

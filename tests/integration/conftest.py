@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.dev.consul_agent import ConsulAgent
-from tools.dev.consul_binary import ConsulInstallError, install_consul
+from tools.dev.debian_package import CONSUL, PackageError, install
 from tools.dev.run_tests import SERVERS_REQUIRED
 
 
@@ -17,8 +17,8 @@ from tools.dev.run_tests import SERVERS_REQUIRED
 def consul_binary() -> Path:
     """A real Consul. Where none can be had, `tools/test` fails; only a pytest started by hand leaves the tests out."""
     try:
-        return install_consul()
-    except ConsulInstallError as error:
+        return install(CONSUL)
+    except PackageError as error:
         if os.environ.get(SERVERS_REQUIRED):
             pytest.fail(f"no Consul: {error}", pytrace=False)
         pytest.skip(f"no Consul: {error}")

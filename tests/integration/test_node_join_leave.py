@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,17 +12,19 @@ import psutil
 import pytest
 
 from coordinator.api.v1 import types_pb2
+from coordinator.cli.join_leave import consul_lists
+from coordinator.cli.main import run
 from coordinator.config.settings import ClusterConfig, ConsulSettings, DiscoverySettings
 from coordinator.dev.consul_agent import ConsulAgent
+from coordinator.dev.daemons import program
 from coordinator.dev.local_cluster import LocalCluster
-from tools.dev.node_place import Place, consul_has
-
-ROOT = Path(__file__).resolve().parents[2]
+from coordinator.dev.local_worker import LocalWorker
+from tools.dev.bootstrap import clusterctl_arguments
 
 
 def command_of(name: str, *arguments: str) -> list[str]:
     """The command line of one of the two tools."""
-    return [sys.executable, "-B", str(ROOT / "tools" / "dev" / "bootstrap.py"), "--here", name, *arguments]
+    return [str(program("clusterctl")), *clusterctl_arguments(name, list(arguments))]
 
 
 def tool(name: str, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -56,9 +57,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Iterator[Place]:
+def worker(tmp_path: Path) -> Iterator[LocalWorker]:
     """The directory of the worker w9; its agent ends with the test."""
-    made = Place("w9", tmp_path / "w9")
+    made = LocalWorker("w9", tmp_path / "w9")
     try:
         yield made
     finally:
@@ -67,9 +68,9 @@ def place(tmp_path: Path) -> Iterator[Place]:
             process.wait(10)
 
 
-def arguments(cluster: LocalCluster, place: Place) -> list[str]:
+def arguments(cluster: LocalCluster, worker: LocalWorker) -> list[str]:
     """The options that both tools take."""
-    return ["--id", place.worker_id, "--config", str(cluster.config_path), "--dir", str(place.directory)]
+    return ["--id", worker.id, "--config", str(cluster.config_path), "--dir", str(worker.directory)]
 
 
 def state_of(cluster: LocalCluster, worker_id: str) -> types_pb2.NodeState.ValueType | None:
@@ -95,37 +96,38 @@ def begin_run(cluster: LocalCluster, worker_id: str, until: Path) -> str:
     return owned[0]
 
 
-def test_join_and_leave(cluster: LocalCluster, place: Place) -> None:
+def test_join_and_leave(cluster: LocalCluster, worker: LocalWorker) -> None:
     """Shows a worker that joins, gets its share, and leaves; each step again, and each dry run, changes nothing.
 
     What runs there when it is to leave runs on to its end.
     """
-    options = arguments(cluster, place)
+    options = arguments(cluster, worker)
     dry = tool("node-join", *options, "--dry-run")
     assert dry.returncode == 0, dry.stderr
     assert "33.3% of the load" in dry.stdout
-    assert not place.directory.exists()
+    assert not worker.directory.exists()
     joined = tool("node-join", *options, "--weight", "1", "--zone", "")
     assert joined.returncode == 0, joined.stderr
     view = next(view for view in cluster.client().nodes.list(node_id="w9").nodes)
     assert view.node.state == types_pb2.NODE_STATE_ACTIVE
     assert 0.85 * 128 / 3 <= view.replicas <= 1.15 * 128 / 3
-    process = place.process()
+    process = worker.process()
     assert process is not None
     again = tool("node-join", *options)
     assert again.returncode == 0, again.stderr
-    assert "runs already" in again.stdout
-    assert place.process() == process
+    assert "is already running" in again.stdout
+    assert worker.process() == process
 
-    dry = tool("node-leave", *options, "--dry-run")
+    # Without --config, the saved configuration and operator certificate are used.
+    dry = tool("node-leave", "--id", "w9", "--dir", str(worker.directory), "--dry-run")
     assert dry.returncode == 0, dry.stderr
-    assert "it is safe" in dry.stdout
+    assert f"would stop process {process.pid}" in dry.stdout
     assert state_of(cluster, "w9") == types_pb2.NODE_STATE_ACTIVE
-    job = begin_run(cluster, "w9", until=place.directory / "may-end")
+    job = begin_run(cluster, "w9", until=worker.directory / "may-end")
     with subprocess.Popen(command_of("node-leave", *options), stderr=subprocess.PIPE, text=True) as leaving:
         assert leaving.stderr is not None
         said = next((line for line in leaving.stderr if f"w9: runs left: {job} since " in line), "")
-        (place.directory / "may-end").touch()
+        (worker.directory / "may-end").touch()
         rest = leaving.stderr.read()
     assert said, rest
     assert leaving.returncode == 0, rest
@@ -135,25 +137,69 @@ def test_join_and_leave(cluster: LocalCluster, place: Place) -> None:
     assert not psutil.pid_exists(process.pid) or process.status() == psutil.STATUS_ZOMBIE
     again = tool("node-leave", *options)
     assert again.returncode == 0, again.stderr
-    assert "has left already" in again.stdout
+    assert "has already left" in again.stdout
 
 
 def test_leave_is_refused_where_copies_would_be_missing(cluster: LocalCluster) -> None:
     """Shows that one of two workers may not leave while every shard has two copies, and that nothing was changed."""
     done = tool("node-leave", "--id", "w1", "--config", str(cluster.config_path))
     assert done.returncode == 1
-    assert done.stderr.startswith("tools/node-leave: w1 cannot leave now")
+    assert done.stderr.startswith("error: w1 cannot leave now")
     view = next(view for view in cluster.client().nodes.list(node_id="w1").nodes)
     assert view.node.state == types_pb2.NODE_STATE_ACTIVE
     assert not view.node.drain_requested
     assert cluster.process("w1").process_id is not None
 
 
-def test_join_goes_on_after_a_kill_and_takes_a_drain_back(cluster: LocalCluster, place: Place) -> None:
+@pytest.mark.parametrize(
+    "command",
+    [
+        "nodes leave typo",
+        "nodes leave typo --dry-run",
+        "nodes leave typo --force",
+        "nodes drain typo",
+        "nodes drain typo --dry-run",
+        "nodes undrain typo",
+        "nodes remove typo",
+        "nodes set-weight typo 2",
+        "shards list --node typo",
+    ],
+)
+def test_unknown_worker_is_an_error(cluster: LocalCluster, command: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """A mistyped worker id fails with an error that names it."""
+    assert run(["--config", str(cluster.config_path), *command.split()]) == 1
+    assert "typo" in capsys.readouterr().err
+
+
+def test_leave_never_stops_a_master(cluster: LocalCluster) -> None:
+    """A master's id is rejected, although a local process has that id."""
+    assert run(["--config", str(cluster.config_path), "nodes", "leave", "m1"]) == 1
+    assert cluster.process("m1").process_id is not None
+
+
+def test_wrong_directory_is_rejected(cluster: LocalCluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """Neither command uses the directory of another worker or cluster, or overwrites the cluster's configuration."""
+    nodes = ["--config", str(cluster.config_path), "nodes"]
+    LocalWorker("w8", tmp_path).save_config(dataclasses.replace(cluster.config, name="other"))
+    for command in ("join", "leave"):
+        for node, message in (("typo", "belongs to worker 'w8'"), ("w8", "belongs to cluster 'other'")):
+            assert run([*nodes, command, node, "--dir", str(tmp_path)]) == 1
+            assert message in capsys.readouterr().err
+    assert run([*nodes, "join", "w8", "--dir", str(cluster.directory)]) == 1
+    assert "would overwrite" in capsys.readouterr().err
+
+
+def test_leave_can_be_repeated_after_removal(cluster: LocalCluster, tmp_path: Path) -> None:
+    """A stopped worker that joined from this machine counts as left once the masters have forgotten it."""
+    LocalWorker("w8", tmp_path).save_config(cluster.config)
+    assert run(["--config", str(cluster.config_path), "nodes", "leave", "w8", "--dir", str(tmp_path)]) == 0
+
+
+def test_join_goes_on_after_a_kill_and_takes_a_drain_back(cluster: LocalCluster, worker: LocalWorker) -> None:
     """Shows that a join repeated after the agent was killed, or after a drain was begun, ends with a serving worker."""
-    options = arguments(cluster, place)
+    options = arguments(cluster, worker)
     assert tool("node-join", *options).returncode == 0
-    process = place.process()
+    process = worker.process()
     assert process is not None
     process.kill()
     process.wait(10)
@@ -166,14 +212,11 @@ def test_join_goes_on_after_a_kill_and_takes_a_drain_back(cluster: LocalCluster,
     assert view.replicas > 0
 
 
-def test_what_cannot_be(cluster: LocalCluster, place: Place, tmp_path: Path) -> None:
+def test_what_cannot_be(cluster: LocalCluster, worker: LocalWorker, tmp_path: Path) -> None:
     """Shows one clear line for an id that is in use, a cluster that is away, and a wrong configuration."""
     taken = tool("node-join", "--id", "w1", "--config", str(cluster.config_path), "--dir", str(tmp_path / "other"))
-    if taken.returncode == 1:
-        assert "w1 runs already" in taken.stderr
-    else:
-        # Its agent was started with the cluster's own configuration, so it counts as started here.
-        assert "its agent runs already" in taken.stdout
+    # It was started with the same configuration file, so it counts as a local worker.
+    assert "w1 is already running" in taken.stdout
     as_master = tool("node-join", "--id", "m1", "--config", str(cluster.config_path), "--dir", str(tmp_path / "m"))
     assert as_master.returncode == 1
     assert "m1" in as_master.stderr
@@ -181,30 +224,30 @@ def test_what_cannot_be(cluster: LocalCluster, place: Place, tmp_path: Path) -> 
     assert missing.returncode == 1
     assert "missing.toml" in missing.stderr
     cluster.stop(["m1", "m2", "m3"])
-    away = tool("node-join", *arguments(cluster, place))
-    assert away.returncode == 1
-    assert "no master answers" in away.stderr
-    assert not place.directory.exists()
+    away = tool("node-join", *arguments(cluster, worker))
+    assert away.returncode == 3
+    assert "cannot reach the cluster" in away.stderr
+    assert not worker.directory.exists()
 
 
 @pytest.mark.timeout(240)
-def test_consul_agrees(tmp_path: Path, place: Place) -> None:
+def test_consul_agrees(tmp_path: Path, consul_binary: Path, worker: LocalWorker) -> None:
     """Shows that with Consul a joined worker is listed there, and that leaving waits until it is gone there too."""
-    with ConsulAgent(tmp_path / "consul") as consul:
+    with ConsulAgent(tmp_path / "consul", binary=consul_binary) as consul:
         discovery = DiscoverySettings("consul", ConsulSettings(address=consul.address, check_interval_s=1.0))
         with LocalCluster(tmp_path / "cluster", workers=2, discovery=discovery, change=swift) as cluster:
             cluster.start()
             cluster.wait_ready(60)
-            options = arguments(cluster, place)
+            options = arguments(cluster, worker)
             joined = tool("node-join", *options)
             assert joined.returncode == 0, joined.stderr
-            assert consul_has(cluster.config, "w9")
+            assert consul_lists(cluster.config, "w9")
             left = tool("node-leave", *options)
             assert left.returncode == 0, left.stderr
-            assert "the masters and Consul agree" in left.stdout
-            assert not consul_has(cluster.config, "w9")
+            assert "deregistered from the masters and Consul" in left.stdout
+            assert not consul_lists(cluster.config, "w9")
             consul.stop()
             away = tool("node-join", *options)
             assert away.returncode == 1
-            assert f"Consul at {consul.address} does not answer" in away.stderr
+            assert f"cannot reach Consul at {consul.address}" in away.stderr
             consul.start()

@@ -15,26 +15,29 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.config.loader import load
+from coordinator.dev.check import STEPS
 from coordinator.dev.daemons import running_with
-from tools.dev.quickstart_check import POINTS
-from tools.dev.quickstart_directory import (
+from coordinator.dev.errors import LocalError
+from coordinator.dev.local_cluster import make_config
+from coordinator.dev.quickstart import (
     MARKER_NAME,
-    Ports,
-    QuickstartError,
-    cluster_config,
-    found,
-    prepare,
+    default_config,
+    load_directory,
+    save_directory,
+    with_example_jobs,
     with_workers,
 )
+from tools.dev.bootstrap import clusterctl_arguments
 
 ROOT = Path(__file__).resolve().parents[2]
-QUICKSTART = [sys.executable, "-B", str(ROOT / "tools" / "dev" / "bootstrap.py"), "--here", "quickstart"]
 CLUSTERCTL = str(Path(sys.executable).with_name("clusterctl"))
 
 
 def run_quickstart(*arguments: str, timeout_s: float = 30) -> subprocess.CompletedProcess[str]:
     """Runs a quickstart that ends by itself."""
-    return subprocess.run([*QUICKSTART, *arguments], capture_output=True, text=True, timeout=timeout_s, check=False)
+    command = [CLUSTERCTL, *clusterctl_arguments("quickstart", list(arguments))]
+    return subprocess.run(command, capture_output=True, text=True, timeout=timeout_s, check=False)
 
 
 class Running:
@@ -44,7 +47,7 @@ class Running:
         self.directory = directory
         self.log = log
         with open(log, "ab") as output:
-            command = [*QUICKSTART, "--dir", str(directory), *arguments]
+            command = [CLUSTERCTL, "dev", "--dir", str(directory), *arguments]
             self.process = subprocess.Popen(command, stdout=output, stderr=subprocess.STDOUT)
 
     def wait_for(self, text: str, timeout_s: float = 60) -> str:
@@ -80,7 +83,7 @@ class Running:
 def prepared(tmp_path: Path) -> Path:
     """The directory of a quickstart with two workers on free ports, as an earlier start would have left it."""
     directory = tmp_path / "quickstart"
-    prepare(directory, cluster_config(Ports.free(2)))
+    save_directory(directory, with_example_jobs(make_config(3, 2)))
     return directory
 
 
@@ -88,7 +91,7 @@ def prepared(tmp_path: Path) -> Path:
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
     """A quickstart that runs, for the tests at the end of this file: nothing else is started beside it."""
     directory = tmp_path_factory.mktemp("running") / "quickstart"
-    prepare(directory, cluster_config(Ports.free(2)))
+    save_directory(directory, with_example_jobs(make_config(3, 2)))
     quickstart = Running(directory, directory.with_name("output.log"))
     try:
         quickstart.wait_for("Ctrl-C stops everything")
@@ -104,7 +107,7 @@ def test_check_proves_every_point(tmp_path: Path) -> None:
     directory = tmp_path / "check"
     done = run_quickstart("--check", "--dir", str(directory), timeout_s=280)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert re.findall(r"^proved +\((\w)\)", done.stdout, re.MULTILINE) == [point.letter for point in POINTS]
+    assert re.findall(r"^passed +(.*?) +[\d.]+ s$", done.stdout, re.MULTILINE) == list(STEPS)
     assert list(running_with(directory / "cluster.toml")) == []
     assert max(len(line) for line in done.stdout.splitlines()) <= 100
 
@@ -122,7 +125,7 @@ def test_second_start_finds_its_state(prepared: Path, tmp_path: Path) -> None:
     second = Running(prepared, tmp_path / "second.log")
     try:
         said = second.wait_for("Ctrl-C stops everything")
-        assert "with the state of an earlier start" in said
+        assert "resuming" in said
         after = second.json("status")
         nodes = second.json("nodes", "list")
     finally:
@@ -136,7 +139,7 @@ def test_second_start_finds_its_state(prepared: Path, tmp_path: Path) -> None:
 
 def test_port_in_use_is_one_clear_line(prepared: Path) -> None:
     """Shows that an occupied port is named before anything is started."""
-    config = found(prepared)
+    config = load_directory(prepared)
     assert config is not None
     address = config.masters[1].peer_address
     with socket.socket() as listener:
@@ -153,10 +156,10 @@ def test_directories_that_cannot_be_used(tmp_path: Path) -> None:
     foreign, half, file = tmp_path / "foreign", tmp_path / "half", tmp_path / "file"
     foreign.mkdir()
     (foreign / "letter.txt").write_text("dear")
-    prepare(half, cluster_config(Ports.free(1)))
+    save_directory(half, make_config(3, 1))
     (half / MARKER_NAME).write_text('{"quickstart": 1, "complete": false}')
     file.write_text("")
-    for directory, expected in ((foreign, "not a quickstart's"), (half, "half written"), (file, "not a directory")):
+    for directory, expected in ((foreign, "not empty"), (half, "incomplete"), (file, "not a directory")):
         done = run_quickstart("--dir", str(directory))
         assert (done.returncode, done.stdout) == (1, "")
         assert expected in done.stderr
@@ -171,18 +174,23 @@ def test_wrong_usage_is_two(tmp_path: Path) -> None:
     assert not (tmp_path / "x").exists()
 
 
+def test_example_jobs_match_the_reference_configuration() -> None:
+    """The installed package runs the same jobs as the cluster.toml in the repository."""
+    assert default_config().cron.jobs == load(ROOT / "cluster.toml").cron.jobs
+
+
 def test_configuration_is_found_again(tmp_path: Path) -> None:
     """Shows that what is written is read as the same, and that more workers can be added to it."""
-    config = cluster_config(Ports.fixed(2))
-    prepare(tmp_path / "new", config)
-    again = found(tmp_path / "new")
+    config = with_workers(default_config(), 2)
+    save_directory(tmp_path / "new", config)
+    again = load_directory(tmp_path / "new")
     assert again == config
     assert again is not None
     assert [worker.grpc_address for worker in with_workers(again, 3).workers][-1] == "127.0.0.1:7303"
-    assert found(tmp_path / "nothing") is None
+    assert load_directory(tmp_path / "nothing") is None
     (tmp_path / "new" / "cluster.toml").unlink()
-    with pytest.raises(QuickstartError, match="half written"):
-        found(tmp_path / "new")
+    with pytest.raises(LocalError, match="incomplete"):
+        load_directory(tmp_path / "new")
 
 
 def test_clusterctl_against_a_running_cluster(running: Running, tmp_path: Path) -> None:

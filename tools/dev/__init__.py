@@ -1,1 +1,1 @@
-"""Parts of the tools; each tool in `tools/` starts one of these modules."""
+"""The implementation of the launchers in `tools/`."""

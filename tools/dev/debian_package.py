@@ -1,9 +1,8 @@
-"""Programs out of Debian packages, unpacked into a cache: nothing is installed, no root is needed, apt stays as it is.
+"""Download servers for tests and benchmarks from Debian, without root and without changing the system.
 
-The mirrors that a Debian machine already uses serve older and newer releases than its own too, signed by keys that it
-already trusts. So the mirror is read from the machine's sources, apt runs with a configuration, lists and a cache of
-its own in a scratch directory, and the package is unpacked below `${XDG_CACHE_HOME:-~/.cache}/coordinator`. The
-directory gets its final name last, so whatever is there under that name is whole. Standard library only.
+A Debian mirror also serves other releases, signed by keys that the machine already trusts. apt runs against the
+machine's mirrors with its own temporary state, and the package is unpacked into the cache. The directory is renamed
+into place last, so it is complete if it exists. Uses only the standard library.
 """
 
 from __future__ import annotations
@@ -16,6 +15,8 @@ import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
+
+from tools.dev.environment import InstallError, cache_directory
 
 APT_DIRECTORY = Path("/etc/apt")
 KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
@@ -34,11 +35,11 @@ Acquire::Languages "none";
 #clear APT::Update::Post-Invoke;
 #clear APT::Update::Post-Invoke-Success;
 """
-"""Read after the machine's own configuration, so its proxies stay and its hooks, which may touch its caches, do not."""
+"""Applied on top of the system configuration: keeps its proxies and drops its hooks, which may modify its caches."""
 
 
-class PackageError(Exception):
-    """A program cannot be had; one line for people."""
+class PackageError(InstallError):
+    """A Debian package could not be downloaded or unpacked."""
 
 
 @dataclass(frozen=True)
@@ -46,30 +47,29 @@ class Package:
     """A program in a Debian package."""
 
     title: str
-    """For people, for example "Consul"."""
+    """The display name, for example "Consul"."""
     name: str
-    """Of the package."""
+    """The Debian package name."""
     version: str
     suite: str
-    """The release of Debian that has it."""
+    """The Debian release that includes it."""
     program: str
-    """Its name, in /usr/bin of the package."""
+    """The executable in the package's /usr/bin."""
     version_argument: str
-    """What makes the program tell its version."""
+    """The argument that prints the version."""
     epoch: str = ""
-    """Debian's own number before the version, for example "5:"."""
+    """The Debian version epoch, for example "5:"."""
     libraries: tuple[str, ...] = ()
-    """Further packages that the program needs and that a machine may lack, of the same release; unpacked beside it."""
+    """Shared-library packages from the same release to unpack with it."""
 
     @property
     def directory(self) -> Path:
-        """Where it is kept, unpacked."""
-        base = os.environ.get("XDG_CACHE_HOME") or os.path.join(os.path.expanduser("~"), ".cache")
-        return Path(base) / "coordinator" / f"{self.program}-{self.version}"
+        """The cache directory of the unpacked package."""
+        return cache_directory() / f"{self.program}-{self.version}"
 
     @property
     def cached(self) -> Path:
-        """Where the program is once it is in the cache."""
+        """The path of the executable in the cache."""
         return self.directory / "usr" / "bin" / self.program
 
     @property
@@ -78,8 +78,12 @@ class Package:
         return _environment(self.directory)
 
 
+CONSUL = Package("Consul", "consul", "1.8.7", "bullseye", program="consul", version_argument="version")
+"""Bullseye is the last Debian release that includes Consul."""
+
+
 def find(package: Package) -> Path | None:
-    """The program, from the PATH or from the cache; None where there is none. Starts nothing and changes nothing."""
+    """Return the executable from PATH or the cache, or None."""
     on_path = shutil.which(package.program)
     if on_path:
         return Path(on_path)
@@ -87,13 +91,13 @@ def find(package: Package) -> Path | None:
 
 
 def install(package: Package) -> Path:
-    """The program, fetched into the cache if there is none yet. Raises PackageError."""
+    """Return the executable, downloading it if needed. Raises PackageError."""
     found = find(package)
     if found is not None:
         return found
     for program in ("apt-get", "dpkg"):
         if shutil.which(program) is None:
-            raise PackageError(f"there is no {program} here; install {package.title} yourself and put it on the PATH")
+            raise PackageError(f"{program} not found; install {package.title} and add it to PATH")
     sources = machine_sources()
     if not sources:
         raise PackageError(f"no Debian mirror in the sources of {APT_DIRECTORY}; put `{package.program}` on the PATH")
@@ -102,7 +106,7 @@ def install(package: Package) -> Path:
         target.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(prefix=f".{target.name}-", dir=target.parent) as scratch:
             _fetch(package, sources, Path(scratch))
-            # Two installations at once are harmless: the second finds the name taken and leaves its copy behind.
+            # A concurrent installation may have finished first.
             if not target.exists():
                 os.rename(Path(scratch) / "package", target)
     except OSError as error:
@@ -113,24 +117,24 @@ def install(package: Package) -> Path:
 
 @dataclass(frozen=True)
 class AptSource:
-    """One mirror of the machine."""
+    """A configured apt mirror."""
 
     uri: str
     signed_by: str = ""
-    """Path of a keyring, fingerprints, or a whole key with line breaks; empty where apt's own keys decide."""
+    """Path of a keyring, fingerprints, or a whole key with line breaks; empty to use apt's keys."""
     trusted: bool = False
     suites: tuple[str, ...] = ()
     components: tuple[str, ...] = ()
 
     @property
     def may_be_debian(self) -> bool:
-        """True for a source that looks like Debian's main archive; its updates and security archives are not."""
+        """Whether this looks like Debian's main archive, as opposed to an updates or security archive."""
         special = any(re.search(r"-(security|updates|backports|proposed)|/", suite) for suite in self.suites)
         return "main" in self.components and (not special or len(self.suites) > 1)
 
 
 def parse_one_line(text: str) -> list[AptSource]:
-    """The sources of a file in the one-line format (`deb [options] uri suite components...`)."""
+    """Parse apt sources in the one-line format (`deb [options] uri suite components...`)."""
     sources = []
     for line in text.splitlines():
         match = re.match(r"\s*deb\s+(?:\[([^\]]*)\]\s*)?(\S+)\s+(\S+)([^#]*)", line)
@@ -149,7 +153,7 @@ def parse_one_line(text: str) -> list[AptSource]:
 
 
 def parse_deb822(text: str) -> list[AptSource]:
-    """The sources of a file in the deb822 format (stanzas of `Field: value`)."""
+    """Parse apt sources in the deb822 format (stanzas of `Field: value`)."""
     sources = []
     for stanza in re.split(r"\n[ \t]*\n", text):
         fields: dict[str, str] = {}
@@ -179,22 +183,22 @@ def parse_deb822(text: str) -> list[AptSource]:
 
 
 def machine_sources(directory: Path = APT_DIRECTORY) -> list[AptSource]:
-    """The machine's mirrors that may be Debian's main archive, the likeliest first, each once."""
+    """List the distinct mirrors that may be Debian's main archive, most likely first."""
     found: list[AptSource] = []
     for path in [directory / "sources.list", *sorted((directory / "sources.list.d").glob("*"))]:
         if path.suffix in (".list", ".sources") and path.is_file():
             text = path.read_text(encoding="utf-8", errors="replace")
             found += parse_deb822(text) if path.suffix == ".sources" else parse_one_line(text)
-    once: dict[str, AptSource] = {}
+    unique: dict[str, AptSource] = {}
     for source in found:
         if source.may_be_debian:
-            once.setdefault(source.uri.rstrip("/"), source)
-    return sorted(once.values(), key=lambda source: not source.uri.rstrip("/").endswith("/debian"))
+            unique.setdefault(source.uri.rstrip("/"), source)
+    return sorted(unique.values(), key=lambda source: not source.uri.rstrip("/").endswith("/debian"))
 
 
 def _fetch(package: Package, sources: list[AptSource], scratch: Path) -> None:
-    """Leaves the unpacked package in `scratch/package`, from the first source that has it."""
-    failure = PackageError("nothing was tried")
+    """Unpack the package into `scratch/package`, from the first mirror that has it."""
+    failure = PackageError("no mirror is configured")
     for source in sources:
         try:
             _download(package, source, scratch)
@@ -203,29 +207,29 @@ def _fetch(package: Package, sources: list[AptSource], scratch: Path) -> None:
             failure = error
     else:
         wanted = f"{package.title} {package.version} ({package.suite})"
-        raise PackageError(f"no mirror of this machine gave {wanted}: {failure}")
+        raise PackageError(f"cannot download {wanted} from any configured mirror: {failure}")
     for archive in sorted(scratch.glob("*.deb")):
         _run(["dpkg", "-x", str(archive), str(scratch / "package")], scratch)
     binary = scratch / "package" / "usr" / "bin" / package.program
-    said = _run([str(binary), package.version_argument], scratch, _environment(scratch / "package"))
-    if package.version not in said:
-        raise PackageError(f"expected {package.title} {package.version}, the package holds {said.splitlines()[:1]}")
+    output = _run([str(binary), package.version_argument], scratch, _environment(scratch / "package"))
+    if package.version not in output:
+        raise PackageError(f"expected {package.title} {package.version}, found {output.splitlines()[:1]}")
 
 
 def _environment(unpacked: Path) -> dict[str, str]:
-    """What lets programs find the libraries that were unpacked beside them."""
+    """Return the variables that make the unpacked shared libraries loadable."""
     found = sorted({str(path.parent) for path in unpacked.glob("usr/lib/**/*.so*")})
     return {"LD_LIBRARY_PATH": ":".join(found)} if found else {}
 
 
 def _download(package: Package, source: AptSource, scratch: Path) -> None:
-    """Leaves the package's archive in `scratch`."""
+    """Download the package's archives into `scratch`."""
     for name in ("state/lists/partial", "cache/archives/partial"):
         (scratch / name).mkdir(parents=True, exist_ok=True)
     (scratch / "state" / "status").touch()
     signed_by = source.signed_by or (str(KEYRING) if KEYRING.is_file() else "")
     if "-----BEGIN" in signed_by:
-        # A key written into the stanza: an empty line stands there as a single dot.
+        # In an inline key, a single dot represents an empty line.
         key = scratch / "key.asc"
         key.write_text("\n".join("" if line == "." else line for line in signed_by.splitlines()) + "\n")
         signed_by = str(key)
@@ -240,7 +244,7 @@ def _download(package: Package, source: AptSource, scratch: Path) -> None:
 
 
 def _run(arguments: list[str], directory: Path, environment: Mapping[str, str] | None = None) -> str:
-    """What the program said. Raises PackageError with the line that tells the fault."""
+    """Run a command and return its output. Raises PackageError with its first error line."""
     name = " ".join([Path(arguments[0]).name, arguments[-1]]) if arguments[0] == "apt-get" else Path(arguments[0]).name
     try:
         done = subprocess.run(
@@ -255,9 +259,9 @@ def _run(arguments: list[str], directory: Path, environment: Mapping[str, str] |
             check=False,
         )
     except subprocess.TimeoutExpired:
-        raise PackageError(f"{name} did not end within {COMMAND_TIMEOUT_S:.0f} s") from None
+        raise PackageError(f"{name} timed out after {COMMAND_TIMEOUT_S:.0f} s") from None
     if done.returncode != 0:
         lines = [line.strip() for line in done.stdout.splitlines() if line.strip()]
-        told = [line for line in lines if line.startswith(("E:", "Err:", "W:"))] or lines or ["no output"]
-        raise PackageError(f"{name} failed: {told[0]}")
+        errors = [line for line in lines if line.startswith(("E:", "Err:", "W:"))] or lines or ["no output"]
+        raise PackageError(f"{name} failed: {errors[0]}")
     return done.stdout

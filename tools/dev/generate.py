@@ -12,15 +12,15 @@ from tools.dev.reference_config import update_reference
 
 ROOT = Path(__file__).resolve().parents[2]
 GENERATED = Path("coordinator/api/v1")
-"""Where generated files land: the path of the protobuf package, so that imports need no patching."""
+"""The output directory matches the protobuf package, so generated imports need no patching."""
 
 
 def generate(root: Path, output: Path) -> None:
-    """Writes the code of every file in `root`/proto below `output`. Raises CalledProcessError."""
+    """Compile every file in `root`/proto into `output`. Raises CalledProcessError."""
     protos = sorted((root / "proto").rglob("*.proto"))
     if not protos:
         raise FileNotFoundError(f"no .proto file below {root / 'proto'}")
-    # protoc finds the plugins of mypy-protobuf beside the Python that runs this.
+    # The mypy-protobuf plugins are installed next to this interpreter.
     folder, suffix = Path(sys.executable).parent, ".exe" if sys.platform == "win32" else ""
     plugins = [f"--plugin=protoc-gen-{name}={folder / f'protoc-gen-{name}{suffix}'}" for name in ("mypy", "mypy_grpc")]
     kinds = [f"--python_out={output}", f"--grpc_python_out={output}"]
@@ -31,27 +31,27 @@ def generate(root: Path, output: Path) -> None:
     )
     for proto in protos:
         if not any(line.startswith("service ") for line in proto.read_text().splitlines()):
-            # Nothing to call in it: what the plugins write for it is an empty shell.
+            # Without a service, the gRPC modules are empty.
             for ending in ("_pb2_grpc.py", "_pb2_grpc.pyi"):
                 relative = proto.relative_to(root / "proto")
                 (output / relative.with_name(relative.stem + ending)).unlink(missing_ok=True)
 
 
 def read_generated(root: Path) -> dict[str, bytes]:
-    """Contents of the generated files below `root`, by name."""
+    """Return the contents of the generated files under `root`, by name."""
     return {path.name: path.read_bytes() for path in (root / GENERATED).glob("*_pb2*.py*") if path.is_file()}
 
 
 def differences(committed: dict[str, bytes], fresh: dict[str, bytes]) -> list[str]:
-    """One line per file that is not as it would be made."""
-    lines = [f"{name}: missing; proto/ asks for it" for name in sorted(fresh.keys() - committed.keys())]
-    lines += [f"{name}: nothing in proto/ makes it any more" for name in sorted(committed.keys() - fresh.keys())]
+    """Describe each file that is missing, obsolete or out of date."""
+    lines = [f"{name}: missing" for name in sorted(fresh.keys() - committed.keys())]
+    lines += [f"{name}: no longer generated" for name in sorted(committed.keys() - fresh.keys())]
     lines += [f"{name}: differs" for name in sorted(fresh.keys() & committed.keys()) if fresh[name] != committed[name]]
     return lines
 
 
 def main(arguments: list[str]) -> int:
-    """Entry of `tools/generate`: 0 when all is as it should be, 1 when the check found a difference."""
+    """Run `tools/generate` and return the exit status."""
     parser = argparse.ArgumentParser(prog="tools/generate", description=__doc__)
     parser.add_argument("--check", action="store_true", help="write nothing; exit 1 and name the files that differ")
     options = parser.parse_args(arguments)

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 import threading
+import tomllib
 from pathlib import Path
 
 import pytest
 
-from tools.dev import bootstrap
-from tools.dev.lock import lock_text
+from tools.dev import environment as environments
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -41,39 +42,38 @@ def test_environment_is_used_again(checkout: Path, tmp_path: Path) -> None:
         made.append(environment)
         bare_environment(root, environment, develop)
 
-    first = bootstrap.ensure_environment(checkout, tmp_path / "cache", make=make)
-    second = bootstrap.ensure_environment(checkout, tmp_path / "cache", make=make)
+    first = environments.ensure_environment(checkout, tmp_path / "cache", make=make)
+    second = environments.ensure_environment(checkout, tmp_path / "cache", make=make)
     assert first == second
     assert made == [first]
-    done = subprocess.run([bootstrap.python_of(first), "-c", "print(6 * 7)"], stdout=subprocess.PIPE, check=True)
+    done = subprocess.run([environments.python_of(first), "-c", "print(6 * 7)"], stdout=subprocess.PIPE, check=True)
     assert done.stdout.strip() == b"42"
 
 
 @pytest.mark.parametrize("name", ["pyproject.toml", "requirements.lock", "coordinator/main.py"])
 def test_each_input_changes_the_name(checkout: Path, name: str) -> None:
     """Shows that a change of the sources or of the lock asks for another environment."""
-    before = bootstrap.environment_name(checkout, develop=False)
+    before = environments.environment_name(checkout, develop=False)
     (checkout / name).write_text("# changed\n")
-    assert bootstrap.environment_name(checkout, develop=False) != before
+    assert environments.environment_name(checkout, develop=False) != before
 
 
 def test_compiled_files_do_not_change_the_name(checkout: Path) -> None:
     """Shows that what Python leaves beside the sources does not ask for another environment."""
-    before = bootstrap.environment_name(checkout, develop=False)
+    before = environments.environment_name(checkout, develop=False)
     (checkout / "coordinator" / "__pycache__" / "main.pyc").write_bytes(b"other")
-    assert bootstrap.environment_name(checkout, develop=False) == before
+    assert environments.environment_name(checkout, develop=False) == before
 
 
 def test_development_environment_ignores_sources(checkout: Path) -> None:
     """Shows that an edit of the sources keeps the environment of development, which uses them in place."""
-    before = bootstrap.environment_name(checkout, develop=True)
+    before = environments.environment_name(checkout, develop=True)
     (checkout / "coordinator" / "main.py").write_text("VALUE = 2\n")
-    assert bootstrap.environment_name(checkout, develop=True) == before
+    assert environments.environment_name(checkout, develop=True) == before
 
 
 def test_half_made_environment_is_made_again(checkout: Path, tmp_path: Path) -> None:
     """Shows that an environment whose making was cut off is noticed, removed and made again."""
-    said: list[str] = []
 
     def cut_off(root: Path, environment: Path, develop: bool) -> None:
         environment.mkdir()
@@ -81,11 +81,10 @@ def test_half_made_environment_is_made_again(checkout: Path, tmp_path: Path) -> 
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        bootstrap.ensure_environment(checkout, tmp_path / "cache", make=cut_off)
-    made = bootstrap.ensure_environment(checkout, tmp_path / "cache", say=said.append, make=bare_environment)
+        environments.ensure_environment(checkout, tmp_path / "cache", make=cut_off)
+    made = environments.ensure_environment(checkout, tmp_path / "cache", make=bare_environment)
     assert not (made / "left over").exists()
-    assert bootstrap.python_of(made).exists()
-    assert "half made" in said[0]
+    assert environments.python_of(made).exists()
 
 
 def test_two_starts_make_one_environment(checkout: Path, tmp_path: Path) -> None:
@@ -97,7 +96,7 @@ def test_two_starts_make_one_environment(checkout: Path, tmp_path: Path) -> None
         environment.mkdir()
 
     def start() -> None:
-        bootstrap.ensure_environment(checkout, tmp_path / "cache", make=make)
+        environments.ensure_environment(checkout, tmp_path / "cache", make=make)
 
     threads = [threading.Thread(target=start) for _ in range(4)]
     for thread in threads:
@@ -112,10 +111,10 @@ def test_unused_environments_are_removed(checkout: Path, tmp_path: Path) -> None
     cache = tmp_path / "cache"
     for name, age_s in (("old", 40 * 86_400), ("recent", 60)):
         (cache / name).mkdir(parents=True)
-        stamp = cache / name / bootstrap.STAMP_NAME
+        stamp = cache / name / environments.STAMP_NAME
         stamp.touch()
         os.utime(stamp, (stamp.stat().st_mtime - age_s,) * 2)
-    bootstrap.ensure_environment(checkout, cache, make=bare_environment)
+    environments.ensure_environment(checkout, cache, make=bare_environment)
     assert not (cache / "old").exists()
     assert (cache / "recent").exists()
 
@@ -126,35 +125,37 @@ def test_an_environment_in_use_is_never_removed(
 ) -> None:
     """Shows that an environment stays while a process runs from it, however long ago a tool used it."""
     if not has_proc:
-        monkeypatch.setattr(bootstrap, "PROCESSES", tmp_path / "nosuch")
+        monkeypatch.setattr(environments, "PROCESSES", tmp_path / "nosuch")
     cache = tmp_path / "cache"
     old = cache / "old"
     bare_environment(checkout, old, develop=False)
-    (old / bootstrap.STAMP_NAME).touch()
-    os.utime(old / bootstrap.STAMP_NAME, (0, 0))
-    command = [str(bootstrap.python_of(old)), "-c", "print(flush=True); input()"]
+    (old / environments.STAMP_NAME).touch()
+    os.utime(old / environments.STAMP_NAME, (0, 0))
+    command = [str(environments.python_of(old)), "-c", "print(flush=True); input()"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
         assert worker.stdout is not None
         worker.stdout.readline()
-        bootstrap.remove_unused(cache, keep=cache / "new")
+        environments.remove_unused(cache)
         assert old.exists()
         worker.communicate(b"\n")
-    bootstrap.remove_unused(cache, keep=cache / "new")
+    environments.remove_unused(cache)
     assert not old.exists()
 
 
 def test_failed_installation_is_one_clear_line(tmp_path: Path) -> None:
     """Shows that a program that fails is reported with the last error that it printed."""
     script = "import sys; print('working'); print('ERROR: no such package: nosuch'); sys.exit(3)"
-    with pytest.raises(bootstrap.BootstrapError, match=r"^installing failed \(exit status 3\): ERROR: no such package"):
-        bootstrap.checked([sys.executable, "-c", script], "installing")
+    with pytest.raises(
+        environments.InstallError, match=r"^installing failed \(exit status 3\): ERROR: no such package"
+    ):
+        environments.run([sys.executable, "-c", script], "installing")
 
 
 def test_unwritable_cache_is_one_clear_line(checkout: Path, tmp_path: Path) -> None:
     """Shows what a cache directory that cannot be made is answered with."""
     (tmp_path / "file").write_text("")
-    with pytest.raises(bootstrap.BootstrapError, match="set XDG_CACHE_HOME"):
-        bootstrap.ensure_environment(checkout, tmp_path / "file" / "cache", make=bare_environment)
+    with pytest.raises(environments.InstallError, match="set XDG_CACHE_HOME"):
+        environments.ensure_environment(checkout, tmp_path / "file" / "cache", make=bare_environment)
 
 
 def test_missing_python_is_one_clear_line(tmp_path: Path) -> None:
@@ -179,19 +180,39 @@ def test_unknown_tool_is_a_usage_error() -> None:
 
 
 def test_lock_has_plain_pins_only() -> None:
-    """Shows that neither this project nor anything with a place of its own gets into the lock file."""
-    own = ["fleet-coordinator @ file:///x", "fleet-coordinator==1"]
-    frozen = ["# note", "-e /somewhere", "click==8.1.0", *own, "yarl==2"]
-    text = lock_text("".join(f"{line}\n" for line in frozen))
-    pins = [line for line in text.splitlines() if not line.startswith("#")]
-    assert pins == ["click==8.1.0", "yarl==2"]
+    """The lock names no index, URL or path, so it works with any mirror."""
+    for line in (ROOT / "requirements.lock").read_text().splitlines():
+        assert re.fullmatch(r"#.*|[\w.-]+==[\w.]+( ; .*)?", line)
+        assert "://" not in line
+
+
+def test_uv_uses_the_settings_of_pip(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Settings keep pip's precedence, and an explicit uv variable overrides them."""
+    monkeypatch.setattr(os, "environ", {"UV_INSECURE_HOST": "mine.example"})
+    settings = {
+        ":env:.index-url": "https://environment.example/simple",
+        ":env:.default-timeout": "180.0",
+        "download.proxy": "http://unused.example",
+        "global.index-url": "https://global.example/simple",
+        "global.extra-index-url": "\nhttps://a.example\nhttps://b.example",
+        "global.find-links": f"{tmp_path} {tmp_path}/missing https://c.example",
+        "global.trusted-host": "a.example",
+        "install.cert": "/my ca.pem",
+        "install.no-index": "true",
+    }
+    arguments, variables = environments.uv_settings("\n".join(f"{name}={value!r}" for name, value in settings.items()))
+    assert arguments == ["--no-index"]
+    assert variables == environments.uv_settings("")[1] | {
+        "UV_INDEX_URL": "https://environment.example/simple",
+        "UV_EXTRA_INDEX_URL": "https://a.example https://b.example",
+        "UV_FIND_LINKS": f"{tmp_path},https://c.example",
+        "UV_HTTP_TIMEOUT": "180",
+        "SSL_CERT_FILE": "/my ca.pem",
+    }
 
 
 def test_the_lock_pins_every_dependency() -> None:
     """Shows that requirements.lock names a version for everything that pyproject.toml asks for."""
-    import re
-    import tomllib
-
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     wanted = project["dependencies"] + project["optional-dependencies"]["dev"]
     names = {re.split(r"[<>=!;\[ ]", line, maxsplit=1)[0].lower().replace("_", "-") for line in wanted}

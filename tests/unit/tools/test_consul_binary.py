@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tools.dev.consul_binary import ConsulInstallError, find_consul, install_consul, main
-from tools.dev.debian_package import machine_sources, parse_deb822, parse_one_line
+from tools.dev.bootstrap import main
+from tools.dev.debian_package import CONSUL, PackageError, find, install, machine_sources, parse_deb822, parse_one_line
 
 DEB822 = """\
 # A comment.
@@ -83,15 +83,15 @@ def test_consul_is_found_on_the_path_and_in_the_cache(tmp_path: Path, monkeypatc
     """A Consul on the PATH comes first, then the one in the cache; otherwise there is none."""
     monkeypatch.setenv("PATH", str(tmp_path / "bin"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    assert find_consul() is None
+    assert find(CONSUL) is None
     cached = tmp_path / "cache" / "coordinator" / "consul-1.8.7" / "usr" / "bin" / "consul"
     on_path = tmp_path / "bin" / "consul"
     for program in (cached, on_path):
         program.parent.mkdir(parents=True)
         program.write_text("#!/bin/sh\n")
         os.chmod(program, 0o755)
-        assert find_consul() == program
-        assert install_consul() == program
+        assert find(CONSUL) == program
+        assert install(CONSUL) == program
 
 
 def test_without_apt_one_line_says_what_to_do(
@@ -100,9 +100,9 @@ def test_without_apt_one_line_says_what_to_do(
     """On a machine without apt the tool fails in one line, and writes nothing."""
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    with pytest.raises(ConsulInstallError):
-        install_consul()
-    assert main([]) == 1
+    with pytest.raises(PackageError):
+        install(CONSUL)
+    assert main(["install-consul"]) == 1
     said = capsys.readouterr().err
-    assert said == "tools/install-consul: there is no apt-get here; install Consul yourself and put it on the PATH\n"
+    assert said == "tools/install-consul: apt-get not found; install Consul and add it to PATH\n"
     assert not (tmp_path / "cache").exists()

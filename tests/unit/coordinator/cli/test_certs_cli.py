@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import dataclasses
 import datetime
 import json
@@ -18,12 +17,12 @@ from coordinator.cli.session import Session
 from coordinator.client.locator import CERTIFICATES_VARIABLE, CONFIG_VARIABLE
 from coordinator.config.loader import parse, render
 from coordinator.config.settings import ClusterConfig, MasterSettings, SecuritySettings
+from coordinator.dev.errors import LocalError
+from coordinator.dev.local_worker import LocalWorker
 from coordinator.model.errors import ConfigError, InvalidRequest
 from coordinator.security import credentials
 from coordinator.security.certificates import Identity, Role, create_authority, describe, issue, leaf_files
 from coordinator.security.provision import ensure, ensure_cluster, is_good
-from tools.dev.node_join import certify
-from tools.dev.node_place import NodeError, Place
 
 NOW = datetime.datetime.now(datetime.UTC)
 MASTERS = (MasterSettings("m1", "127.0.0.1:7101", "127.0.0.1:7151", "127.0.0.1:7201"),)
@@ -186,19 +185,16 @@ def test_a_tool_keeps_what_is_good(tmp_path: Path) -> None:
 
 def test_node_join_issues_or_says_what_it_needs(tmp_path: Path) -> None:
     """Shows that a worker gets its certificate where the authority's key is, and else a line with the file's name."""
-    ours = dataclasses.replace(CONFIG, security=SecuritySettings(directory=str(tmp_path / "ours")))
-    options = argparse.Namespace(certificate_directory=None)
     ensure(tmp_path / "ours", "fleet", [(Role.OPERATOR, "ann")])
-    first = Place("w4", tmp_path / "w4")
-    certify(first, ours, options)
+    first = LocalWorker("w4", tmp_path / "w4")
+    first.ensure_certificate("fleet", tmp_path / "ours")
     assert is_good(first.certificates, Identity("fleet", Role.WORKER, "w4"), NOW)
     assert not list(first.certificates.glob("operator-*"))
-    noted = json.loads(first.operator_file.read_text())
-    assert noted == {"certificate_directory": str(tmp_path / "ours")}
+    assert first.operator_certificates() == tmp_path / "ours"
     (tmp_path / "ours" / "authority.key").unlink()
-    certify(first, ours, options)
-    with pytest.raises(NodeError, match=r"worker-w5.crt is needed.*authority.key.*--id w5"):
-        certify(Place("w5", tmp_path / "w5"), ours, options)
+    first.ensure_certificate("fleet", tmp_path / "ours")
+    with pytest.raises(LocalError, match=r"worker-w5.crt.*authority.key.*--id w5"):
+        LocalWorker("w5", tmp_path / "w5").ensure_certificate("fleet", tmp_path / "ours")
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no modes")

@@ -13,12 +13,12 @@ from coordinator.cli import drain as emptying
 from coordinator.cli import main as cli_main
 from coordinator.cli.drain import LOOK_EVERY_S, SETTLE_S, Emptying
 from coordinator.cli.formatting import local_time
+from coordinator.cli.join_leave import wait_drained
 from coordinator.cli.nodes import nodes_table
 from coordinator.cli.session import Session
 from coordinator.cron.codec import job_spec_to_proto
 from coordinator.cron.model import CronJobSpec, RetryPolicy
-from tools.dev import node_leave
-from tools.dev.node_place import NodeError
+from coordinator.dev.errors import LocalError
 
 BEGAN_MS = 1_711_825_200_000
 BEGAN = local_time(BEGAN_MS)
@@ -144,12 +144,12 @@ def test_drain_says_when_the_worker_can_be_stopped(monkeypatch: pytest.MonkeyPat
         assert drain(PlayedCluster(), *options).output.endswith("; it can be stopped\n")
 
 
-def test_node_leave_stops_no_worker_that_runs_something(capsys: pytest.CaptureFixture[str]) -> None:
+def test_node_leave_stops_no_worker_that_runs_something() -> None:
     """It gives up with what is left, and how to go on; with --force it goes on, and says what it ends."""
-    with pytest.raises(NodeError, match="nightly is lost; the drain goes on, run this again, or with --force"):
-        node_leave.empty(PlayedCluster("nightly"), "w1", 0.0, False)  # type: ignore[arg-type]
-    node_leave.empty(PlayedCluster("nightly"), "w1", 0.0, True)  # type: ignore[arg-type]
-    assert "; if w1 is stopped now, nightly is lost\n" in capsys.readouterr().out
+    with pytest.raises(LocalError, match="nightly is lost; the drain continues; repeat the command, or add --force"):
+        wait_drained(PlayedCluster("nightly"), "w1", 0.0, False)  # type: ignore[arg-type]
+    summary = wait_drained(PlayedCluster("nightly"), "w1", 0.0, True)  # type: ignore[arg-type]
+    assert summary.endswith("; if w1 is stopped now, nightly is lost")
 
 
 def test_the_list_shows_that_a_worker_without_shards_is_not_empty() -> None:

@@ -1,4 +1,4 @@
-"""Which configuration tools/node-join takes; integration/test_node_join_leave.py has the whole way."""
+"""Which configuration `clusterctl nodes join` uses, and how it finds a running worker."""
 
 from __future__ import annotations
 
@@ -9,20 +9,14 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.cli.main import run
 from coordinator.config.loader import load, render, worker_settings
 from coordinator.config.settings import ClusterConfig, MasterSettings, SecuritySettings
 from coordinator.dev.daemons import running_with
-from tools.dev import node_join
-from tools.dev.node_place import NodeError, Place
+from coordinator.dev.local_worker import LocalWorker
 
-MASTER = MasterSettings("m1", "127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103")
+MASTER = MasterSettings("m1", "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3")
 CLUSTER = ClusterConfig(masters=(MASTER,), security=SecuritySettings(mode="plaintext"))
-
-
-def write(path: Path, name: str) -> None:
-    """The configuration of a cluster with this name."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(render(dataclasses.replace(CLUSTER, name=name)))
 
 
 def test_the_clusters_file_comes_before_the_workers_copy(
@@ -30,48 +24,39 @@ def test_the_clusters_file_comes_before_the_workers_copy(
 ) -> None:
     """Shows that what the command, the environment or the folder names is taken, and said, before the old copy is."""
 
-    def ask(config: ClusterConfig, *_: object) -> None:
-        raise NodeError(f"asked {config.name}")
-
-    monkeypatch.setattr(node_join, "client_of", ask)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.delenv("CLUSTER_CONFIG", raising=False)
     monkeypatch.chdir(tmp_path)
-    arguments = ["--id", "w9", "--dir", str(tmp_path / "w9")]
 
-    def asked() -> tuple[str, str]:
-        assert node_join.main(arguments) == 1
-        said = capsys.readouterr()
-        return said.out.split()[-1], said.err.split()[-1]
+    def chosen(*options: str) -> Path:
+        assert run(["--timeout", "0.1", *options, "nodes", "join", "w9", "--dir", "w9", "--dry-run"]) != 0
+        return Path(capsys.readouterr().out.split()[-1]).resolve().relative_to(tmp_path)
 
-    write(tmp_path / "state" / "coordinator" / "quickstart" / "cluster.toml", "quickstart")
-    write(tmp_path / "w9" / "cluster.toml", "copy")
-    assert asked() == (str(tmp_path / "w9" / "cluster.toml"), "copy")
-    write(tmp_path / "cluster.toml", "here")
-    assert asked() == ("cluster.toml", "here")
-    write(tmp_path / "named.toml", "named")
+    quickstart = tmp_path / "state" / "coordinator" / "quickstart"
+    quickstart.mkdir(parents=True)
+    for path in (quickstart / "cluster.toml", Path("named.toml"), Path("given.toml")):
+        path.write_text(render(CLUSTER))
+    LocalWorker("w9", tmp_path / "w9").save_config(CLUSTER)
+    assert chosen() == Path("w9/cluster.toml")
+    Path("cluster.toml").write_text(render(CLUSTER))
+    assert chosen() == Path("cluster.toml")
     monkeypatch.setenv("CLUSTER_CONFIG", "named.toml")
-    assert asked() == ("named.toml", "named")
-    write(tmp_path / "given.toml", "given")
-    arguments += ["--config", "given.toml"]
-    assert asked() == ("given.toml", "given")
+    assert chosen() == Path("named.toml")
+    assert chosen("--config", "given.toml") == Path("given.toml")
 
 
 def test_a_repeated_join_keeps_what_the_first_was_told(tmp_path: Path) -> None:
     """Shows that the worker's zone and address hold under the cluster's newer file, until it or an option differs."""
-    place = Place("w9", tmp_path)
+    local = LocalWorker("w9", tmp_path)
 
-    def joined(cluster: ClusterConfig, *more: str) -> ClusterConfig:
-        return node_join.worker_config(cluster, node_join.parser().parse_args(["--id", "w9", *more]), place)
-
-    node_join.prepare(place, joined(CLUSTER, "--zone", "b", "--grpc-address", "127.0.0.1:7999"))
+    local.save_config(local.build_config(CLUSTER, zone="b", grpc_address="127.0.0.1:7999"))
     newer = dataclasses.replace(CLUSTER, worker=dataclasses.replace(CLUSTER.worker, weight=2.0))
-    worker = worker_settings(joined(newer), "w9")
+    worker = worker_settings(local.build_config(newer), "w9")
     assert (worker.zone, worker.grpc_address, worker.weight) == ("b", "127.0.0.1:7999", 2.0)
-    assert worker_settings(joined(newer, "--zone", "c"), "w9").zone == "c"
+    assert worker_settings(local.build_config(newer, zone="c"), "w9").zone == "c"
     listed = dataclasses.replace(newer, workers=(dataclasses.replace(newer.worker, id="w9", zone="d"),))
-    assert worker_settings(joined(listed), "w9").zone == "d"
-    assert worker_settings(load(place.config), "w9").zone == "b"
+    assert worker_settings(local.build_config(listed), "w9").zone == "d"
+    assert worker_settings(load(local.config), "w9").zone == "b"
 
 
 def test_a_daemon_is_known_by_its_file_however_that_was_named(tmp_path: Path) -> None:

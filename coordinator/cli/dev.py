@@ -1,0 +1,227 @@
+"""clusterctl dev: run a complete cluster on this machine, or check one end to end."""
+
+from __future__ import annotations
+
+import contextlib
+import gzip
+import shlex
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+import click
+from rich.console import Console
+from rich.live import Live
+from rich.text import Text
+
+from coordinator.cli.events import event_text
+from coordinator.cli.nodes import nodes_table
+from coordinator.cli.session import Session, pass_session
+from coordinator.cli.status import status_text
+from coordinator.cli.table import paragraph
+from coordinator.client import LINEARIZABLE, STALE, ClusterClient
+from coordinator.client.locator import CONFIG_NAME, quickstart_config
+from coordinator.config.loader import load
+from coordinator.dev import check, quickstart
+from coordinator.dev.consul_agent import DEFAULT_PORTS, ConsulAgent
+from coordinator.dev.daemons import program
+from coordinator.dev.errors import LocalError
+from coordinator.dev.local_cluster import LocalCluster, NotSoInTime
+from coordinator.model.errors import CoordinatorError
+
+REFRESH_S = 1.0
+EVENTS_SHOWN = 8
+KEYS_MIN = 1_000
+"""With fewer keys, sampling error alone could fail the balance check."""
+EXAMPLES = ("status", "shards locate alice bob", "cron list", "nodes drain w1 --dry-run", "events --follow")
+
+
+@click.command()
+@click.option("--workers", type=click.IntRange(1, 50), help="Number of workers (default: 3, or as many as before).")
+@click.option("--consul", is_flag=True, help="Also start Consul, from PATH, and use it for discovery.")
+@click.option(
+    "--dir",
+    "directory",
+    type=click.Path(path_type=Path),
+    help="Directory for configuration, data and logs (default: ~/.local/state/coordinator/quickstart).",
+)
+@click.option("--check", "is_check", is_flag=True, help="Test a temporary cluster on free ports, then exit 0 or 1.")
+@click.option(
+    "--keys",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="With --check: user ids to locate, one per line, optionally gzipped (default: generated ids).",
+)
+@pass_session
+def dev(
+    session: Session, workers: int | None, consul: bool, directory: Path | None, is_check: bool, keys: Path | None
+) -> int:
+    """Run a cluster on this machine until Ctrl-C.
+
+    The next start in the same directory resumes with the same data. Masters listen on ports 7101-7103 (gRPC),
+    7151-7153 (Raft) and 7201-7203 (HTTP); workers on 7301 and up (gRPC) and 7401 and up (HTTP).
+
+    \b
+    Examples:
+      clusterctl dev --workers 5
+      clusterctl dev --check
+    """
+    if session.config_path or session.addresses:
+        raise click.UsageError("dev creates its own cluster; use --dir instead of --config or --address")
+    if is_check and (consul or workers):
+        raise click.UsageError("--check cannot be combined with --consul or --workers")
+    if keys and not is_check:
+        raise click.UsageError("--keys requires --check")
+    directory = directory.expanduser().absolute() if directory else None
+    for number in _stop_signals():
+        signal.signal(number, signal.default_int_handler)
+    try:
+        if is_check:
+            return 0 if _run_check(directory, _read_keys(keys)) else 1
+        _run_cluster(directory or quickstart_config().parent, workers, consul)
+    except NotSoInTime as error:
+        raise LocalError(str(error)) from None
+    except OSError as error:
+        raise LocalError(f"{error}; choose another directory with --dir" if error.filename else str(error)) from None
+    return 0
+
+
+def _stop_signals() -> list[int]:
+    """Return the signals that stop the cluster. SIGHUP stays ignored under nohup."""
+    if sys.platform != "win32" and signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
+        return [signal.SIGINT, signal.SIGTERM, signal.SIGHUP]
+    return [signal.SIGINT, signal.SIGTERM]
+
+
+def _stop(cluster: LocalCluster) -> None:
+    # An interrupted shutdown would leave daemons behind that hold the ports.
+    for number in _stop_signals():
+        signal.signal(number, signal.SIG_IGN)
+    if killed := cluster.stop():
+        raise LocalError(f"killed {', '.join(killed)} after the stop timed out; see {cluster.directory / 'logs'}")
+
+
+def _run_cluster(directory: Path, workers: int | None, use_consul: bool) -> None:
+    saved = quickstart.load_directory(directory)
+    count = workers or (len(saved.workers) if saved else 3)
+    worker_ids = [f"w{number}" for number in range(1, count + 1)]
+    consul = ConsulAgent(directory / "consul", ports=DEFAULT_PORTS) if use_consul else None
+    config = quickstart.with_workers(saved or quickstart.default_config(), count)
+    config = quickstart.with_discovery(config, consul.address if consul else None)
+    quickstart.check_not_in_use(directory, config, worker_ids)
+    if config != saved:
+        quickstart.save_directory(directory, config)
+    click.echo(
+        f"{'resuming' if saved else 'starting'} {len(config.masters)} masters and {count} workers in {directory}"
+    )
+    config = load(directory / CONFIG_NAME)  # With environment overrides, as the daemons see it.
+    with consul or contextlib.nullcontext(), LocalCluster(directory, existing=config) as cluster:
+        try:
+            cluster.start([*cluster.master_ids, *worker_ids])
+            client = cluster.client(timeout_s=2.0)  # Short, so that the view reports an outage instead of freezing.
+            quickstart.wait_serving(cluster, client, worker_ids)
+            click.echo(_summary(cluster, worker_ids, consul))
+            (_show_live if sys.stdout.isatty() else _show_events)(cluster, client)
+        except KeyboardInterrupt:
+            click.echo("\nstopping")
+        finally:
+            _stop(cluster)
+    click.echo(f"stopped; the data remains in {directory}")
+
+
+def _summary(cluster: LocalCluster, worker_ids: Sequence[str], consul: ConsulAgent | None) -> str:
+    row = "  {0} {1.id:<4} gRPC {1.grpc_address}   health and metrics http://{1.http_address}/health, /metrics"
+    command = shlex.join([str(program("clusterctl")), "--config", str(cluster.config_path)])
+    return "\n".join(
+        [
+            f"\nThe cluster is running; {cluster.wait_leader()} is the leader.",
+            *(row.format("master", master) for master in cluster.config.masters),
+            *(row.format("worker", worker) for worker in cluster.config.workers if worker.id in worker_ids),
+            *([f"  Consul      {consul.ui_url}"] if consul else []),
+            f"  files       {cluster.directory} (cluster.toml, certificates, data, logs)",
+            "\nTry next, in another terminal:",
+            *(f"  {command} {example}" for example in EXAMPLES),
+            "\nCtrl-C stops everything.\n",
+        ]
+    )
+
+
+def _show_live(cluster: LocalCluster, client: ClusterClient) -> None:
+    """Redraw the status, workers and latest events until interrupted."""
+    with Live(console=Console(width=100), auto_refresh=False) as live:
+        while True:
+            lines = [f"warning: {line}" for line in cluster.exited()]
+            for consistency in (LINEARIZABLE, STALE):
+                try:
+                    lines += [
+                        status_text(client.status(consistency=consistency)) + "\n",
+                        nodes_table(client.nodes.list(consistency=consistency).nodes) + "\n",
+                        *map(event_text, client.events(latest=EVENTS_SHOWN)),
+                    ]
+                    break
+                except CoordinatorError as error:
+                    lines.append(f"error: {error}" if consistency == STALE else f"warning: {error}; data may be stale")
+            live.update(Text("\n".join(lines)), refresh=True)
+            time.sleep(REFRESH_S)
+
+
+def _show_events(cluster: LocalCluster, client: ClusterClient) -> None:
+    """Print new events and daemon exits until interrupted."""
+    reported: set[str] = set()
+    last = 0
+    while True:
+        for line in sorted(set(cluster.exited()) - reported):
+            reported.add(line)
+            click.echo(f"warning: {line}")
+        try:
+            events = client.events(from_sequence=last + 1) if last else client.events(latest=EVENTS_SHOWN)
+            for event in events:
+                if event.sequence > last:
+                    last = event.sequence
+                    click.echo(event_text(event))
+        except CoordinatorError as error:
+            click.echo(f"warning: {error}")
+        time.sleep(REFRESH_S)
+
+
+def _read_keys(path: Path | None) -> list[str]:
+    if path is None:
+        return [f"user-{number}" for number in range(100_000)]
+    try:
+        content = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
+        keys = list(dict.fromkeys(filter(None, content.decode().splitlines())))
+    except (OSError, EOFError, UnicodeError) as error:
+        raise LocalError(f"cannot read keys from {path}: {error}") from None
+    if len(keys) < KEYS_MIN:
+        raise LocalError(f"{path} has {len(keys)} distinct keys; the check needs at least {KEYS_MIN}")
+    return keys
+
+
+def _run_check(directory: Path | None, keys: Sequence[str]) -> bool:
+    """Run the steps up to the first failure, print their results, and return whether all passed."""
+    if directory and directory.exists() and any(directory.iterdir()):
+        raise LocalError(f"{directory} is not empty; --check needs a new directory")
+    started_s, passed = time.monotonic(), 0
+    with (
+        tempfile.TemporaryDirectory(prefix="coordinator-check-") as scratch,
+        LocalCluster(directory or Path(scratch), change=check.configure) as cluster,
+    ):
+        run = check.Check(cluster, keys)
+        for title, step in check.STEPS.items():
+            step_started_s = time.monotonic()
+            try:
+                result, details = "passed", step(run).splitlines()
+            except (LocalError, NotSoInTime, CoordinatorError) as error:
+                result, details = "FAILED", [str(error), *cluster.exited()]
+                details.append(f"see {directory / 'logs'}" if directory else "run with --dir DIR to keep the logs")
+            click.echo(f"{result}  {title:<84} {time.monotonic() - step_started_s:5.1f} s")
+            click.echo("\n".join(paragraph(line, " " * 8) for line in details))
+            if result == "FAILED":
+                break
+            passed += 1
+        _stop(cluster)
+    click.echo("\n" + paragraph(f"settings changed for the check: {check.changed_settings(cluster.config)}"))
+    click.echo(f"{passed} of {len(check.STEPS)} steps passed in {time.monotonic() - started_s:.0f} s")
+    return passed == len(check.STEPS)

@@ -1,0 +1,260 @@
+"""clusterctl nodes join and leave: add or remove a worker that runs on this machine.
+
+Both commands are idempotent. Each step first checks whether it is done, so an interrupted command can be repeated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import click
+import psutil
+
+from coordinator.api.v1 import cluster_pb2, types_pb2
+from coordinator.cli.completion import NODE
+from coordinator.cli.drain import Emptying
+from coordinator.cli.formatting import duration, percent
+from coordinator.cli.progress import Progress, wait_until
+from coordinator.cli.session import Command, Session, pass_session
+from coordinator.client import ClusterClient
+from coordinator.client.locator import quickstart_config, state_directory
+from coordinator.config.loader import load, worker_settings
+from coordinator.config.settings import ClusterConfig, WorkerSettings
+from coordinator.dev.consul_agent import consul_get
+from coordinator.dev.daemons import last_line
+from coordinator.dev.errors import LocalError
+from coordinator.dev.local_worker import LocalWorker, is_alive, stop_process
+from coordinator.model.errors import IndefiniteError
+from coordinator.security.credentials import PLAINTEXT
+
+IN_SERVICE = (types_pb2.NODE_STATE_ACTIVE, types_pb2.NODE_STATE_DRAINING)
+DEREGISTER_TIMEOUT_S = 60.0
+"""Time for the masters and Consul to notice a stopped worker: several session leases."""
+
+directory_option = click.option(
+    "--dir",
+    "directory",
+    type=click.Path(file_okay=False, path_type=Path),
+    help="The worker's directory (default: ~/.local/state/coordinator/workers/NODE).",
+)
+dry_run_option = click.option("--dry-run", is_flag=True, help="Show what would happen without changing anything.")
+
+
+@click.command(cls=Command)
+@click.argument("node")
+@directory_option
+@click.option("--zone", help="Failure domain; the replicas of a shard prefer different zones.")
+@click.option("--weight", type=float, help="Share of the load relative to other workers.")
+@click.option("--grpc-address", metavar="HOST:PORT", help="Address for masters, workers and clients.")
+@click.option("--http-address", metavar="HOST:PORT", help="Address for /health and /metrics.")
+@click.option("--wait-timeout", type=float, default=600.0, show_default=True, help="Seconds to wait for rebalancing.")
+@dry_run_option
+@pass_session
+def join(
+    session: Session, /, node: str, directory: Path | None, wait_timeout: float, dry_run: bool, **options: Any
+) -> None:
+    """Start a worker on this machine, and wait until it has its share.
+
+    Writes the worker's configuration, issues its certificate and starts it in the background. Safe to repeat.
+
+    \b
+    Example:
+      clusterctl --config cluster.toml nodes join w4 --grpc-address 10.0.0.14:7301
+    """
+    worker = _local_worker(node, directory)
+    if worker.config.exists() and worker.joined_id() is None:
+        raise LocalError(f"joining would overwrite {worker.config}; choose another --dir")
+    # The cluster's file may have changed since the last join, so it takes precedence over the worker's copy.
+    is_implicit = not session.config_path and session.found_config() == quickstart_config()
+    cluster, source = _connect(session, worker, prefer_saved=is_implicit)
+    config = worker.build_config(cluster, **options)
+    view, process = _find_node(session.client(), node), worker.process(source)
+    if process is not None:
+        session.say(f"{node} is already running (process {process.pid})")
+    elif view is not None and view.connected:
+        raise LocalError(f"{node} is already running at {view.node.grpc_address}; choose another id")
+    elif dry_run:
+        session.say(f"would write {worker.config}\n{_describe_join(session.client(), worker_settings(config, node))}")
+    else:
+        try:
+            if cluster.security.mode != PLAINTEXT:
+                certificates = session.found_certificates() or Path(cluster.security.directory)
+                worker.ensure_certificate(cluster.name, certificates)
+            worker.save_config(config)
+            process = worker.start()
+        except OSError as error:
+            raise LocalError(f"cannot set up {node}: {error}; choose another --dir") from None
+        session.say(f"started {node}; its log is {worker.log}")
+    if dry_run or process is None:
+        session.say("dry run: nothing was changed")
+    else:
+        _wait_for_share(session, worker, process, wait_timeout)
+
+
+@click.command(cls=Command)
+@click.argument("node", type=NODE)
+@directory_option
+@click.option("--wait-timeout", type=float, default=3600.0, show_default=True, help="Seconds to wait for the drain.")
+@click.option("--force", is_flag=True, help="Terminate running cron jobs instead of waiting for them.")
+@dry_run_option
+@pass_session
+def leave(session: Session, node: str, directory: Path | None, wait_timeout: float, force: bool, dry_run: bool) -> None:
+    """Drain and stop a worker on this machine.
+
+    Waits for its cron runs, and then until the masters and Consul have deregistered it. Refuses if a shard would fall
+    below its replica count. Uses the configuration saved by `nodes join` unless --config is given. Safe to repeat.
+
+    \b
+    Example:
+      clusterctl nodes leave w4
+    """
+    worker = _local_worker(node, directory)
+    cluster, source = _connect(session, worker, prefer_saved=not session.config_path)
+    client = session.client()
+    view, process = _find_node(client, node), worker.process(source)
+    # An unknown id has left only if it once joined from here and is stopped. Anything else is a typo, a master or a
+    # worker of another cluster, and must not be stopped.
+    if view is None and (process is not None or worker.joined_id() is None):
+        raise LocalError(f"cluster {cluster.name!r} has no worker {node!r}; see `clusterctl nodes list`")
+    if view is None or view.node.state == types_pb2.NODE_STATE_LEFT:
+        session.say(f"{node} has already left")
+    else:
+        plan = client.nodes.drain(node, dry_run=True)
+        if not plan.safe and not view.node.drain_requested:
+            raise LocalError(f"{node} cannot leave now: {'; '.join(plan.problems)}")
+        if view.connected and process is None:
+            raise LocalError(
+                f"{node} is running at {view.node.grpc_address}, but its process was not found here; "
+                "run this on its machine, or give its directory with --dir"
+            )
+        session.say(
+            f"{node} has {view.replicas} shards, {view.jobs} jobs and {view.metrics.running_launches} running "
+            f"launches; draining it takes {len(plan.moves)} moves"
+        )
+        if not dry_run:
+            client.nodes.drain(node)
+            session.say(wait_drained(client, node, wait_timeout, force))
+    if dry_run:
+        session.say((f"would stop process {process.pid}\n" if process else "") + "dry run: nothing was changed")
+        return
+    if process is not None:
+        session.say(f"{'stopped' if stop_process(process) else 'killed'} process {process.pid}")
+    _wait_deregistered(session, cluster, node)
+
+
+def _local_worker(node: str, directory: Path | None) -> LocalWorker:
+    worker = LocalWorker(node, (directory or state_directory() / "workers" / node).expanduser().absolute())
+    try:
+        owner = worker.joined_id()
+    except OSError as error:
+        raise LocalError(f"cannot read {worker.config}: {error.strerror}") from None
+    if owner not in (None, node):
+        raise LocalError(f"{worker.directory} belongs to worker {owner!r}, not {node!r}; check the id and --dir")
+    return worker
+
+
+def _connect(session: Session, worker: LocalWorker, *, prefer_saved: bool) -> tuple[ClusterConfig, Path]:
+    """Point the session at the worker's cluster, verify its name, and return its configuration and that file's path.
+
+    With `prefer_saved`, the worker's own copy is used if it exists.
+    """
+    source = worker.config if prefer_saved and worker.config.is_file() else session.found_config()
+    if source is None:
+        raise LocalError("no cluster configuration found; pass its cluster.toml with --config")
+    session.say(f"using the configuration in {source}")
+    config, session.config_path = load(source), source
+    if worker.joined_id() and (joined := load(worker.config).name) != config.name:
+        raise LocalError(f"{worker.directory} belongs to cluster {joined!r}, not {config.name!r}; check --config")
+    if Path(config.security.directory).resolve() == worker.certificates.resolve():
+        session.certificate_directory = session.found_certificates() or worker.operator_certificates()
+    if config.discovery.backend == "consul":
+        consul_get(config.discovery.consul, "/v1/status/leader")
+    if (actual := session.client().status().cluster_name) != config.name:
+        raise LocalError(f"the masters belong to cluster {actual!r}, not {config.name!r}; check --config")
+    return config, source
+
+
+def _find_node(client: ClusterClient, node: str) -> cluster_pb2.NodeView | None:
+    return next((view for view in client.nodes.list().nodes if view.node.id == node), None)
+
+
+def _describe_join(client: ClusterClient, worker: WorkerSettings) -> str:
+    others = [view.node for view in client.nodes.list().nodes if view.node.id != worker.id]
+    total = worker.weight + sum(node.weight for node in others if node.state in IN_SERVICE and not node.drain_requested)
+    return (
+        f"would start {worker.id} (zone {worker.zone or '-'}, weight {worker.weight:g}, gRPC {worker.grpc_address}) "
+        f"with about {percent(worker.weight / total)} of the load"
+    )
+
+
+def _wait(pending: Callable[[], str | None], timeout_s: float, on_timeout: Callable[[], str] | None = None) -> str:
+    """Show what is pending until that is None, and return the formatted elapsed time. Raises LocalError on timeout."""
+
+    def poll() -> str | None:
+        try:
+            return pending()
+        except IndefiniteError as error:
+            return f"no response yet: {error}"
+
+    with Progress() as progress:
+        if not wait_until(poll, timeout_s, progress):
+            detail = on_timeout() if on_timeout else f"{poll()}; repeat the command to keep waiting"
+            raise LocalError(f"timed out after {duration(timeout_s)}: {detail}")
+        return duration(progress.elapsed_s)
+
+
+def _wait_for_share(session: Session, worker: LocalWorker, process: psutil.Process, timeout_s: float) -> None:
+    client, node = session.client(), worker.id
+
+    def pending() -> str | None:
+        if not is_alive(process):
+            raise LocalError(f"{node} exited: {last_line(worker.log) or 'no output'} ({worker.log})")
+        view = _find_node(client, node)
+        if view is None or view.node.state not in IN_SERVICE or not view.connected:
+            return f"waiting for {node} to register"
+        if view.node.drain_requested:
+            client.nodes.undrain(node)  # A join supersedes an unfinished leave.
+            return f"cancelled the drain of {node}"
+        plan = client.shards.plan_rebalance()
+        moving = sum(move.target == node for move in client.moves.list().moves)
+        planned = 0 if plan.paused else sum(move.target == node for move in plan.moves)
+        return f"{node} has {view.replicas} shards, {moving} moving, {planned} planned" if moving or planned else None
+
+    elapsed = _wait(pending, timeout_s)
+    [view] = client.nodes.list(node_id=node).nodes
+    load = f"{view.replicas} shards, {view.primaries} as primary ({percent(view.key_share)} of the keys)"
+    session.show(view, lambda: f"{node} joined in {elapsed}: {load}, {view.jobs} jobs")
+    if client.shards.plan_rebalance().paused:
+        session.say("rebalancing is paused; run `clusterctl rebalance --resume` to move shards to it")
+
+
+def wait_drained(client: ClusterClient, node: str, timeout_s: float, force: bool) -> str:
+    """Wait until a worker has no shards, no jobs and (unless forced) no runs. Return a summary."""
+    drain = Emptying(client, node, force)
+    advice = "the drain continues; repeat the command, or add --force to terminate the runs"
+    summary = f"{node} drained in {_wait(drain.left, timeout_s, lambda: f'{drain.left_behind()}; {advice}')}"
+    return f"{summary}; {remaining}" if force and (remaining := drain.left_behind()) else summary
+
+
+def _wait_deregistered(session: Session, config: ClusterConfig, node: str) -> None:
+    client, uses_consul = session.client(), config.discovery.backend == "consul"
+
+    def pending() -> str | None:
+        view = _find_node(client, node)
+        if view is not None and view.node.state != types_pb2.NODE_STATE_LEFT:
+            if view.node.state == types_pb2.NODE_STATE_DOWN:
+                client.nodes.remove(node)  # It exited without deregistering, and it holds no data.
+            return f"the masters still list {node}"
+        return f"Consul still lists {node}" if uses_consul and consul_lists(config, node) else None
+
+    _wait(pending, DEREGISTER_TIMEOUT_S)
+    session.say(f"{node} is deregistered from the masters{' and Consul' if uses_consul else ''}")
+
+
+def consul_lists(config: ClusterConfig, node: str) -> bool:
+    """Return whether the worker is in Consul's catalog. Raises LocalError."""
+    consul = config.discovery.consul
+    entries = consul_get(consul, f"/v1/catalog/service/{consul.worker_service}")
+    return isinstance(entries, list) and any(entry["ServiceID"] in (f"{config.name}-{node}", node) for entry in entries)

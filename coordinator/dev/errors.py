@@ -1,0 +1,17 @@
+"""The error raised when managing local processes fails."""
+
+from __future__ import annotations
+
+from typing import IO, Any
+
+import click
+
+
+class LocalError(click.ClickException):
+    """An operation on this machine failed; clusterctl prints the message and exits with status 1.
+
+    This is not a CoordinatorError, because polling loops retry those.
+    """
+
+    def show(self, file: IO[Any] | None = None) -> None:
+        click.echo(f"error: {self.message}", file=file, err=True)

@@ -1,0 +1,148 @@
+"""A background worker on this machine, as managed by `clusterctl nodes join` and `leave`."""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import json
+import os
+import re
+import subprocess
+import time
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from coordinator.config.addresses import is_loopback
+from coordinator.config.loader import load, render, validate, worker_settings
+from coordinator.config.settings import ClusterConfig
+from coordinator.dev.daemons import STOP_TIMEOUT_S, program, running_with
+from coordinator.dev.errors import LocalError
+from coordinator.runtime.files import write_durably
+from coordinator.security.certificates import Identity, Role, authority_files, issue, leaf_files
+from coordinator.security.provision import is_good
+
+JOIN_OPTIONS = ("zone", "weight", "grpc_address", "http_address")
+
+
+class LocalWorker:
+    """One worker's directory and process."""
+
+    def __init__(self, worker_id: str, directory: Path) -> None:
+        self.id = worker_id
+        self.directory = directory
+        self.config = directory / "cluster.toml"
+        self.certificates = directory / "certificates"
+        self.log = directory / "worker.log"
+        self._operator_file = directory / "operator.json"
+
+    def joined_id(self) -> str | None:
+        """Return the id of the worker that was joined from this directory, if any."""
+        text = self.config.read_text(encoding="utf-8", errors="replace") if self.config.is_file() else ""
+        match = re.match(r"# Written by .* for worker (\S+)\.\n", text)
+        return match[1] if match else None
+
+    def build_config(self, cluster: ClusterConfig, **options: Any) -> ClusterConfig:
+        """Add this worker to the cluster's configuration. Raises ConfigError, LocalError.
+
+        Each of JOIN_OPTIONS comes from `options` unless it is None, then from the cluster's entry for this worker. If
+        there is no entry, it comes from an earlier join, then from the cluster's worker defaults.
+        """
+        options = {name: value for name, value in options.items() if value is not None}
+        workers = {worker.id: worker for worker in cluster.workers}
+        if self.id not in workers and self.config.is_file():
+            saved = load(self.config)
+            for name in JOIN_OPTIONS:
+                if (value := getattr(worker_settings(saved, self.id), name)) != getattr(saved.worker, name):
+                    options.setdefault(name, value)
+        workers[self.id] = replace(worker_settings(cluster, self.id), **options)
+        config = replace(
+            cluster,
+            data_directory="data",
+            security=replace(cluster.security, directory=self.certificates.name),
+            workers=tuple(workers[name] for name in sorted(workers)),
+        )
+        validate(config)
+        address = workers[self.id].grpc_address
+        if is_loopback(address) and not all(is_loopback(master.grpc_address) for master in cluster.masters):
+            raise LocalError(f"remote masters cannot reach this worker at {address}; set --grpc-address HOST:PORT")
+        return config
+
+    def save_config(self, config: ClusterConfig) -> None:
+        """Write the worker's configuration. Its first line records which worker owns the directory."""
+        self.directory.mkdir(parents=True, exist_ok=True)
+        header = f"# Written by `clusterctl nodes join` for worker {self.id}.\n\n"
+        write_durably(self.config, (header + render(config)).encode())
+
+    def ensure_certificate(self, cluster_name: str, source: Path) -> None:
+        """Keep a valid certificate, or issue one with the CA in `source`. Raises LocalError without the CA key."""
+        identity, now = Identity(cluster_name, Role.WORKER, self.id), datetime.datetime.now(datetime.UTC)
+        if not is_good(self.certificates, identity, now):
+            key = authority_files(source)[1]
+            if not key.is_file():
+                certificate = leaf_files(self.certificates, Role.WORKER, self.id).certificate
+                raise LocalError(
+                    f"cannot issue {certificate} without the CA key {key}; run `clusterctl certs issue --role worker "
+                    f"--id {self.id} --to DIR` on the machine that has it, and copy the files to {self.certificates}"
+                )
+            issue(source, identity, now, to=self.certificates)
+        if source.resolve() != self.certificates.resolve():
+            write_durably(self._operator_file, json.dumps({"certificate_directory": str(source.resolve())}).encode())
+
+    def operator_certificates(self) -> Path | None:
+        """Return the certificate directory of the operator who joined this worker, if it was recorded."""
+        try:
+            return Path(json.loads(self._operator_file.read_bytes())["certificate_directory"])
+        except (OSError, ValueError, KeyError):
+            return None
+
+    def start(self) -> psutil.Process:
+        """Start the worker detached, so that it outlives this process and its terminal."""
+        with open(self.log, "ab") as log:
+            process = subprocess.Popen(
+                [str(program("worker-agent")), "--config", str(self.config), "--id", self.id],
+                cwd=self.directory,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=subprocess.STDOUT,
+                start_new_session=os.name != "nt",
+                creationflags=getattr(subprocess, "DETACHED_PROCESS", 0),
+            )
+        process.returncode = 0  # Suppress Popen's warning about a child that is still running.
+        return psutil.Process(process.pid)
+
+    def process(self, *other_configs: Path) -> psutil.Process | None:
+        """Find the process with this id that uses the worker's own configuration or one of `other_configs`."""
+        for config in (self.config, *other_configs):
+            for process_id, daemon_id in running_with(config):
+                if daemon_id == self.id:
+                    with contextlib.suppress(psutil.NoSuchProcess):
+                        return psutil.Process(process_id)
+        return None
+
+
+def is_alive(process: psutil.Process) -> bool:
+    """Return whether the process exists and is not a zombie."""
+    try:
+        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
+
+
+def stop_process(process: psutil.Process) -> bool:
+    """Stop a process gracefully. Kill it and return False if it times out. Raises LocalError if not permitted."""
+    deadline_s = time.monotonic() + STOP_TIMEOUT_S
+    try:
+        process.terminate()
+        while is_alive(process):
+            if time.monotonic() > deadline_s:
+                process.kill()
+                return False
+            time.sleep(0.05)
+    except psutil.NoSuchProcess:
+        pass
+    except psutil.AccessDenied:
+        raise LocalError(f"not permitted to stop process {process.pid}; run this as the user who started it") from None
+    return True

@@ -1,0 +1,179 @@
+"""The persistent cluster of `clusterctl dev`: its configuration, directory and readiness.
+
+The directory is that of a LocalCluster plus `quickstart.json`. This marker is written first, so that a directory with
+other files is never reused, and is marked complete last. Users may edit `cluster.toml` between starts.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from coordinator.api.v1 import types_pb2
+from coordinator.client import ClusterClient
+from coordinator.client.locator import CONFIG_NAME
+from coordinator.config.loader import parse, render
+from coordinator.config.settings import ClusterConfig, DiscoverySettings, MasterSettings
+from coordinator.cron.model import PRIORITY_CLASSES, CronJobSpec
+from coordinator.dev.daemons import running_with
+from coordinator.dev.errors import LocalError
+from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.runtime.files import write_durably
+
+MARKER_NAME = "quickstart.json"
+READY_TIMEOUT_S = 60.0
+_HEADER = "# Written by `clusterctl dev` and read again at the next start. Omitted options have their defaults.\n\n"
+_EXAMPLE_SCHEDULES = {
+    "high": ["*/5 * * * *", "*/10 * * * *"],
+    "medium": ["*/15 * * * *"] * 2 + ["*/30 * * * *"] * 2,
+    "low": ["0 * * * *"] * 2
+    + [f"0 */{hours} * * *" for hours in (2, 3, 6, 12)]
+    + ["0 0 * * *", "0 0 * * 0", "0 0 1 * *"],
+}
+
+
+def default_config() -> ClusterConfig:
+    """Build the configuration of a new quickstart: three masters on fixed ports and the example jobs."""
+    masters = tuple(
+        MasterSettings(
+            id=f"m{number}",
+            grpc_address=f"127.0.0.1:{7100 + number}",
+            peer_address=f"127.0.0.1:{7150 + number}",
+            http_address=f"127.0.0.1:{7200 + number}",
+        )
+        for number in (1, 2, 3)
+    )
+    return with_example_jobs(ClusterConfig(name="quickstart", masters=masters))
+
+
+def with_example_jobs(config: ClusterConfig) -> ClusterConfig:
+    """Set the fifteen jobs of the reference cluster.toml, which is not installed with the package."""
+    schedules = [(priority, schedule) for priority, group in _EXAMPLE_SCHEDULES.items() for schedule in group]
+    jobs = tuple(
+        CronJobSpec(
+            id=f"loop_{number:02}",
+            schedule=schedule,
+            priority_class=PRIORITY_CLASSES[priority],
+            python="worker_agent.examples.loops:run",
+            jitter_s=30.0 if number > 1 else 0.0,
+        )
+        for number, (priority, schedule) in enumerate(schedules, 1)
+    )
+    return replace(config, cron=replace(config.cron, jobs=jobs))
+
+
+def with_discovery(config: ClusterConfig, consul_address: str | None) -> ClusterConfig:
+    """Select Consul at this address, or embedded discovery for None."""
+    if consul_address is None:
+        return replace(config, discovery=DiscoverySettings())
+    consul = replace(config.discovery.consul, address=consul_address)
+    return replace(config, discovery=DiscoverySettings(backend="consul", consul=consul))
+
+
+def with_workers(config: ClusterConfig, count: int) -> ClusterConfig:
+    """Add whichever of the workers w1 to w`count` are missing, on fixed ports."""
+    workers = {worker.id: worker for worker in config.workers}
+    for number in range(1, count + 1):
+        name, grpc, http = f"w{number}", f"127.0.0.1:{7300 + number}", f"127.0.0.1:{7400 + number}"
+        workers.setdefault(name, replace(config.worker, id=name, grpc_address=grpc, http_address=http))
+    return replace(config, workers=tuple(workers[name] for name in sorted(workers)))
+
+
+def save_directory(directory: Path, config: ClusterConfig) -> None:
+    """Create the quickstart directory, or replace its configuration atomically. Raises OSError."""
+    directory.mkdir(parents=True, exist_ok=True)
+    marker = directory / MARKER_NAME
+    if not marker.exists():
+        write_durably(marker, b'{"quickstart": 1, "complete": false}\n')
+    write_durably(directory / CONFIG_NAME, (_HEADER + render(config)).encode())
+    write_durably(marker, b'{"quickstart": 1, "complete": true}\n')
+
+
+def load_directory(directory: Path) -> ClusterConfig | None:
+    """Return the saved configuration, or None for a missing or empty directory. Raises LocalError, ConfigError."""
+    if directory.exists() and not directory.is_dir():
+        raise LocalError(f"{directory} is not a directory; choose another with --dir")
+    if not directory.exists() or not any(directory.iterdir()):
+        return None
+    try:
+        complete = json.loads((directory / MARKER_NAME).read_text())["complete"] is True
+    except FileNotFoundError:
+        raise LocalError(f"{directory} is not empty and has no {MARKER_NAME}; choose another with --dir") from None
+    except (ValueError, KeyError, TypeError):
+        complete = False
+    if not complete or not (directory / CONFIG_NAME).is_file():
+        raise LocalError(f"{directory} was left incomplete by an earlier start; remove it and start again")
+    # Not `load`: this may be written back, and must not gain environment overrides or absolute paths.
+    path = directory / CONFIG_NAME
+    return parse(path.read_text(encoding="utf-8-sig", errors="replace"), str(path))
+
+
+def check_not_in_use(directory: Path, config: ClusterConfig, worker_ids: Sequence[str]) -> None:
+    """Raise LocalError if daemons already run from the directory or one of the ports is taken."""
+    if running := sorted(running_with(directory / CONFIG_NAME)):
+        names = ", ".join(f"{name} (process {process})" for process, name in running)
+        raise LocalError(
+            f"{directory} is in use by {names}; stop the quickstart that started them, "
+            f"or run: kill {' '.join(str(process) for process, _ in running)}"
+        )
+    for master in config.masters:
+        _check_ports(master.id, gRPC=master.grpc_address, peer=master.peer_address, HTTP=master.http_address)
+    for worker in config.workers:
+        if worker.id in worker_ids:
+            _check_ports(worker.id, gRPC=worker.grpc_address, HTTP=worker.http_address)
+
+
+def _check_ports(daemon_id: str, **addresses: str) -> None:
+    for kind, address in addresses.items():
+        host, _, port = address.rpartition(":")
+        with socket.socket() as probe:
+            if os.name != "nt":  # Like the daemons, accept a port that only has connections in TIME_WAIT.
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            try:
+                probe.bind((host, int(port)))
+            except OSError as error:
+                raise LocalError(
+                    f"port in use: {address} ({kind} port of {daemon_id}): {error.strerror}; "
+                    "stop the process that uses it (another quickstart?)"
+                ) from None
+
+
+def active_workers(client: ClusterClient) -> set[str]:
+    """Return the ids of the workers that are active, connected and not suspected."""
+    return {
+        view.node.id
+        for view in client.nodes.list().nodes
+        if view.node.state == types_pb2.NODE_STATE_ACTIVE and view.connected and not view.node.suspect_since_unix_ms
+    }
+
+
+def is_replicated(client: ClusterClient, replicas: int) -> bool:
+    """Return whether every shard is initialized and has its primary and in-sync replicas on active workers."""
+    active, shards = active_workers(client), client.shards.list().shards
+    return bool(shards) and all(
+        shard.formed and shard.primary in active and len(set(shard.in_sync) & active) >= min(replicas, len(active))
+        for shard in shards
+    )
+
+
+def wait_serving(cluster: LocalCluster, client: ClusterClient, worker_ids: Sequence[str]) -> None:
+    """Wait until the workers are connected and every shard and job is assigned. Raises LocalError if a daemon exits.
+
+    Unlike `LocalCluster.wait_ready`, this accepts fewer workers than replicas and is not satisfied by the worker
+    states that the masters saved before a restart.
+    """
+
+    def is_serving() -> bool:
+        if exited := cluster.exited():
+            raise LocalError(exited[0])
+        return (
+            active_workers(client) >= set(worker_ids)
+            and is_replicated(client, cluster.config.placement.replicas)
+            and not client.status().jobs_without_owner
+        )
+
+    wait_until(is_serving, READY_TIMEOUT_S, f"the cluster is not ready; see {cluster.directory / 'logs'}")
