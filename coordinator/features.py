@@ -41,6 +41,10 @@ class Feature(NamedTuple):
 FEATURES: tuple[Feature, ...] = (
     Feature(
         "cron",
+        machine="coordinator.cron.machine.part:PART",
+        control="coordinator.cron.control:PART",
+        server="coordinator.cron.server:PART",
+        roles="coordinator.cron.roles:ROLES",
         commands=(CliCommand("cron", "coordinator.cron.cli.commands:cron", "Manage cron jobs and their launches."),),
         event_kinds=("cron", "launch"),
     ),

@@ -28,6 +28,7 @@ from coordinator.cli.structure import Plain, to_plain
 from coordinator.cli.table import facts, paragraph
 from coordinator.client import ClusterClient
 from coordinator.config.loader import load, master_settings
+from coordinator.cron.machine.tables import JOBS
 from coordinator.machine.backup import (
     NONCE_DIGITS,
     Backup,
@@ -66,7 +67,7 @@ def contents(backup: Backup, path: Path) -> list[tuple[str, str]]:
         ("cluster", f"{header.cluster_name} ({header.cluster_id})"),
         ("index", f"{header.index} (term {header.term})"),
         ("taken", f"{local_time(header.taken_unix_ms)} by {header.master_id}, version {header.software_version}"),
-        ("holds", f"{len(state.nodes)} workers, {len(state.shards)} shards, {len(state.jobs)} cron jobs"),
+        ("holds", f"{len(state.nodes)} workers, {len(state.shards)} shards, {len(JOBS.of(state))} cron jobs"),
         ("file", f"{path}, {size(path.stat().st_size)}, sound"),
     ]
 

@@ -33,6 +33,7 @@ def status_text(answer: cluster_pb2.GetStatusResponse) -> str:
         ("cluster", f"{answer.cluster_name} ({answer.cluster_id})" if answer.cluster_id else answer.cluster_name),
         ("health", f"{len(answer.problems)} problems, see above" if answer.problems else "good, no problems"),
         ("leader", f"{answer.leader_id or 'none'}, term {answer.term}, index {answer.index}"),
+        ("version", f"cluster version {answer.cluster_version}"),
         ("workers", states or "none"),
         ("shards", shards),
         ("moves", moves),

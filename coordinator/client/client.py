@@ -2,7 +2,7 @@
 
 Methods raise the exceptions in `coordinator.model.errors`. Mutating methods take a `request_id` and generate one by
 default, so the client's retries never apply a change twice. Pass your own ID to retry safely yourself, for example
-after a crash. The masters deduplicate the latest 65,536 requests for about 10 minutes; a later retry may apply again.
+after a crash. The masters deduplicate the newest 65,536 requests for about 10 minutes; a later retry may apply again.
 """
 
 from __future__ import annotations

@@ -11,26 +11,17 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from coordinator.api.v1 import session_pb2
-from coordinator.cron.model import CronJob
+from coordinator.control.feature import control_parts
 from coordinator.machine.codec import shard_to_proto
-from coordinator.machine.state import (
-    Change,
-    JobChanged,
-    MoveChanged,
-    NodeChanged,
-    SettingsChanged,
-    ShardChanged,
-    State,
-)
+from coordinator.machine.state import Change, MoveChanged, NodeChanged, RowChanged, SettingsChanged, ShardChanged, State
 from coordinator.model import Move, MoveKind, MovePhase, Shard
 
 
 class AssignmentIndex:
-    """Which shards and jobs concern which worker, kept up with each change.
+    """Which shards concern which worker, kept up with each change.
 
     A scan of 65,536 shards takes tens of milliseconds; a change concerns two or three workers and a look-up takes none.
-    Invariant: `_shards[n]` is the set of shards with n among their replicas, and `_jobs[n]` that of jobs with n as
-    owner or backup, as of the last state taken in.
+    Invariant: `_shards[n]` is the set of shards with n among their replicas, as of the last state taken in.
 
     A line of an assignment is made once for each worker, shard and move: of 256 shards one has changed, mostly. It is
     kept as bytes, since to put a message into another one costs as much as to write and read it.
@@ -38,23 +29,16 @@ class AssignmentIndex:
 
     def __init__(self, state: State) -> None:
         self._shards: dict[str, set[int]] = {}
-        self._jobs: dict[str, set[str]] = {}
+        self.sections = [part.assignment(state) for part in control_parts() if part.assignment]
         self._lines: dict[str, dict[int, tuple[Shard, Move | None, bytes]]] = {}
         """By worker and shard, with what it was made of."""
         for shard in state.shards.values():
             for node_id in shard.replicas:
                 self._shards.setdefault(node_id, set()).add(shard.id)
-        for job in state.jobs.values():
-            for node_id in job_nodes(job):
-                self._jobs.setdefault(node_id, set()).add(job.id)
 
     def shards_of(self, node_id: str) -> frozenset[int]:
         """Ids of the shards that the worker holds or receives."""
         return frozenset(self._shards.get(node_id, ()))
-
-    def jobs_of(self, node_id: str) -> frozenset[str]:
-        """Ids of the jobs that the worker owns or backs up."""
-        return frozenset(self._jobs.get(node_id, ()))
 
     def holds_nothing(self, node_id: str) -> bool:
         """True when the worker has no copy of any shard, nor receives one."""
@@ -77,8 +61,9 @@ class AssignmentIndex:
         for change in changes:
             if isinstance(change, ShardChanged):
                 concerned |= self._take_shard(change.before, change.after)
-            elif isinstance(change, JobChanged):
-                concerned |= self._take_job(change.before, change.after)
+            elif isinstance(change, RowChanged):
+                for section in self.sections:
+                    concerned.update(section.update(change))
             elif isinstance(change, MoveChanged):
                 # A role is handed over without a change of the replica set: only the move tells the primary to cede.
                 for shard_id in change.after.shard_ids:
@@ -112,18 +97,6 @@ class AssignmentIndex:
             return set()
         return nodes_before | nodes_after
 
-    def _take_job(self, before: CronJob | None, after: CronJob | None) -> set[str]:
-        ranks_before = job_nodes(before) if before is not None else ()
-        ranks_after = job_nodes(after) if after is not None else ()
-        if ranks_before == ranks_after:
-            return set()
-        job_id = before.id if before is not None else after.id if after is not None else ""
-        for node_id in set(ranks_before) - set(ranks_after):
-            self._jobs[node_id].discard(job_id)
-        for node_id in set(ranks_after) - set(ranks_before):
-            self._jobs.setdefault(node_id, set()).add(job_id)
-        return {*ranks_before, *ranks_after}
-
 
 def is_awaited(changes: Iterable[Change]) -> bool:
     """True when somebody may wait until the workers hear of these changes.
@@ -142,7 +115,7 @@ def is_awaited(changes: Iterable[Change]) -> bool:
             if change.before is None or change.after is None:
                 return True
             shards.add(change.after.id)
-        elif isinstance(change, NodeChanged | SettingsChanged | JobChanged):
+        elif isinstance(change, NodeChanged | SettingsChanged | RowChanged):
             return True
     for move in moves.values():
         is_transferred = move.kind is MoveKind.TRANSFER and move.phase is MovePhase.DONE
@@ -169,15 +142,10 @@ def _seen_by_workers(shard: Shard) -> tuple[object, ...]:
     )
 
 
-def job_nodes(job: CronJob) -> tuple[str, ...]:
-    """The job's workers by rank: the owner, then the backups."""
-    return (job.owner, *job.backups) if job.owner else job.backups
-
-
 def build_assignment(state: State, node_id: str, index: AssignmentIndex | None = None) -> session_pb2.Assignment:
-    """Everything that the worker shall hold as of `state`, sorted by shard and job.
+    """Everything that the worker shall hold as of `state`, sorted by shard.
 
-    `index` saves a scan of all shards and jobs; it must have taken in every change up to `state`.
+    `index` saves a scan of all shards; it must have taken in every change up to `state`.
     """
     index = index if index is not None else AssignmentIndex(state)
     shards = [state.shards[shard_id] for shard_id in sorted(index.shards_of(node_id))]
@@ -186,19 +154,12 @@ def build_assignment(state: State, node_id: str, index: AssignmentIndex | None =
         generation=state.index,
         peers=[session_pb2.Peer(node_id=name, grpc_address=state.nodes[name].grpc_address) for name in sorted(others)],
         copy_bytes_per_s=state.settings.copy_bytes_per_s,
-        jobs=[
-            session_pb2.JobAssignment(job_id=job_id, rank=_rank(state.jobs[job_id], node_id))
-            for job_id in sorted(index.jobs_of(node_id))
-        ],
     )
+    for section in index.sections:
+        section.fill(assignment, node_id)
     # Messages that are written one behind the other read as one, with all that each of them repeats.
     assignment.MergeFromString(b"".join([index.line(state, shard, node_id) for shard in shards]))
     return assignment
-
-
-def _rank(job: CronJob, node_id: str) -> int:
-    """0 for the owner; backups count from 1, also while there is no owner."""
-    return 0 if job.owner == node_id else 1 + job.backups.index(node_id)
 
 
 def _shard_assignment(shard: Shard, move: Move | None, node_id: str) -> session_pb2.ShardAssignment:

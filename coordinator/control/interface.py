@@ -9,12 +9,12 @@ come early, late or twice are harmless. `now` is monotonic; `wall` is wall time,
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections import deque
 from dataclasses import dataclass
 from typing import Protocol
 
 from coordinator.api.v1 import command_pb2, session_pb2
-from coordinator.cron.model import CronJobSpec, Launch
 from coordinator.machine.state import Change, State
 from coordinator.model import Monotonic, WallMs
 from coordinator.model.errors import CoordinatorError
@@ -163,26 +163,14 @@ class SendAssignment:
 
 
 @dataclass(frozen=True, slots=True)
-class SendLaunch:
-    """Order a worker to run a committed launch; dropped when it has no session, the launch stays committed."""
+class Dispatch(ABC):
+    """Base of a feature's messages to a worker. Sent after assignments; dropped if the worker has no session."""
 
     node_id: str
-    launch: Launch
-    spec: CronJobSpec
-    start_in_ms: int = 0
-    """How long after it gets the order the worker starts the run."""
 
-
-@dataclass(frozen=True, slots=True)
-class StopLaunch:
-    """Tell a worker to stop an attempt, or never to start it; dropped when it has no session."""
-
-    node_id: str
-    job_id: str
-    scheduled_at_ms: WallMs
-    attempt: int
-    reason: str
-    """For people."""
+    @abstractmethod
+    def to_proto(self) -> session_pb2.OpenResponse:
+        """Build the session message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,7 +182,7 @@ class CloseSession:
     final: bool = False
 
 
-Action = Propose | SendToNode | SendAssignment | SendLaunch | StopLaunch | CloseSession
+Action = Propose | SendToNode | SendAssignment | Dispatch | CloseSession
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,13 +3,13 @@
 Order rules
 - A session speaks to the other controllers only once it is welcomed, so nothing is sent to a worker before its Welcome;
   and only while it is the worker's current one, so a session that was replaced cannot speak for the new process.
-- Within a step, what membership wants comes first, assignments come before launch orders and stops.
+- Within a step, what membership wants comes first, assignments come before the dispatches of features.
 - A worker is sent its assignment after the Welcome and whenever it has become another one. Changes that come close
   together are sent as one: the first at once, the next after a pause that grows with what the worker holds, since an
   assignment is always whole.
 
-Heartbeats are by far the most frequent events; only membership is shown them, and the cron controller those of current
-sessions, for the launches that they name.
+Membership receives every event. Other controllers receive only the event types that they subscribe to, which matters
+most for heartbeats, by far the most frequent event.
 """
 
 from __future__ import annotations
@@ -19,23 +19,24 @@ import random
 from coordinator.api.v1 import session_pb2
 from coordinator.config.settings import ClusterConfig
 from coordinator.control.assignment import AssignmentIndex, build_assignment, is_awaited
-from coordinator.control.bootstrap import Founding
+from coordinator.control.bootstrap import BootstrapControl
+from coordinator.control.feature import LeaderContext, Subscription, control_parts
 from coordinator.control.interface import (
     Action,
     Applied,
     Controller,
+    Dispatch,
     Event,
     FiguresReported,
     GoodbyeReceived,
     HeartbeatReceived,
     LaunchReported,
+    ProposalEnded,
     ReplicasReported,
     SendAssignment,
-    SendLaunch,
     SessionClosed,
     SessionOpened,
     Step,
-    StopLaunch,
     Tokens,
 )
 from coordinator.control.liveness import NodeLive
@@ -50,7 +51,6 @@ from coordinator.control.shards.stalls import Stalls
 from coordinator.control.shards.stats import CopyProgress, DamagedCopy, Figures
 from coordinator.control.shards.throttle import Pace
 from coordinator.control.timers import earliest
-from coordinator.cron.scheduler.controller import CronControl
 from coordinator.machine.state import State
 from coordinator.model import Monotonic, Move, Shard, WallMs
 from coordinator.placement.plan import Plan
@@ -62,6 +62,8 @@ MOVES_PAUSE_S_MIN = 0.05
 """Where nobody waits for it: several moves go on at once, and each worker takes in all its shards with every step."""
 PAUSE_S_PER_SHARD = 0.000_05
 """An assignment costs some ten microseconds per shard to build and to send; so a fifth of the leader's time at most."""
+_SHARD_EVENTS = (Applied, ProposalEnded, SessionOpened, SessionClosed, ReplicasReported, FiguresReported)
+"""The shard controllers share replica reports, stats and stalls, so each must run after any event that updates them."""
 
 
 class LeaderControl:
@@ -95,7 +97,6 @@ class LeaderControl:
             leader_id=leader_id,
             term=term,
         )
-        self._founding = Founding(state, config, tokens, rng)
         stalls = Stalls()
         relief = ReliefControl(
             state, config.placement, self._figures, self._membership.metrics, self._reports, tokens, now, stalls
@@ -113,19 +114,24 @@ class LeaderControl:
             self._membership.heard,
             config.placement.repair_delay_s,
         )
-        self._cron = CronControl(state, config.cron, tokens, now, wall)
         self._reshape = ReshapeControl(state, config.placement, self._figures, tokens)
-        self._others: tuple[Controller, ...] = (
-            self._founding,
-            self._replicas,
-            MoveControl(state, config.moves, self._reports, tokens, now, stalls),
-            self._balance,
-            self._reshape,
-            relief,
-            self._cron,
+        context = LeaderContext(state, config, tokens, now, wall, rng)
+        self._subscriptions = (
+            Subscription(BootstrapControl(state, config, tokens, rng), (Applied, ProposalEnded)),
+            Subscription(self._replicas, _SHARD_EVENTS, self._replicas.problems),
+            Subscription(MoveControl(state, config.moves, self._reports, tokens, now, stalls), _SHARD_EVENTS),
+            Subscription(self._balance, _SHARD_EVENTS, lambda: self._pace.problems(self._now)),
+            Subscription(self._reshape, _SHARD_EVENTS, self._reshape.problems),
+            Subscription(relief, (Applied, ProposalEnded)),
+            *(subscription for part in control_parts() for subscription in part.controllers(context)),
         )
-        self._wakes: list[Monotonic | None] = [now] * (1 + len(self._others))
-        """When membership and each of the others wants to be called."""
+        self._subscribers: dict[type[Event], list[Controller]] = {}
+        self._wakes: dict[Controller, Monotonic | None] = {self._membership: now}
+        """When each controller next wants `on_advance`, in calling order."""
+        for subscription in self._subscriptions:
+            self._wakes[subscription.controller] = now
+            for event_type in subscription.events:
+                self._subscribers.setdefault(event_type, []).append(subscription.controller)
         self._unsent: set[str] = set()
         """Workers whose assignment changed since it was sent."""
         self._awaited: set[str] = set()
@@ -154,8 +160,7 @@ class LeaderControl:
 
     def problems(self) -> tuple[str, ...]:
         """What of the configuration could not be applied, and what waits for an operator; one sentence each."""
-        waiting = (*self._replicas.problems(), *self._reshape.problems(), *self._pace.problems(self._now))
-        return (*self._founding.problems, *waiting)
+        return tuple(problem for subscription in self._subscriptions for problem in subscription.problems())
 
     def figure(self, shard: Shard) -> session_pb2.ShardFigure | None:
         """How much is in a shard; None while its primary has not said so."""
@@ -183,8 +188,10 @@ class LeaderControl:
         """Takes an event in."""
         self._now = now
         actions: list[Action] = []
-        is_for_others = self._concerns_others(event)
-        if is_for_others:
+        is_published = self._is_published(event)
+        if is_published and isinstance(event, HeartbeatReceived):
+            self._pace.take(now, event.node_id, event.heartbeat.metrics.write_ms)
+        elif is_published:
             self._reports.take(event)
             self._figures.take(now, event)
         if isinstance(event, Applied):
@@ -192,41 +199,44 @@ class LeaderControl:
             concerned = self._index.take(event.state, event.changes)
             self._unsent |= concerned
             self._awaited |= concerned if is_awaited(event.changes) else set()
-        self._keep(actions, 0, self._membership.on_event(now, wall, event))
-        if is_for_others:
-            self._tell_others(now, wall, event, actions)
-        elif isinstance(event, HeartbeatReceived) and self._membership.is_current(event.node_id, event.session):
-            self._pace.take(now, event.node_id, event.heartbeat.metrics.write_ms)
-            self._keep(actions, len(self._others), self._cron.on_event(now, wall, event))
+        self._keep(actions, self._membership, self._membership.on_event(now, wall, event))
+        if is_published:
+            self._publish(now, wall, event, actions)
         return self._finish(now, wall, actions)
 
     def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
         """Takes the passing of time in."""
         self._now = now
         actions: list[Action] = []
-        for position, controller in enumerate((self._membership, *self._others)):
-            wake = self._wakes[position]
+        for controller, wake in self._wakes.items():
             if wake is not None and wake <= now:
-                self._keep(actions, position, controller.on_advance(now, wall))
+                self._keep(actions, controller, controller.on_advance(now, wall))
         return self._finish(now, wall, actions)
 
-    def _concerns_others(self, event: Event) -> bool:
-        """False for what membership alone is to see, and for sessions that do not speak for their worker."""
+    def _is_published(self, event: Event) -> bool:
+        """Return False for events of a session that is not yet welcomed or has been replaced."""
         match event:
-            case HeartbeatReceived() | SessionOpened():
+            case SessionOpened():
                 return False
-            case SessionClosed() | GoodbyeReceived() | ReplicasReported() | FiguresReported() | LaunchReported():
+            case (
+                HeartbeatReceived()
+                | SessionClosed()
+                | GoodbyeReceived()
+                | ReplicasReported()
+                | FiguresReported()
+                | LaunchReported()
+            ):
                 return self._membership.is_current(event.node_id, event.session)
             case _:
                 return True
 
-    def _tell_others(self, now: Monotonic, wall: WallMs, event: Event, actions: list[Action]) -> None:
-        for position, controller in enumerate(self._others, start=1):
-            self._keep(actions, position, controller.on_event(now, wall, event))
+    def _publish(self, now: Monotonic, wall: WallMs, event: Event, actions: list[Action]) -> None:
+        for controller in self._subscribers.get(type(event), ()):
+            self._keep(actions, controller, controller.on_event(now, wall, event))
 
-    def _keep(self, actions: list[Action], position: int, step: Step) -> None:
+    def _keep(self, actions: list[Action], controller: Controller, step: Step) -> None:
         actions += step.actions
-        self._wakes[position] = step.next_wake
+        self._wakes[controller] = step.next_wake
 
     def _finish(self, now: Monotonic, wall: WallMs, actions: list[Action]) -> Step:
         for opened in self._membership.take_welcomed():
@@ -234,12 +244,12 @@ class LeaderControl:
             self._awaited.add(opened.hello.node.id)
             self._sent_at.pop(opened.hello.node.id, None)
             self._reports.take(opened)
-            self._tell_others(now, wall, opened, actions)
+            self._publish(now, wall, opened, actions)
         assignments, send_at = self._send_assignments(now)
-        orders = [action for action in actions if isinstance(action, SendLaunch | StopLaunch)]
-        first = [action for action in actions if not isinstance(action, SendLaunch | StopLaunch)]
+        orders = [action for action in actions if isinstance(action, Dispatch)]
+        first = [action for action in actions if not isinstance(action, Dispatch)]
         heard = [order for order in orders if self._membership.session_of(order.node_id) is not None]
-        return Step((*first, *assignments, *heard), earliest(*self._wakes, send_at))
+        return Step((*first, *assignments, *heard), earliest(*self._wakes.values(), send_at))
 
     def _send_assignments(self, now: Monotonic) -> tuple[list[Action], Monotonic | None]:
         """Sends what may be sent now; the time at which the next may be.

@@ -9,8 +9,9 @@
     cron_waiting                  gauge      launches that wait for an earlier run, a retry's pause, their turn, or
                                              a worker with a free slot
     launches                      gauge      launches that are kept, by `state`; from every master
+    jobs, jobs_without_owner      gauge      cron jobs; from every master
 
-All but the last come from the master that leads, and from it alone, so that sums over the masters are right: what is
+The `cron_` metrics come only from the master that leads, so that sums over the masters are right: what is
 committed is counted by the master that leads while it is applied, never by two. What is applied while nobody leads, or
 before a new leader is ready, is in no counter; the history has all of it. Counters begin at 0 when a master starts.
 
@@ -27,8 +28,9 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
+from coordinator.cron.machine.tables import JOBS, LAUNCH_COUNTS, LaunchChanged
 from coordinator.cron.model import Launch, LaunchState, LaunchTrigger
-from coordinator.machine.state import LaunchChanged, State, Transition
+from coordinator.machine.state import State, Transition
 
 PREFIX = "coordinator_"
 LATENESS_SECONDS = (
@@ -108,7 +110,11 @@ class CronMetrics(Collector):
 
     def collect(self) -> Iterable[Metric]:
         """What is read when Prometheus asks."""
-        launches = self._state().launch_counts
+        jobs = JOBS.of(self._state())
+        yield GaugeMetricFamily(f"{PREFIX}jobs", "Cron jobs.", value=len(jobs))
+        unowned = sum(not job.owner for job in jobs.values())
+        yield GaugeMetricFamily(f"{PREFIX}jobs_without_owner", "Cron jobs without an owner.", value=unowned)
+        launches = LAUNCH_COUNTS.of(self._state())
         by_state = GaugeMetricFamily(f"{PREFIX}launches", "Launches that are kept, by state.", labels=("state",))
         for state in LaunchState:
             by_state.add_metric((state.name.lower(),), launches.get(state, 0))

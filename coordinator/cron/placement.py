@@ -19,10 +19,12 @@ from collections import Counter
 from collections.abc import Callable
 
 from coordinator.config.settings import PlacementSettings
+from coordinator.cron.machine.tables import JOBS
 from coordinator.cron.model import CronJob
 from coordinator.machine.state import State
 from coordinator.model import Node, NodeState
 from coordinator.placement.board import RingOf, is_drained, member_of
+from coordinator.placement.planner import Planner
 from coordinator.placement.ring import Ring, name_position
 from coordinator.placement.shares import band_around, fill
 
@@ -30,11 +32,16 @@ JobAssignment = tuple[str, str, tuple[str, ...]]
 """Job id, owner, backups in their order."""
 
 
+def place_jobs(planner: Planner, state: State) -> list[JobAssignment]:
+    """Return (job id, owner, backups) for each job whose workers must change."""
+    return JobPlacer(state, planner.settings, planner.ring_of).decide()
+
+
 class JobPlacer:
     """One round of decisions about jobs."""
 
     def __init__(self, state: State, settings: PlacementSettings, ring_of: RingOf) -> None:
-        self._jobs = sorted(state.jobs.values(), key=lambda job: (not job.spec.required_labels, job.id))
+        self._jobs = sorted(JOBS.of(state).values(), key=lambda job: (not job.spec.required_labels, job.id))
         """Those that require labels first: they have the smaller choice."""
         self._by_id = {job.id: job for job in self._jobs}
         self._nodes: dict[str, Node] = dict(sorted(state.nodes.items()))

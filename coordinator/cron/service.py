@@ -10,23 +10,23 @@ import heapq
 import uuid
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from typing import Protocol
 
 from coordinator.api.v1 import cluster_pb2, command_pb2, cron_pb2, cron_pb2_grpc, types_pb2
-from coordinator.config.settings import ClusterConfig
 from coordinator.cron.codec import job_spec_from_proto, job_spec_to_proto, job_to_proto, launch_to_proto
 from coordinator.cron.job_specs import changed_options, check_job_spec
 from coordinator.cron.launches.job_workers import serving_workers, why_none_serves
+from coordinator.cron.machine.tables import JOBS, LAUNCH_TIMES, LAUNCHES, require_job
 from coordinator.cron.model import CronJob, CronJobSpec, Launch, LaunchState
 from coordinator.cron.redaction import redact_job, redact_option, restore_redacted
+from coordinator.cron.roles import READ_OUTPUT
 from coordinator.cron.schedule.parser import compile_schedule, format_wall
 from coordinator.cron.scheduler.commit_ahead import is_ahead
 from coordinator.machine.state import State
-from coordinator.model import Clock, WallMs
+from coordinator.model import WallMs
 from coordinator.model.errors import InvalidRequest, RefusalReason, Refused
-from coordinator.security.authorization import READ_OUTPUT, is_allowed
+from coordinator.security.authorization import is_allowed
 from coordinator.security.interceptor import caller_of
-from coordinator.server.rpc.context import Call
+from coordinator.serving import Call, Master
 
 NEXT_MAX = 1_000
 """Most next times that one answer tells per job."""
@@ -46,34 +46,6 @@ _NEVER_RAN = (LaunchState.MISSED, LaunchState.SKIPPED, LaunchState.CANCELLED)
 _ON_A_WORKER = (LaunchState.COMMITTED, LaunchState.RUNNING)
 
 
-class Master(Protocol):
-    """What this servicer asks of its master; MasterContext is one."""
-
-    @property
-    def clock(self) -> Clock:
-        """For the next scheduled times."""
-        ...
-
-    @property
-    def config(self) -> ClusterConfig:
-        """Whose jobs are never pruned."""
-        ...
-
-    async def read(self, consistency: cluster_pb2.Consistency.ValueType, call: Call) -> State:
-        """The state, as fresh as asked for."""
-        ...
-
-    async def submit(self, command: command_pb2.Command, request_id: str, call: Call) -> command_pb2.Applied:
-        """Proposes a command under a request id and waits for it; raises Refused and what a proposal raises."""
-        ...
-
-    async def submit_all(
-        self, requests: Sequence[tuple[command_pb2.Command, str]], call: Call
-    ) -> list[command_pb2.Applied]:
-        """Many commands with their request ids, in few log entries; raises the first refusal once all are through."""
-        ...
-
-
 class CronService(cron_pb2_grpc.CronServiceServicer):
     """The servicer."""
 
@@ -86,7 +58,11 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
         if request.next > NEXT_MAX:
             raise InvalidRequest(f"next = {request.next}; at most {NEXT_MAX} times are told at once")
         state = await self._master.read(request.consistency, context)
-        jobs = [_job(state, request.job_id)] if request.job_id else [state.jobs[id] for id in sorted(state.jobs)]
+        jobs = (
+            [require_job(state, request.job_id)]
+            if request.job_id
+            else [JOBS.of(state)[id] for id in sorted(JOBS.of(state))]
+        )
         wall_ms = self._master.clock.wall_ms()
         response = cron_pb2.ListJobsResponse(cron_paused=state.settings.cron_paused)
         for number, job in enumerate(jobs, start=1):
@@ -109,7 +85,7 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
         response = cron_pb2.ApplyJobsResponse()
         changed: list[CronJobSpec] = []
         for spec in specs:
-            job = state.jobs.get(spec.id)
+            job = JOBS.of(state).get(spec.id)
             spec = restore_redacted(spec, job)
             if job is not None and job.spec == spec:
                 response.unchanged.append(spec.id)
@@ -120,7 +96,9 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
         if request.prune:
             stay = {spec.id for spec in specs} | {spec.id for spec in self._master.config.cron.jobs}
             response.deleted.extend(
-                job_id for job_id in sorted(state.jobs) if state.jobs[job_id].source == "api" and job_id not in stay
+                job_id
+                for job_id in sorted(JOBS.of(state))
+                if JOBS.of(state)[job_id].source == "api" and job_id not in stay
             )
         if not request.dry_run:
             commands = {
@@ -152,7 +130,7 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
     async def TriggerJob(self, request: cron_pb2.TriggerJobRequest, context: Call) -> cron_pb2.TriggerJobResponse:
         """Commits a launch for now, on the first of owner and backups that serves; also for a paused job."""
         state = await self._master.read(cluster_pb2.CONSISTENCY_LINEARIZABLE, context)
-        job = _job(state, _required(request.job_id))
+        job = require_job(state, _required(request.job_id))
         workers = serving_workers(state, job)
         if not workers:
             raise Refused(
@@ -170,11 +148,11 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
         One that its worker holds until it is due is left alone, unless its time is named.
         """
         state = await self._master.read(cluster_pb2.CONSISTENCY_LINEARIZABLE, context)
-        job = _job(state, _required(request.job_id))
+        job = require_job(state, _required(request.job_id))
         named_ms = request.scheduled_at_unix_ms
         # A launch by hand is due by the leader's clock, which may be a little before this master's.
         now_ms = max(self._master.clock.wall_ms(), state.time_ms)
-        launches = [state.launches[(job.id, time_ms)] for time_ms in state.launch_times.get(job.id, ())]
+        launches = [LAUNCHES.of(state)[(job.id, time_ms)] for time_ms in LAUNCH_TIMES.of(state).get(job.id, ())]
         times = [
             it.scheduled_at_ms
             for it in launches
@@ -197,7 +175,7 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
                 raise
             # One has ended by itself meanwhile; the others are told.
         state = await self._master.read(cluster_pb2.CONSISTENCY_LINEARIZABLE, context)
-        told = [state.launches.get((job.id, scheduled_at_ms)) for scheduled_at_ms in times]
+        told = [LAUNCHES.of(state).get((job.id, scheduled_at_ms)) for scheduled_at_ms in times]
         return cron_pb2.CancelLaunchesResponse(launches=[_without_output(item) for item in told if item])
 
     async def ListLaunches(self, request: cron_pb2.ListLaunchesRequest, context: Call) -> cron_pb2.ListLaunchesResponse:
@@ -205,7 +183,7 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
         if request.latest > LATEST_MAX:
             raise InvalidRequest(f"latest = {request.latest}; at most {LATEST_MAX} launches are told at once")
         state = await self._master.read(request.consistency, context)
-        job_ids = [_job(state, request.job_id).id] if request.job_id else sorted(state.jobs)
+        job_ids = [require_job(state, request.job_id).id] if request.job_id else sorted(JOBS.of(state))
         since_ms = request.since_unix_ms
         histories = [_history(state, job_id, since_ms) for job_id in job_ids]
         latest_first = heapq.merge(*histories, key=lambda launch: (-launch.scheduled_at_ms, launch.job_id))
@@ -240,13 +218,6 @@ def _without_output(launch: Launch) -> types_pb2.Launch:
 def _cancel(job_id: str, scheduled_at_ms: WallMs, reason: str, cause: str) -> command_pb2.Command:
     cancel = command_pb2.CancelLaunch(job_id=job_id, scheduled_at_unix_ms=scheduled_at_ms, reason=reason)
     return command_pb2.Command(cause=cause, cancel_launch=cancel)
-
-
-def _job(state: State, job_id: str) -> CronJob:
-    job = state.jobs.get(job_id)
-    if job is None:
-        raise Refused(RefusalReason.NOT_FOUND, f"there is no cron job {job_id!r}; see `clusterctl cron list`")
-    return job
 
 
 def _required(job_id: str) -> str:
@@ -338,10 +309,10 @@ def _starved_since(state: State, job: CronJob, wall_ms: WallMs) -> WallMs | None
 
 def _history(state: State, job_id: str, since_ms: int = 0) -> Iterator[Launch]:
     """A job's launches, the latest scheduled time first."""
-    for scheduled_at_ms in reversed(state.launch_times.get(job_id, ())):
+    for scheduled_at_ms in reversed(LAUNCH_TIMES.of(state).get(job_id, ())):
         if scheduled_at_ms < since_ms:
             return
-        yield state.launches[(job_id, scheduled_at_ms)]
+        yield LAUNCHES.of(state)[(job_id, scheduled_at_ms)]
 
 
 def _did_not_run(launch: Launch) -> bool:

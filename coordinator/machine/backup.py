@@ -31,10 +31,9 @@ from dataclasses import dataclass, replace
 from google.protobuf.message import DecodeError
 from immutables import Map
 
-from coordinator.api.v1 import command_pb2, snapshot_pb2
-from coordinator.cron.machine.launches import cancel_launch, lose_launch
-from coordinator.cron.model import LaunchState
+from coordinator.api.v1 import snapshot_pb2
 from coordinator.machine.draft import Draft
+from coordinator.machine.feature import machine_parts
 from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.machine.state import State
 from coordinator.model.errors import Damaged, InvalidRequest
@@ -49,8 +48,6 @@ ID_LEAP = 10**6
 """Shards or moves made after the backup."""
 NONCE_DIGITS = 16
 """Hex digits of the random half of a restored cluster's identity."""
-OPEN = "open in the backup that was restored"
-"""Why a launch ended that was."""
 _MAGIC = b"FCBKUP"
 _VERSION = 1
 _HEADER = struct.Struct(">6sHIQI")
@@ -147,22 +144,14 @@ def restored_state(backup: Backup, cluster_id: str, *, pause_cron: bool = False)
         next_shard_id=state.next_shard_id + ID_LEAP,
         next_move_id=state.next_move_id + ID_LEAP,
     )
-    return _pause_cron(restored) if pause_cron else restored
+    return _pause_features(restored) if pause_cron else restored
 
 
-def _pause_cron(state: State) -> State:
-    """With all jobs paused and no launch open: CANCELLED where no attempt was under way, else LOST."""
+def _pause_features(state: State) -> State:
+    """Return the state with scheduled work paused and nothing pending."""
     draft = Draft(state, state.index, state.time_ms, "restore")
-    draft.put_settings(replace(state.settings, cron_paused=True))
-    for job_id, at_ms in sorted(key for key, launch in state.launches.items() if not launch.state.has_ended):
-        launch = state.launches[job_id, at_ms]
-        if launch.state is LaunchState.WAITING:
-            cancel_launch(draft, command_pb2.CancelLaunch(job_id=job_id, scheduled_at_unix_ms=at_ms, reason=OPEN))
-        else:
-            lost = command_pb2.LoseLaunch(
-                job_id=job_id, scheduled_at_unix_ms=at_ms, attempt=launch.attempt, reason=OPEN
-            )
-            lose_launch(draft, lost)
+    for part in machine_parts():
+        part.pause_after_restore(draft)
     return draft.finish()
 
 

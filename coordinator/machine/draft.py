@@ -8,29 +8,18 @@ bounded.
 
 from __future__ import annotations
 
-from bisect import bisect_left, insort
-from dataclasses import replace
+from dataclasses import fields, replace
+from operator import attrgetter
 from typing import cast
 
-from coordinator.cron.model import CronJob, Launch
-from coordinator.machine.state import (
-    Change,
-    JobChanged,
-    LaunchChanged,
-    MoveChanged,
-    NodeChanged,
-    SettingsChanged,
-    ShardChanged,
-    State,
-)
+from coordinator.machine.state import Change, MoveChanged, NodeChanged, SettingsChanged, ShardChanged, State
 from coordinator.model import ClusterSettings, LogRecord, Move, MovePhase, Node, Shard, WallMs
 from coordinator.model.errors import RefusalReason, Refused
 
 EVENTS_KEPT = 10_000
 """Lines of the story in the state; about 2 MiB."""
 ENDED_MOVES_KEPT = 500
-LAUNCHES_FORGOTTEN_AT_ONCE_MAX = 100
-"""So that no single command takes long after the history was made much shorter; the next ones go on."""
+_state_fields = attrgetter(*(field.name for field in fields(State)))
 
 
 class Draft:
@@ -43,18 +32,16 @@ class Draft:
         self.time_ms = time_ms
         self.cause = cause
         self.cluster_id = state.cluster_id
+        self.cluster_version = state.cluster_version
         self.settings = state.settings
         self.masters = state.masters
         self.nodes = state.nodes
         self.shards = state.shards
         self.moves = state.moves
-        self.jobs = state.jobs
-        self.launches = state.launches
-        self.launch_times = state.launch_times
+        self.tables = state.tables
         self.results = state.results
         self.result_order = state.result_order
         self.next_result_position = state.next_result_position
-        self.launch_counts = state.launch_counts
         self.move_of_shard = state.move_of_shard
         self.next_shard_id = state.next_shard_id
         self.next_move_id = state.next_move_id
@@ -68,31 +55,9 @@ class Draft:
         self.next_event_sequence = state.next_event_sequence
 
     def finish(self) -> State:
-        """The new state."""
-        # Every field is named: it takes half the time of `replace`, for each command on each master.
-        return State(
-            cluster_id=self.cluster_id,
-            index=self.index,
-            time_ms=self.time_ms,
-            settings=self.settings,
-            nodes=self.nodes,
-            shards=self.shards,
-            moves=self.moves,
-            ended_moves=self.ended_moves,
-            jobs=self.jobs,
-            masters=self.masters,
-            launches=self.launches,
-            events=self.events,
-            results=self.results,
-            result_order=self.result_order,
-            next_result_position=self.next_result_position,
-            next_shard_id=self.next_shard_id,
-            next_move_id=self.next_move_id,
-            next_event_sequence=self.next_event_sequence,
-            move_of_shard=self.move_of_shard,
-            launch_times=self.launch_times,
-            launch_counts=self.launch_counts,
-        )
+        """Return the new state."""
+        # The field list comes from State: a field that the draft lacks raises instead of resetting to its default.
+        return State(*_state_fields(self))
 
     def record(self, kind: str, subject: str | int, message: str) -> None:
         """Adds a line to the story."""
@@ -191,82 +156,6 @@ class Draft:
             for shard_id in move.shard_ids:
                 self.move_of_shard = self.move_of_shard.set(shard_id, move.id)
         self.changes.append(MoveChanged(before, move))
-
-    def job(self, job_id: str) -> CronJob:
-        """The job, or a refusal."""
-        job = self.jobs.get(job_id)
-        if job is None:
-            raise Refused(RefusalReason.NOT_FOUND, f"there is no cron job {job_id!r}; see `clusterctl cron list`")
-        return job
-
-    def put_job(self, job: CronJob) -> None:
-        """Makes or replaces a job; stamps its generation, where whoever changed it has not done so already."""
-        before = self.jobs.get(job.id)
-        if job == before:
-            return
-        if job.generation != self.index:
-            job = replace(job, generation=self.index)
-        self.jobs = self.jobs.set(job.id, job)
-        self.changes.append(JobChanged(before, job))
-
-    def drop_job(self, job: CronJob) -> None:
-        """Forgets a job and its launches."""
-        self.jobs = self.jobs.delete(job.id)
-        with self.launches.mutate() as launches:
-            for time_ms in self.launch_times.get(job.id, ()):
-                self._count(launches.pop((job.id, time_ms)), -1)
-            self.launches = launches.finish()
-        if job.id in self.launch_times:
-            self.launch_times = self.launch_times.delete(job.id)
-        self.changes.append(JobChanged(job, None))
-
-    def put_launch(self, launch: Launch) -> None:
-        """Makes or replaces a launch; forgets ended ones beyond what the settings keep."""
-        before = self.launches.get(launch.key)
-        if launch == before:
-            return
-        self.launches = self.launches.set(launch.key, launch)
-        self._count(launch, 1)
-        if before is not None:
-            self._count(before, -1)
-        self.changes.append(LaunchChanged(before, launch))
-        times = list(self.launch_times.get(launch.job_id, ()))
-        if before is None:
-            insort(times, launch.scheduled_at_ms)
-        for _ in range(LAUNCHES_FORGOTTEN_AT_ONCE_MAX):
-            if (forgotten := self._to_forget(launch.job_id, times)) is None:
-                break
-            self._count(forgotten, -1)
-            self.launches = self.launches.delete(forgotten.key)
-            del times[bisect_left(times, forgotten.scheduled_at_ms)]
-        self.launch_times = self.launch_times.set(launch.job_id, tuple(times))
-
-    def _to_forget(self, job_id: str, times: list[WallMs]) -> Launch | None:
-        """The next ended launch of a job that the settings do not keep; None when all stay, as the latest always does.
-
-        Of those that follow each other the first to end goes first: else the result of a run that took hours would go
-        as it comes, behind the hundreds of times that were skipped meanwhile.
-        """
-        too_old_ms = self.time_ms - round(self.settings.launches_kept_s * 1_000)
-        if len(times) <= self.settings.launches_kept and times[0] >= too_old_ms:
-            return None
-        first: Launch | None = None
-        place = 0
-        for number in range(len(times) - 1):
-            launch = self.launches[(job_id, times[number])]
-            if first is not None and launch.state.has_ended and launch.finished_ms >= first.finished_ms:
-                break
-            if launch.state.has_ended:
-                first, place = launch, number
-        if first is None:
-            return None
-        is_kept = len(times) - place <= self.settings.launches_kept and first.finished_ms >= too_old_ms
-        return None if is_kept else first
-
-    def _count(self, launch: Launch, change: int) -> None:
-        count = self.launch_counts.get(launch.state, 0) + change
-        counts = self.launch_counts
-        self.launch_counts = counts.set(launch.state, count) if count else counts.delete(launch.state)
 
     def put_settings(self, settings: ClusterSettings) -> None:
         """Replaces the settings."""

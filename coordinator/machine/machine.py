@@ -1,4 +1,4 @@
-"""The replicated state machine: (state, command, index, time) -> transition. Pure, total, deterministic.
+"""The replicated state machine: (state, command, index, time) -> transition. Pure and deterministic.
 
 Theory of operation. Every master applies the same log entries in the same order, so everything here depends on the
 arguments alone: no clock, no randomness, no iteration in map order. Time is the largest time of any entry so far; it
@@ -11,26 +11,29 @@ A batch is its commands one after another, at one index and one time: whatever h
 after an unknown outcome is as safe as its commands' request ids make it; it has none of its own, which would make
 one request's result as large as a thousand.
 
-`apply` never raises. A fault in a handler is itself deterministic, so it becomes a refusal like any other (and is
-logged): an exception would stop every master at the same entry for ever.
+A bug in a handler is deterministic, so it is logged and becomes a refusal: an exception would stop every master at the
+same entry for ever. The one exception is UpgradeRequired, for a command or cluster version from a newer release. Newer
+masters apply that entry, so this one must stop or its state would diverge. The replicated cluster version keeps such
+commands out of the log until every master supports them.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
+from functools import cache
 
 from google.protobuf.message import DecodeError
+from google.protobuf.unknown_fields import UnknownFieldSet
 
 from coordinator.api.v1 import command_pb2
-from coordinator.cron.machine import jobs, launches
 from coordinator.machine import losses, masters, moves, nodes, ranges, restoring, split_merge
 from coordinator.machine.draft import Draft
+from coordinator.machine.feature import Handler, MachinePart, machine_parts
 from coordinator.machine.state import Change, RememberedResult, State, Transition
 from coordinator.model import LogRecord, WallMs
-from coordinator.model.errors import RefusalReason, Refused
+from coordinator.model.errors import RefusalReason, Refused, UpgradeRequired
 
 logger = logging.getLogger(__name__)
 
@@ -50,7 +53,18 @@ def _barrier(draft: Draft, command: command_pb2.Barrier) -> None:
     """Changes nothing."""
 
 
-HANDLERS: dict[str, Callable[[Draft, Any], None]] = {
+def _set_cluster_version(draft: Draft, command: command_pb2.SetClusterVersion) -> None:
+    """Raise the cluster version. It never decreases."""
+    require_supported(command.version)
+    if command.version > draft.cluster_version:
+        draft.record(
+            "cluster", draft.cluster_id, f"cluster version raised from {draft.cluster_version} to {command.version}"
+        )
+        draft.cluster_version = command.version
+
+
+_VERSION_1: dict[str, Handler] = {
+    "set_cluster_version": _set_cluster_version,
     "bootstrap_cluster": ranges.bootstrap_cluster,
     "change_settings": ranges.change_settings,
     "barrier": _barrier,
@@ -76,21 +90,50 @@ HANDLERS: dict[str, Callable[[Draft, Any], None]] = {
     "form_shards": moves.form_shards,
     "drop_replica": losses.drop_replica,
     "release_shard": losses.release_shard,
-    "apply_job": jobs.apply_job,
-    "delete_job": jobs.delete_job,
-    "set_job_paused": jobs.set_job_paused,
-    "assign_jobs": jobs.assign_jobs,
-    "commit_launch": launches.commit_launch,
-    "record_no_launch": launches.record_no_launch,
-    "start_launch": launches.start_launch,
-    "finish_launch": launches.finish_launch,
-    "lose_launch": launches.lose_launch,
-    "assign_launch": launches.assign_launch,
-    "cancel_launch": launches.cancel_launch,
-    "decline_launch": launches.decline_launch,
     "admit_master": masters.admit_master,
 }
-"""One handler for each operation of command.proto but the batch, which is applied here; a test compares the lists."""
+_CORE = MachinePart(handlers={1: _VERSION_1})
+
+
+@cache
+def handlers() -> Mapping[str, tuple[int, Handler]]:
+    """Return (required cluster version, handler) for every operation except `batch`."""
+    return {
+        operation: (version, handler)
+        for part in (_CORE, *machine_parts())
+        for version, introduced in part.handlers.items()
+        for operation, handler in introduced.items()
+    }
+
+
+def supported_version() -> int:
+    """Return the highest cluster version that this software can apply."""
+    return max(version for part in (_CORE, *machine_parts()) for version in part.handlers)
+
+
+def require_supported(version: int) -> None:
+    """Raise UpgradeRequired if this software is too old for a cluster version."""
+    if version > supported_version():
+        raise UpgradeRequired(
+            f"the cluster version is {version}, but this software supports up to {supported_version()}; "
+            "install a newer release"
+        )
+
+
+def refusal_if_disabled(command: command_pb2.Command, cluster_version: int) -> Refused | None:
+    """Return a refusal if the command needs a higher cluster version.
+
+    Call this before proposing: once the command is in the log, it stops every master that does not know it.
+    """
+    operation = command.WhichOneof("operation") or ""
+    required, _ = handlers().get(operation, (0, None))
+    if required <= cluster_version:
+        return None
+    return Refused(
+        RefusalReason.PRECONDITION,
+        f"{operation} needs cluster version {required}, but the cluster is at version {cluster_version}; "
+        "upgrade and start every master (see `clusterctl status`)",
+    )
 
 
 def apply_bytes(state: State, payload: bytes, index: int, time_ms: WallMs) -> Transition:
@@ -105,9 +148,10 @@ def apply_bytes(state: State, payload: bytes, index: int, time_ms: WallMs) -> Tr
 
 
 def apply(state: State, command: command_pb2.Command, index: int, time_ms: WallMs) -> Transition:
-    """The state after `command` at log position `index`, the command's result, and what it changed. Never raises.
+    """The state after `command` at log position `index`, the command's result, and what it changed.
 
     `index` must be larger than that of every entry before; `time_ms` is the wall clock of the leader that proposed it.
+    Raises only UpgradeRequired.
     """
     time_ms = max(state.time_ms, time_ms)
     if command.WhichOneof("operation") == "batch":
@@ -159,6 +203,8 @@ def _apply_one(
     except Refused as refusal:
         draft = Draft(before, index, time_ms, cause)
         result = _refusal(refusal)
+    except UpgradeRequired:
+        raise
     except Exception as error:
         logger.exception("the handler of %s failed at index %d", command.WhichOneof("operation"), index)
         draft = Draft(before, index, time_ms, cause)
@@ -175,9 +221,18 @@ def _run(draft: Draft, command: command_pb2.Command) -> None:
             f"the request id has {len(command.request_id)} characters, {REQUEST_ID_LENGTH_MAX} at most are allowed",
         )
     operation = command.WhichOneof("operation")
-    if operation is None:
-        raise Refused(RefusalReason.INVALID, "the command names no operation that this version knows")
-    HANDLERS[operation](draft, getattr(command, operation))
+    known = handlers().get(operation or "")
+    if known is None:
+        # Protobuf parses an operation from a newer release as an unknown field.
+        fields = UnknownFieldSet(command)
+        if operation or len(fields):
+            unknown = operation or f"field {fields[0].field_number}"
+            raise UpgradeRequired(f"unknown command ({unknown}); install a newer release")
+        raise Refused(RefusalReason.INVALID, "the command has no operation")
+    version, handler = known
+    if version > draft.cluster_version and (refusal := refusal_if_disabled(command, draft.cluster_version)):
+        raise refusal
+    handler(draft, getattr(command, operation or ""))
 
 
 def _refusal(refusal: Refused) -> command_pb2.CommandResult:

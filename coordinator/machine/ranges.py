@@ -3,29 +3,26 @@
 from __future__ import annotations
 
 from coordinator.api.v1 import command_pb2
-from coordinator.cron.machine.launches import drop_unbegun
-from coordinator.cron.machine.passed import ALL_PAUSED, pass_over
 from coordinator.machine.codec import settings_from_proto, settings_to_proto
 from coordinator.machine.draft import Draft
+from coordinator.machine.feature import machine_parts
 from coordinator.model import HASH_SPACE, ClusterSettings, Shard
 from coordinator.model.errors import RefusalReason, Refused
 
 SHARDS_MAX = 1 << 20
 REPLICAS_MAX = 7
-KEPT_S_MAX = 3660 * 86_400
-"""Ten years; infinity is no number of milliseconds."""
 
 
 def _check_settings(settings: ClusterSettings) -> None:
     if not 1 <= settings.replicas <= REPLICAS_MAX:
         raise Refused(RefusalReason.INVALID, f"replicas = {settings.replicas} is out of range; use 1 to {REPLICAS_MAX}")
-    if not 1 <= settings.launches_kept <= 100_000:
-        raise Refused(
-            RefusalReason.INVALID, f"launches_kept = {settings.launches_kept} is out of range; use 1 to 100000"
-        )
-    if not 60 <= settings.launches_kept_s <= KEPT_S_MAX:
-        found = settings.launches_kept_s
-        raise Refused(RefusalReason.INVALID, f"launches_kept_s = {found} is out of range; use 60 to {KEPT_S_MAX}")
+
+
+def _put_settings(draft: Draft, settings: ClusterSettings) -> None:
+    before = draft.settings
+    draft.put_settings(settings)
+    for part in machine_parts():
+        part.on_settings_changed(draft, before)
 
 
 def bootstrap_cluster(draft: Draft, command: command_pb2.BootstrapCluster) -> None:
@@ -39,7 +36,7 @@ def bootstrap_cluster(draft: Draft, command: command_pb2.BootstrapCluster) -> No
     settings = settings_from_proto(command.settings)
     _check_settings(settings)
     draft.cluster_id = command.cluster_id
-    draft.put_settings(settings)
+    _put_settings(draft, settings)
     for number in range(command.shards):
         draft.put_shard(
             Shard(
@@ -53,20 +50,13 @@ def bootstrap_cluster(draft: Draft, command: command_pb2.BootstrapCluster) -> No
 
 
 def change_settings(draft: Draft, command: command_pb2.ChangeSettings) -> None:
-    """Replaces the settings; when cron goes on, what was due meanwhile is never launched."""
+    """Replace the cluster settings and log what changed."""
     settings = settings_from_proto(command.settings)
     _check_settings(settings)
     before = draft.settings
     if settings == before:
         return
-    draft.put_settings(settings)
-    if settings.cron_paused and not before.cron_paused:
-        for job_id in sorted(draft.jobs):
-            drop_unbegun(draft, job_id, ALL_PAUSED)
-    if before.cron_paused and not settings.cron_paused:
-        for job in sorted(draft.jobs.values(), key=lambda job: job.id):
-            if not job.paused:  # Else its own resume does it, with the reason that holds until then.
-                draft.put_job(pass_over(draft, job, ALL_PAUSED))
+    _put_settings(draft, settings)
     old, new = settings_to_proto(before), settings_to_proto(settings)
     changed = [
         f"{field.name} is {getattr(new, field.name)}, was {getattr(old, field.name)}"

@@ -6,16 +6,14 @@ older format version still loads; one of a newer version is refused as `Damaged`
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import islice
 from typing import TypeVar
 
 from google.protobuf.message import DecodeError
 from immutables import Map
 
 from coordinator.api.v1 import snapshot_pb2
-from coordinator.cron.codec import job_from_proto, job_to_proto, launch_from_proto, launch_to_proto
-from coordinator.cron.model import Launch, LaunchState
 from coordinator.machine.codec import (
     event_from_proto,
     event_to_proto,
@@ -28,7 +26,9 @@ from coordinator.machine.codec import (
     shard_from_proto,
     shard_to_proto,
 )
-from coordinator.machine.state import LaunchKey, RememberedResult, State
+from coordinator.machine.feature import machine_parts
+from coordinator.machine.machine import require_supported
+from coordinator.machine.state import RememberedResult, State
 from coordinator.model import AdmittedMaster, WallMs
 from coordinator.model.errors import Damaged
 
@@ -62,6 +62,7 @@ def _pieces(state: State) -> Iterator[snapshot_pb2.Snapshot]:
     yield snapshot_pb2.Snapshot(
         format_version=FORMAT_VERSION,
         cluster_id=state.cluster_id,
+        cluster_version=state.cluster_version,
         index=state.index,
         time_unix_ms=state.time_ms,
         settings=settings_to_proto(state.settings),
@@ -86,11 +87,12 @@ def _pieces(state: State) -> Iterator[snapshot_pb2.Snapshot]:
         yield snapshot_pb2.Snapshot(moves=[move_to_proto(move) for _, move in moves])
     for moves in _batched(sorted(state.ended_moves.items())):
         yield snapshot_pb2.Snapshot(ended_moves=[move_to_proto(move) for _, move in moves])
-    for jobs in _batched(sorted(state.jobs.items())):
-        yield snapshot_pb2.Snapshot(jobs=[job_to_proto(job) for _, job in jobs])
-    for job_id in sorted(state.launch_times):
-        for times in _batched(state.launch_times[job_id]):
-            yield snapshot_pb2.Snapshot(launches=[launch_to_proto(state.launches[job_id, time]) for time in times])
+    for part in machine_parts():
+        for table in part.tables:
+            for rows in _batched(table.sorted_rows(state)):
+                piece = snapshot_pb2.Snapshot()
+                getattr(piece, table.name).extend(map(table.to_proto, rows))
+                yield piece
     for sequences in _batched(sorted(state.events)):
         yield snapshot_pb2.Snapshot(events=[event_to_proto(state.events[sequence]) for sequence in sequences])
     end = state.next_result_position
@@ -106,13 +108,18 @@ def _pieces(state: State) -> Iterator[snapshot_pb2.Snapshot]:
         )
 
 
-def _batched(items: Sequence[Item]) -> Iterator[Sequence[Item]]:
-    """Slices of at most PIECE_ITEMS."""
-    return (items[first : first + PIECE_ITEMS] for first in range(0, len(items), PIECE_ITEMS))
+def _batched(items: Iterable[Item]) -> Iterator[Sequence[Item]]:
+    """Yield lists of at most PIECE_ITEMS items."""
+    remaining = iter(items)
+    while batch := list(islice(remaining, PIECE_ITEMS)):
+        yield batch
 
 
 def decode_snapshot(data: bytes) -> State:
-    """The state from a `Snapshot` message. Raises Damaged when the bytes are none, or of a newer format."""
+    """Decode a `Snapshot` message.
+
+    Raises Damaged for invalid bytes or an unknown format, and UpgradeRequired for an unsupported cluster version.
+    """
     try:
         message = _read(data)
     except (DecodeError, IndexError) as error:
@@ -122,8 +129,9 @@ def decode_snapshot(data: bytes) -> State:
             f"the snapshot has format version {message.format_version}, this software reads 1 to {FORMAT_VERSION}; "
             f"run the version that wrote it, or a newer one"
         )
+    require_supported(message.cluster_version)
     try:
-        return _build(message)
+        return _load_tables(_build(message), message)
     except ValueError as error:
         raise Damaged(f"the snapshot holds a value that this software does not know: {error}") from None
 
@@ -159,7 +167,6 @@ def _read_number(data: bytes, position: int) -> tuple[int, int]:
 
 
 def _build(message: snapshot_pb2.Snapshot) -> State:
-    launches = [launch_from_proto(launch) for launch in message.launches]
     moves = [move_from_proto(move) for move in message.moves]
     kept = [
         RememberedResult(result.request_id, result.index, WallMs(result.at_unix_ms), result.result)
@@ -171,6 +178,7 @@ def _build(message: snapshot_pb2.Snapshot) -> State:
     ]
     return State(
         cluster_id=message.cluster_id,
+        cluster_version=message.cluster_version or 1,
         index=message.index,
         time_ms=WallMs(message.time_unix_ms),
         settings=settings_from_proto(message.settings),
@@ -178,8 +186,6 @@ def _build(message: snapshot_pb2.Snapshot) -> State:
         shards=Map((shard.id, shard_from_proto(shard)) for shard in message.shards),
         moves=Map((move.id, move) for move in moves),
         ended_moves=Map((move.id, move_from_proto(move)) for move in message.ended_moves),
-        jobs=Map((job.spec.id, job_from_proto(job)) for job in message.jobs),
-        launches=Map[LaunchKey, Launch]((launch.key, launch) for launch in launches),
         events=Map((event.sequence, event_from_proto(event)) for event in message.events),
         results=Map((result.request_id, result) for result in kept),
         result_order=Map((number, result.request_id) for number, result in enumerate(kept, start=1)),
@@ -189,19 +195,15 @@ def _build(message: snapshot_pb2.Snapshot) -> State:
         next_event_sequence=message.next_event_sequence,
         masters=Map((master.id, master) for master in masters),
         move_of_shard=Map((shard_id, move.id) for move in moves for shard_id in move.shard_ids),
-        launch_times=Map(launch_times(launches)),
-        launch_counts=Map(launch_counts(launches)),
     )
 
 
-def launch_counts(launches: Iterable[Launch]) -> dict[LaunchState, int]:
-    """Launches by state: the derived `State.launch_counts`."""
-    return Counter(launch.state for launch in launches)
-
-
-def launch_times(launches: Iterable[Launch]) -> dict[str, tuple[WallMs, ...]]:
-    """Scheduled times by job, ascending: the derived `State.launch_times`."""
-    times: dict[str, list[WallMs]] = {}
-    for launch in launches:
-        times.setdefault(launch.job_id, []).append(launch.scheduled_at_ms)
-    return {job_id: tuple(sorted(of_job)) for job_id, of_job in times.items()}
+def _load_tables(state: State, message: snapshot_pb2.Snapshot) -> State:
+    """Add the feature tables to the state and rebuild their indexes."""
+    for part in machine_parts():
+        for table in part.tables:
+            rows = map(table.from_proto, getattr(message, table.name))
+            state = table.with_rows(state, Map((table.key(row), row) for row in rows))
+        for index in part.indexes:
+            state = index.with_rows(state, Map(index.build(state)))
+    return state

@@ -4,23 +4,21 @@ Every change makes a new `State` that shares all it can with the old one (the ma
 library `immutables`), so a refused or failed command cannot leave half a change behind, and a snapshot can be written
 from a state while the machine goes on.
 
-Maps have no order that two masters agree on: whoever iterates sorts first. `launch_times`, `launch_counts` and
-`move_of_shard` follow from the other fields and are kept because they are asked for often; they are not part of a
-snapshot.
+Maps have no order that two masters agree on: whoever iterates sorts first. `move_of_shard` is derived from the other
+fields and is not part of a snapshot. Features keep their rows in `tables` (table.py).
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import Any, Generic, TypeVar
 
 from immutables import Map
 
 from coordinator.api.v1 import command_pb2
-from coordinator.cron.model import CronJob, Launch, LaunchState
 from coordinator.model import NEVER_MS, AdmittedMaster, ClusterSettings, LogRecord, Move, Node, Shard, WallMs
 
-LaunchKey = tuple[str, WallMs]
-"""(job id, scheduled time): the identity of a launch."""
+Row = TypeVar("Row")
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,11 +45,8 @@ class State:
     """Moves in progress, by id."""
     ended_moves: Map[int, Move] = field(default_factory=Map)
     """The latest moves that ended, by id; bounded."""
-    jobs: Map[str, CronJob] = field(default_factory=Map)
     masters: Map[str, AdmittedMaster] = field(default_factory=Map)
     """Masters whose disk was replaced, by id."""
-    launches: Map[LaunchKey, Launch] = field(default_factory=Map)
-    """Launches that are kept, bounded per job; those in progress are always kept."""
     events: Map[int, LogRecord] = field(default_factory=Map)
     """The cluster's story by sequence; bounded, without gaps."""
     results: Map[str, RememberedResult] = field(default_factory=Map)
@@ -64,10 +59,10 @@ class State:
     next_event_sequence: int = 1
     move_of_shard: Map[int, int] = field(default_factory=Map)
     """Id of the move in progress, by shard id. Derived."""
-    launch_times: Map[str, tuple[WallMs, ...]] = field(default_factory=Map)
-    """Scheduled times of the launches that are kept, ascending, by job id. Derived."""
-    launch_counts: Map[LaunchState, int] = field(default_factory=Map)
-    """How many launches are kept, by state; none is no entry. Derived."""
+    cluster_version: int = 1
+    """Commands introduced up to this version are enabled. Invariant: it never decreases."""
+    tables: Map[str, Map[Any, Any]] = field(default_factory=Map)
+    """Feature tables and indexes by name. Invariant: empty ones are absent, so equal contents compare equal."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,22 +90,6 @@ class MoveChanged:
 
 
 @dataclass(frozen=True, slots=True)
-class JobChanged:
-    """A job was made, changed, or forgotten."""
-
-    before: CronJob | None
-    after: CronJob | None
-
-
-@dataclass(frozen=True, slots=True)
-class LaunchChanged:
-    """A launch was committed, went on, ended, or was recorded as not made."""
-
-    before: Launch | None
-    after: Launch
-
-
-@dataclass(frozen=True, slots=True)
 class SettingsChanged:
     """The settings were replaced."""
 
@@ -118,7 +97,15 @@ class SettingsChanged:
     after: ClusterSettings
 
 
-Change = NodeChanged | ShardChanged | MoveChanged | JobChanged | LaunchChanged | SettingsChanged
+@dataclass(frozen=True, slots=True)
+class RowChanged(Generic[Row]):
+    """A row of a feature table was created (`before` is None), updated, or deleted (`after` is None)."""
+
+    before: Row | None
+    after: Row | None
+
+
+Change = NodeChanged | ShardChanged | MoveChanged | RowChanged[Any] | SettingsChanged
 """What a command did to one thing."""
 
 

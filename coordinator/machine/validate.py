@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-from itertools import pairwise
-
-from coordinator.cron.machine.passed import PASSED_MAX
-from coordinator.cron.model import LaunchState
-from coordinator.machine.snapshot import launch_counts, launch_times
+from coordinator.machine.feature import machine_parts
 from coordinator.machine.state import State
 from coordinator.model import HASH_SPACE, Move, MoveKind, MovePhase, NodeState, Shard
 
@@ -18,13 +14,14 @@ def validate(state: State) -> None:
         _check_shard(state, shard)
     _check_moves(state)
     _check_nodes(state)
-    _check_cron(state)
+    _check_features(state)
     _check_story(state)
 
 
 def validate_step(before: State, after: State) -> None:
     """Raises AssertionError unless what may only grow has not shrunk."""
     assert after.index > before.index, (before.index, after.index)
+    assert after.cluster_version >= before.cluster_version, "the cluster version decreased"
     assert after.time_ms >= before.time_ms, (before.time_ms, after.time_ms)
     for shard_id, shard in after.shards.items():
         old = before.shards.get(shard_id)
@@ -38,10 +35,8 @@ def validate_step(before: State, after: State) -> None:
     _check_children(before, after)
     for move_id in after.moves:
         assert move_id in before.moves or move_id >= before.next_move_id, f"move id {move_id} is used again"
-    for job_id, job in after.jobs.items():
-        earlier = before.jobs.get(job_id)
-        assert earlier is None or job.decided_until_ms >= earlier.decided_until_ms, f"{job_id} is undecided again"
-        assert earlier is None or job.closed_until_ms >= earlier.closed_until_ms, f"{job_id} is open again"
+    for part in machine_parts():
+        part.validate_step(before, after)
 
 
 def _check_children(before: State, after: State) -> None:
@@ -150,32 +145,24 @@ def _check_nodes(state: State) -> None:
             assert not node.drain_requested, f"worker {node.id} is to be drained and active"
 
 
-def _check_cron(state: State) -> None:
-    assert launch_times(state.launches.values()) == dict(state.launch_times), "launch_times"
-    assert launch_counts(state.launches.values()) == dict(state.launch_counts), "launch_counts"
-    for (job_id, scheduled_at_ms), launch in state.launches.items():
-        assert launch.key == (job_id, scheduled_at_ms), f"launch {launch.key} is filed as {(job_id, scheduled_at_ms)}"
-        assert job_id in state.jobs, f"launch of {job_id}, which is gone"
-        if launch.state is LaunchState.WAITING:
-            assert not launch.worker, f"{launch.key} waits and has a worker"
-            assert not launch.cancel_reason, f"{launch.key} waits although it was cancelled"
-        else:
-            assert launch.state.has_ended or launch.worker in state.nodes, f"{launch.key} runs on an unknown worker"
-        attempts = [attempt.attempt for attempt in launch.earlier_attempts]
-        latest = launch.attempt if launch.state is LaunchState.WAITING else launch.attempt - 1
-        # Attempts that were declined are left out.
-        is_ascending = attempts == sorted({attempt for attempt in attempts if 1 <= attempt <= latest})
-        assert is_ascending, f"{launch.key} is at {launch.attempt} after {attempts}"
-    for job in state.jobs.values():
-        assert not job.owner or job.owner in state.nodes, f"{job.id} is owned by {job.owner}, which is unknown"
-        ends = [job.decided_until_ms, *(past.until_ms for past in job.passed)]
-        assert all(first < second for first, second in pairwise(ends)), f"what passed of {job.id} ends at {ends}"
-        assert len(job.passed) <= PASSED_MAX, f"{job.id} has {len(job.passed)} stretches to record"
-
-
 def _check_story(state: State) -> None:
     first = state.next_event_sequence - len(state.events)
     assert sorted(state.events) == list(range(first, state.next_event_sequence)), "the story has gaps"
     first = state.next_result_position - len(state.result_order)
     assert sorted(state.result_order) == list(range(first, state.next_result_position)), "result_order has gaps"
     assert set(state.results) <= set(state.result_order.values()), "a result that is never forgotten"
+
+
+def _check_features(state: State) -> None:
+    declared = set()
+    for part in machine_parts():
+        for table in part.tables:
+            declared.add(table.name)
+            for key, row in table.of(state).items():
+                assert table.key(row) == key, f"{table.name}: row {table.key(row)} is stored under {key}"
+        for index in part.indexes:
+            declared.add(index.name)
+            assert dict(index.build(state)) == dict(index.of(state)), f"index {index.name} is out of date"
+        part.validate(state)
+    undeclared = set(state.tables) - declared
+    assert not undeclared, f"no MachinePart lists the tables {sorted(undeclared)}, so snapshots would lose them"

@@ -19,6 +19,7 @@
     ├── IndefiniteError           it may or may not have been applied; retry only with the same request id
     │   ├── OutcomeUnknown        the leader changed while the command was on its way
     │   └── TimedOut              no answer within the deadline
+    ├── UpgradeRequired           the log or a snapshot needs newer software; the daemon must stop
     └── Damaged                   data on disk cannot be trusted; the daemon must not go on
 
 Each class maps to exactly one gRPC status, given by `GRPC_STATUS` and, for `Refused`, by its reason (Maelstrom's
@@ -192,6 +193,10 @@ class TimedOut(IndefiniteError):
     """No answer came within the deadline."""
 
     GRPC_STATUS = "DEADLINE_EXCEEDED"
+
+
+class UpgradeRequired(CoordinatorError):
+    """The log or a snapshot was written by a newer release that this software cannot follow."""
 
 
 class Damaged(CoordinatorError):

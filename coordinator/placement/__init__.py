@@ -1,4 +1,4 @@
-"""Where shards and jobs belong: the ring and the planner. Pure: no clock, no I/O, no randomness."""
+"""Where shards belong: the ring and the planner. Pure: no clock, no I/O, no randomness."""
 
 from coordinator.placement.plan import DrainCheck, LoadChange, Plan, PlannedMove
 from coordinator.placement.planner import Planner

@@ -27,9 +27,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from coordinator.config.settings import PlacementSettings
-from coordinator.cron.placement import JobAssignment, JobPlacer
 from coordinator.machine.state import State
-from coordinator.model import MoveKind, NodeState, WallMs
+from coordinator.model import MoveKind, Node, NodeState, WallMs
 from coordinator.placement.balance import balance
 from coordinator.placement.board import Board, is_drained
 from coordinator.placement.initial import assign_fresh
@@ -55,6 +54,11 @@ class Planner:
         while len(self._rings) > RINGS_KEPT:
             del self._rings[next(iter(self._rings))]
         return ring
+
+    @property
+    def settings(self) -> PlacementSettings:
+        """The placement settings that plans follow."""
+        return self._settings
 
     def plan(
         self,
@@ -100,10 +104,6 @@ class Planner:
         """
         return assign_fresh(state, self._settings, self.ring_of)
 
-    def assign_jobs(self, state: State) -> list[JobAssignment]:
-        """The cron jobs whose owner or backups must change: (job id, owner, backups), by job id."""
-        return JobPlacer(state, self._settings, self.ring_of).decide()
-
     def drain_check(self, state: State, node_id: str, now_ms: WallMs) -> DrainCheck:
         """Is it safe to remove this worker? Plans as if it were being drained, and says what stands against it."""
         node = state.nodes.get(node_id)
@@ -115,8 +115,6 @@ class Planner:
         plan, board = self._plan(replace(state, nodes=state.nodes.set(node_id, drained)), now_ms)
         problems = list(board.refusals.about(node_id))
         others = [other.id for other in board.nodes.values() if other.may_receive and not is_drained(other)]
-        if not others and any(job.owner == node_id for job in state.jobs.values()):
-            problems.append(f"no other worker can own the cron jobs of {node_id}")
         below = [
             shard.id
             for shard in board.free_shards()
@@ -131,6 +129,13 @@ class Planner:
             or (move.kind is MoveKind.REPAIR and node_id in state.shards[move.shard_id].in_sync)
         )
         return DrainCheck(not problems, tuple(problems), moves)
+
+
+def placement_inputs(node: Node | None) -> tuple[object, ...] | None:
+    """Return the fields of a worker that placement depends on."""
+    if node is None:
+        return None
+    return (node.state, node.is_suspect, node.drain_requested, node.weight, node.zone, node.labels)
 
 
 def _refuse_unassigned(board: Board) -> None:

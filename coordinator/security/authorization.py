@@ -1,4 +1,4 @@
-"""Which role may make which call: the one table. A call that is not in it is refused for everybody.
+"""Which role may make which call. A method that neither this module nor a feature lists is refused for everybody.
 
 A master may make every call of the API, because a follower passes calls on to the leader; it has checked the caller
 itself before. A worker may open a session under its own name only (server/sessions.py compares the Hello with the
@@ -7,12 +7,16 @@ certificate).
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from functools import cache
+
+from coordinator.features import load_parts
 from coordinator.model.errors import Forbidden, Unauthenticated
 from coordinator.security.certificates import Identity, Role
 
-_LOOKS = frozenset({Role.OPERATOR, Role.READER, Role.SERVICE, Role.WORKER, Role.MASTER})
-_CHANGES = frozenset({Role.OPERATOR, Role.MASTER})
-_SERVES = frozenset({Role.OPERATOR, Role.SERVICE, Role.MASTER})
+READERS = frozenset({Role.OPERATOR, Role.READER, Role.SERVICE, Role.WORKER, Role.MASTER})
+OPERATORS = frozenset({Role.OPERATOR, Role.MASTER})
+SUBMITTERS = frozenset({Role.OPERATOR, Role.SERVICE, Role.MASTER})
 _EVERYBODY = frozenset(Role)
 # Users' state is the applications': services, and the workers themselves, which also pass calls on to each other. A
 # reader watches the cluster; what users keep is not its business, only how much.
@@ -20,43 +24,32 @@ _STATE_CONTENTS = frozenset({Role.OPERATOR, Role.SERVICE, Role.WORKER})
 _STATE_SIZES = _STATE_CONTENTS | {Role.READER}
 
 _CLUSTER = "/coordinator.api.v1.ClusterService/"
-_CRON = "/coordinator.api.v1.CronService/"
 _STATE = "/coordinator.api.v1.StateService/"
-READ_OUTPUT = "/coordinator.api.v1.LaunchService/ReadOutput"
-"""A run can print secrets. The roles allowed to call this method also see the output tails in the launch history."""
 
-ALLOWED: dict[str, frozenset[Role]] = {
-    _CLUSTER + "GetStatus": _LOOKS,
-    _CLUSTER + "ListMasters": _LOOKS,
-    _CLUSTER + "GetMaster": _LOOKS,
-    _CLUSTER + "ListNodes": _LOOKS,
-    _CLUSTER + "DrainNode": _CHANGES,
-    _CLUSTER + "UndrainNode": _CHANGES,
-    _CLUSTER + "RemoveNode": _CHANGES,
-    _CLUSTER + "SetNodeWeight": _CHANGES,
-    _CLUSTER + "ListShards": _LOOKS,
-    _CLUSTER + "LocateKeys": _LOOKS,
-    _CLUSTER + "SplitShard": _CHANGES,
-    _CLUSTER + "MergeShards": _CHANGES,
-    _CLUSTER + "ReleaseShard": _CHANGES,
-    _CLUSTER + "PlanRebalance": _LOOKS,
-    _CLUSTER + "ChangeSettings": _CHANGES,
-    _CLUSTER + "ListMoves": _LOOKS,
-    _CLUSTER + "AbortMove": _CHANGES,
-    _CLUSTER + "TransferLeadership": _CHANGES,
-    _CLUSTER + "ReplaceMaster": _CHANGES,
+_CORE_ROLES: dict[str, frozenset[Role]] = {
+    _CLUSTER + "GetStatus": READERS,
+    _CLUSTER + "ListMasters": READERS,
+    _CLUSTER + "GetMaster": READERS,
+    _CLUSTER + "ListNodes": READERS,
+    _CLUSTER + "DrainNode": OPERATORS,
+    _CLUSTER + "UndrainNode": OPERATORS,
+    _CLUSTER + "RemoveNode": OPERATORS,
+    _CLUSTER + "SetNodeWeight": OPERATORS,
+    _CLUSTER + "ListShards": READERS,
+    _CLUSTER + "LocateKeys": READERS,
+    _CLUSTER + "SplitShard": OPERATORS,
+    _CLUSTER + "MergeShards": OPERATORS,
+    _CLUSTER + "ReleaseShard": OPERATORS,
+    _CLUSTER + "PlanRebalance": READERS,
+    _CLUSTER + "ChangeSettings": OPERATORS,
+    _CLUSTER + "ListMoves": READERS,
+    _CLUSTER + "AbortMove": OPERATORS,
+    _CLUSTER + "TransferLeadership": OPERATORS,
+    _CLUSTER + "ReplaceMaster": OPERATORS,
     # It hands out everything that the masters know, and a cluster can be made from it.
-    _CLUSTER + "Backup": _CHANGES,
-    _CLUSTER + "FinishRestore": _CHANGES,
-    _CLUSTER + "StreamEvents": _LOOKS,
-    _CRON + "ListJobs": _LOOKS,
-    _CRON + "ApplyJobs": _CHANGES,
-    _CRON + "DeleteJob": _CHANGES,
-    _CRON + "SetJobPaused": _CHANGES,
-    _CRON + "TriggerJob": _SERVES,
-    _CRON + "CancelLaunches": _CHANGES,
-    _CRON + "ListLaunches": _LOOKS,
-    READ_OUTPUT: _CHANGES,
+    _CLUSTER + "Backup": OPERATORS,
+    _CLUSTER + "FinishRestore": OPERATORS,
+    _CLUSTER + "StreamEvents": READERS,
     _STATE + "Write": _STATE_CONTENTS,
     _STATE + "Read": _STATE_CONTENTS,
     _STATE + "Scan": _STATE_CONTENTS,
@@ -71,14 +64,19 @@ ALLOWED: dict[str, frozenset[Role]] = {
     "/grpc.health.v1.Health/Check": _EVERYBODY,
     "/grpc.health.v1.Health/List": _EVERYBODY,
     "/grpc.health.v1.Health/Watch": _EVERYBODY,
-    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": _LOOKS,
+    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": READERS,
 }
-"""Roles by the full name of the method."""
+
+
+@cache
+def allowed_roles() -> Mapping[str, frozenset[Role]]:
+    """Return the allowed roles by full method name, for the core and every feature."""
+    return {method: roles for table in (*load_parts("roles"), _CORE_ROLES) for method, roles in table.items()}
 
 
 def is_allowed(role: Role | None, method: str) -> bool:
     """True when a caller of this role may make this call; None is a caller that showed no certificate of ours."""
-    return role is not None and role in ALLOWED.get(method, frozenset())
+    return role is not None and role in allowed_roles().get(method, frozenset())
 
 
 def check(caller: Identity | None, cluster: str, method: str) -> None:
@@ -90,6 +88,6 @@ def check(caller: Identity | None, cluster: str, method: str) -> None:
             f"{caller.uri} belongs to another cluster, this is {cluster!r}; use a certificate of this cluster"
         )
     if not is_allowed(caller.role, method):
-        may = " or ".join(sorted(role.value for role in ALLOWED.get(method, frozenset()))) or "nobody"
+        may = " or ".join(sorted(role.value for role in allowed_roles().get(method, frozenset()))) or "nobody"
         call = method.rpartition(".")[2]
         raise Forbidden(f"{caller.uri} may not call {call}: its role is {caller.role.value}, and {may} may")

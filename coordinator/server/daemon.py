@@ -21,12 +21,10 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
 from coordinator import __version__
-from coordinator.api.v1 import cluster_pb2, cluster_pb2_grpc, cron_pb2, cron_pb2_grpc, session_pb2, session_pb2_grpc
+from coordinator.api.v1 import cluster_pb2, cluster_pb2_grpc, session_pb2, session_pb2_grpc
 from coordinator.client.channels import server_options
 from coordinator.config.loader import master_settings
 from coordinator.config.settings import ClusterConfig
-from coordinator.cron.metrics import CronMetrics
-from coordinator.cron.service import CronService
 from coordinator.discovery import make_discovery
 from coordinator.discovery.interface import Registration
 from coordinator.model import NEVER_MS, Clock, SystemClock
@@ -49,6 +47,7 @@ from coordinator.server.rpc.sessions import SessionHub, SessionServicer
 from coordinator.server.telemetry import health as health_view
 from coordinator.server.telemetry.event_log import Story
 from coordinator.server.telemetry.metrics import MasterMetrics
+from coordinator.serving import MetricsContext, server_parts
 
 WATCH_PERIOD_S = 0.1
 """How often the master's own standing is compared with what it shows of itself."""
@@ -59,7 +58,7 @@ STOP_TIMEOUT_S = 3.0
 
 SERVICES = (
     cluster_pb2.DESCRIPTOR.services_by_name["ClusterService"].full_name,
-    cron_pb2.DESCRIPTOR.services_by_name["CronService"].full_name,
+    *(service.name for part in server_parts() for service in part.services),
     session_pb2.DESCRIPTOR.services_by_name["SessionService"].full_name,
 )
 
@@ -103,10 +102,17 @@ class Master:
         self._channels = MasterChannels(config, self._credentials)
         self._story = Story(self._raft, self._stopping)
         self._driver = LeaderDriver(
-            master=self._master, hub=self._hub, discovery=self._discovery, on_fatal=self._on_fatal
+            master=self._master,
+            hub=self._hub,
+            channels=self._channels,
+            discovery=self._discovery,
+            on_fatal=self._on_fatal,
         )
-        cron_metrics = CronMetrics(self._metrics.registry, lambda: self._raft.state, lambda: self._driver.is_running)
-        self._raft.on_transition(cron_metrics.on_transition)
+        metrics = MetricsContext(
+            self._metrics.registry, lambda: self._raft.state, lambda: self._driver.is_running, self._raft.on_transition
+        )
+        for part in server_parts():
+            part.register_metrics(metrics)
         self._http = HttpServer(self._settings.http_address, self._health_document, self._metrics.registry)
         self._health = health.aio.HealthServicer()
         self._server: aio.Server | None = None
@@ -161,7 +167,9 @@ class Master:
         sessions = SessionServicer(self._hub, self._config.name, self._driver.redirect_unless_leading)
         generic = registering_once(server)
         cluster_pb2_grpc.add_ClusterServiceServicer_to_server(ClusterServicer(parts), generic)
-        cron_pb2_grpc.add_CronServiceServicer_to_server(CronService(self._master), generic)
+        for part in server_parts():
+            for service in part.services:
+                service.add_to_server(service.servicer(self._master), generic)
         session_pb2_grpc.add_SessionServiceServicer_to_server(sessions, generic)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, generic)
         reflection.enable_server_reflection((*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), server)

@@ -25,14 +25,17 @@ from coordinator.api.v1 import command_pb2, session_pb2
 from coordinator.control import interface
 from coordinator.control.batches import batches, results_of
 from coordinator.control.leader import LeaderControl
-from coordinator.cron.codec import job_spec_to_proto, launch_to_proto
 from coordinator.discovery.interface import Discovery
+from coordinator.machine.machine import refusal_if_disabled
 from coordinator.machine.state import Transition
 from coordinator.model import Monotonic
 from coordinator.model.errors import CoordinatorError
+from coordinator.server.cluster_version import raise_cluster_version
 from coordinator.server.initial_voters import admit_initial_voters
 from coordinator.server.rpc.context import LEADER_POLL_S, MasterContext
+from coordinator.server.rpc.forward import MasterChannels
 from coordinator.server.rpc.sessions import SessionHub
+from coordinator.serving import server_parts
 
 _log = logging.getLogger(__name__)
 
@@ -54,6 +57,7 @@ class LeaderDriver:
         *,
         master: MasterContext,
         hub: SessionHub,
+        channels: MasterChannels,
         discovery: Discovery,
         on_fatal: Callable[[BaseException], None],
     ) -> None:
@@ -62,15 +66,15 @@ class LeaderDriver:
         self._config = master.config
         self._clock = master.clock
         self._hub = hub
+        self._channels = channels
         self._discovery = discovery
         self._on_fatal = on_fatal
         self.control: LeaderControl | None = None
         """The controllers, while they run."""
         self._term = 0
         self._has_stopped = False
-        self._begin_task: asyncio.Task[None] | None = None
-        self._discovery_task: asyncio.Task[None] | None = None
-        self._initial_voters_task: asyncio.Task[None] | None = None
+        self._tasks: list[asyncio.Task[None]] = []
+        """Background work of the current term."""
         self._proposals: set[asyncio.Task[None]] = set()
         self._wanted: list[interface.Propose] = []
         """What to propose once this turn is over."""
@@ -119,7 +123,7 @@ class LeaderDriver:
         self._end("this master no longer leads")
         if is_leader and not self._has_stopped:
             self._term = term
-            self._begin_task = self._spawn(self._begin(term))
+            self._tasks.append(self._spawn(self._begin(term)))
 
     async def _begin(self, term: int) -> None:
         """Starts the controllers once the state shows everything that was acknowledged before this term."""
@@ -146,18 +150,22 @@ class LeaderDriver:
         )
         _log.info("leading term %d from index %d", term, self._raft.state.index)
         self._hub.attach(self.post, self._build_assignment)
-        self._discovery_task = self._spawn(self._watch_discovery())
-        self._initial_voters_task = self._spawn(admit_initial_voters(self._master))
+        background = (
+            self._watch_discovery(),
+            admit_initial_voters(self._master),
+            raise_cluster_version(self._master, self._channels),
+            *(run(self._master) for part in server_parts() for run in part.leader_tasks),
+        )
+        self._tasks.extend(map(self._spawn, background))
         self._is_advance_due = True
         self._schedule_drain()
 
     def _end(self, reason: str) -> None:
         was_running = self.control is not None
         self.control = None
-        for task in (self._begin_task, self._discovery_task, self._initial_voters_task, *self._proposals):
-            if task is not None:
-                task.cancel()
-        self._begin_task = self._discovery_task = self._initial_voters_task = None
+        for task in (*self._tasks, *self._proposals):
+            task.cancel()
+        self._tasks.clear()
         self._events.clear()
         self._wanted.clear()
         if self._wake is not None:
@@ -257,7 +265,10 @@ class LeaderDriver:
     def _carry_out(self, action: interface.Action) -> None:
         match action:
             case interface.Propose():
-                self._wanted.append(action)
+                if refusal := refusal_if_disabled(action.command, self._raft.state.cluster_version):
+                    self.post(interface.ProposalEnded(action.token, None, refusal))
+                else:
+                    self._wanted.append(action)
             case interface.SendToNode():
                 # Without its own lease this master may have been deposed, and the new leader counts on it that no
                 # worker gets another lease from here.
@@ -266,20 +277,10 @@ class LeaderDriver:
                     self._hub.send(action.session, action.message)
             case interface.SendAssignment():
                 self._hub.send_assignment(action.session)
-            case interface.SendLaunch():
-                order = session_pb2.LaunchOrder(
-                    launch=launch_to_proto(action.launch),
-                    spec=job_spec_to_proto(action.spec),
-                    start_in_ms=action.start_in_ms,
-                )
-                message = session_pb2.OpenResponse(launch_order=order, leader_clock_us=self._clock_us())
+            case interface.Dispatch():
+                message = action.to_proto()
+                message.leader_clock_us = self._clock_us()
                 self._hub.send_to_node(action.node_id, message)
-            case interface.StopLaunch():
-                token = session_pb2.LaunchToken(
-                    job_id=action.job_id, scheduled_at_unix_ms=action.scheduled_at_ms, attempt=action.attempt
-                )
-                stop = session_pb2.LaunchStop(token=token, reason=action.reason)
-                self._hub.send_to_node(action.node_id, session_pb2.OpenResponse(launch_stop=stop))
             case interface.CloseSession():
                 self._hub.close(action.session, action.reason, action.final)
             case _:

@@ -15,6 +15,7 @@ from coordinator.cli import main as cli_main
 from coordinator.cli.backup import read_backup
 from coordinator.client import ClusterClient
 from coordinator.config.settings import ClusterConfig, PlacementSettings
+from coordinator.cron.machine.tables import JOBS
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.machine.backup import INDEX_LEAP, Backup
 from coordinator.model.errors import InvalidRequest
@@ -73,7 +74,7 @@ def check_goes_on_from(backup: Backup, client: ClusterClient, new_id: str) -> No
         (shard.lo, shard.hi) for shard in backup.state.shards.values()
     )
     assert {view.node.id for view in client.nodes.list().nodes} == {"w1"}
-    assert len(client.cron.list().jobs) == len(backup.state.jobs)
+    assert len(client.cron.list().jobs) == len(JOBS.of(backup.state))
     story = [record.message for _, record in sorted(backup.state.events.items())]
     assert [event.message for event in client.events(from_sequence=1)][: len(story)] == story
 

@@ -22,7 +22,7 @@ from coordinator.config.settings import ClusterConfig, SecuritySettings
 from coordinator.dev.daemons import program
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.security import tls
-from coordinator.security.authorization import ALLOWED, is_allowed
+from coordinator.security.authorization import allowed_roles, is_allowed
 from coordinator.security.certificates import (
     CertificateFiles,
     Identity,
@@ -206,7 +206,7 @@ async def test_the_whole_table_over_the_wire(cluster: LocalCluster, tmp_path: Pa
         Role.WORKER: cluster.client().nodes.list().nodes[0].node.grpc_address,
     }
     for server, address in places.items():
-        served = [one for one in ALLOWED if one.startswith(OF_WORKERS) == (server is Role.WORKER)]
+        served = [one for one in allowed_roles() if one.startswith(OF_WORKERS) == (server is Role.WORKER)]
         async with open_channel(address, channel_options(), shown, server) as channel:
             asked = [is_forbidden(channel, method) for method in served]
             found = dict(zip(served, await asyncio.gather(*asked), strict=True))

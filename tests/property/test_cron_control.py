@@ -11,9 +11,10 @@ from hypothesis import strategies as st
 
 from coordinator.api.v1 import command_pb2
 from coordinator.cron.codec import job_spec_to_proto
+from coordinator.cron.machine.tables import JOBS, LAUNCHES, LaunchChanged
 from coordinator.cron.model import CatchUpPolicy, CronJobSpec, Launch, LaunchState, OverlapPolicy, RetryPolicy
 from coordinator.machine.codec import settings_to_proto
-from coordinator.machine.state import Change, LaunchChanged
+from coordinator.machine.state import Change
 from coordinator.model import WallMs
 from tests.support.cron_harness import START_MS, CronHarness, every_second, report_of
 
@@ -57,7 +58,7 @@ def _work(harness: CronHarness, rng: random.Random) -> None:
         if rng.random() < 0.3:
             harness.report(order.node_id, report_of(order.launch, rng.choice(ENDS)))
     for stop in harness.stops[-5:]:
-        launch = harness.state.launches.get((stop.job_id, stop.scheduled_at_ms))
+        launch = LAUNCHES.of(harness.state).get((stop.job_id, stop.scheduled_at_ms))
         if launch is not None and rng.random() < 0.4:
             told = report_of(replace(launch, attempt=stop.attempt), LaunchState.CANCELLED)
             harness.report(stop.node_id, told)
@@ -106,7 +107,7 @@ def _end_everything(harness: CronHarness, incarnations: dict[str, int]) -> None:
 
 def _operate(harness: CronHarness, spec: CronJobSpec, rng: random.Random) -> CronJobSpec:
     """Somebody pauses or resumes the job or all jobs, changes a note, or the schedule to one with the same times."""
-    job, settings = harness.state.jobs["tick"], harness.state.settings
+    job, settings = JOBS.of(harness.state)["tick"], harness.state.settings
     change = rng.choice(("job", "job", "all", "all", "schedule", "note"))
     if change == "job":
         harness.accept(set_job_paused=command_pb2.SetJobPaused(job_id="tick", paused=not job.paused))
@@ -180,7 +181,7 @@ def test_every_second_has_exactly_one_record(
         for change in made:
             decided.extend(_times_of(change.after))
             is_skipped = change.after.state is LaunchState.SKIPPED
-            held = harness.state.jobs["tick"].paused or harness.state.settings.cron_paused
+            held = JOBS.of(harness.state)["tick"].paused or harness.state.settings.cron_paused
             assert is_skipped or not held or change.after.state is LaunchState.MISSED, change.after
         _check_overlap(harness, spec)
 

@@ -8,10 +8,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordinator.api.v1 import command_pb2, types_pb2
+from coordinator.cron.machine.tables import LAUNCH_TIMES, LAUNCHES, LaunchChanged
 from coordinator.cron.model import LaunchState
 from coordinator.machine.machine import apply
 from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
-from coordinator.machine.state import LaunchChanged, State
+from coordinator.machine.state import State
 from coordinator.machine.validate import validate, validate_step
 from coordinator.model import WallMs
 from tests.support.machine_driver import START_MS
@@ -135,7 +136,7 @@ def with_epoch(state: State, command: command_pb2.Command) -> command_pb2.Comman
 
 def _aim(state: State, body: Any) -> None:
     """Has a command about a launch mean the job's first one that has not ended, and its present attempt."""
-    kept = [state.launches[(body.job_id, at_ms)] for at_ms in state.launch_times.get(body.job_id, ())]
+    kept = [LAUNCHES.of(state)[(body.job_id, at_ms)] for at_ms in LAUNCH_TIMES.of(state).get(body.job_id, ())]
     if body.scheduled_at_unix_ms == OPEN:
         first = next((launch for launch in kept if not launch.state.has_ended), None)
         body.scheduled_at_unix_ms = first.scheduled_at_ms if first else 0

@@ -9,6 +9,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from coordinator.config.settings import PlacementSettings
+from coordinator.cron.machine.tables import JOBS
+from coordinator.cron.placement import place_jobs
 from coordinator.machine.state import State
 from coordinator.model import HASH_SPACE, MoveKind, Node, NodeState, WallMs
 from coordinator.placement import PlannedMove, Planner, Ring, RingMember
@@ -250,14 +252,14 @@ def test_jobs_are_even_and_at_rest(fleet: list[Node], count: int, data: st.DataO
     planner = Planner(SETTINGS)
     state = with_jobs(cluster(fleet), *(f"job_{number:02}" for number in range(count)))
     state = with_job_decisions(state, planner)
-    assert planner.assign_jobs(state) == []
+    assert place_jobs(planner, state) == []
     name = data.draw(st.sampled_from(sorted(state.nodes)))
     state = with_node(state, replace(state.nodes[name], state=NodeState.DOWN))
     state = with_job_decisions(state, planner)
     state = with_job_decisions(state, planner)
-    assert planner.assign_jobs(state) == []
+    assert place_jobs(planner, state) == []
     receiving = [node.id for node in state.nodes.values() if node.may_receive]
-    for job in state.jobs.values():
+    for job in JOBS.of(state).values():
         assert len({job.owner, *job.backups}) == 1 + len(job.backups)
         if receiving:
             assert job.owner in receiving

@@ -21,11 +21,11 @@ from hypothesis import strategies as st
 from hypothesis.strategies import SearchStrategy
 from pysyncobj import FAIL_REASON
 
-from coordinator.api.v1 import peer_pb2
+from coordinator.api.v1 import command_pb2, peer_pb2
 from coordinator.machine.machine import apply_bytes
 from coordinator.machine.state import State
 from coordinator.model import WallMs
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import Damaged, UpgradeRequired
 from coordinator.raft.protocol.entry import stamp
 from coordinator.raft.transport.frames import (
     FRAME_BYTES_MAX,
@@ -276,9 +276,14 @@ def test_any_body_is_a_message_or_a_violation(body: bytes) -> None:
 @SETTINGS
 @given(payload=st.binary(max_size=120), time_ms=st.integers(0, 2**63 - 1))
 def test_the_machine_takes_any_payload(payload: bytes, time_ms: int) -> None:
-    """What a peer forwarded as a command may be anything: it is refused, deterministically, and changes nothing."""
+    """Arbitrary bytes are refused deterministically, unless they parse as a command from a newer release."""
     state = State()
-    transition = apply_bytes(state, payload, 5, WallMs(time_ms))
+    try:
+        transition = apply_bytes(state, payload, 5, WallMs(time_ms))
+    except UpgradeRequired:
+        operation = command_pb2.Command.FromString(payload).WhichOneof("operation")
+        assert operation in (None, "batch", "set_cluster_version")
+        return
     assert transition == apply_bytes(state, payload, 5, WallMs(time_ms))
     assume(transition.result.HasField("refusal"))
     assert transition.state.nodes == state.nodes

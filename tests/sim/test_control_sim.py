@@ -11,6 +11,7 @@ import pytest
 
 from coordinator.api.v1 import command_pb2
 from coordinator.config.settings import ClusterConfig, MoveSettings, PlacementSettings, SessionSettings
+from coordinator.cron.machine.tables import JOBS, LAUNCH_TIMES, LAUNCHES
 from coordinator.cron.model import CronJobSpec, LaunchState
 from coordinator.cron.settings import CronSettings
 from coordinator.model import NodeState
@@ -48,7 +49,7 @@ def test_workers_that_start_together_share_from_the_start(seed: int) -> None:
     assert not world.state.ended_moves
     primaries = [shard.primary for shard in world.state.shards.values()]
     assert {primaries.count(name) for name in world.workers} == {8}
-    assert all(len(job.backups) == 2 for job in world.state.jobs.values())
+    assert all(len(job.backups) == 2 for job in JOBS.of(world.state).values())
     world.run_until(world.is_known, 5, "every worker holds what it shall hold")
 
 
@@ -203,9 +204,9 @@ def release(world: World) -> None:
 def check_cron(world: World) -> None:
     """No attempt of a launch ran twice in one process, and the latest ones ended well."""
     world.run(20)
-    times = world.state.launch_times.get("every_second", ())
+    times = LAUNCH_TIMES.of(world.state).get("every_second", ())
     assert len(times) > 5
     for time_ms in times[-8:-3]:
-        assert world.state.launches["every_second", time_ms].state is LaunchState.SUCCEEDED, f"seed {world.seed}"
+        assert LAUNCHES.of(world.state)["every_second", time_ms].state is LaunchState.SUCCEEDED, f"seed {world.seed}"
     for worker in world.workers.values():
         assert len(set(worker.launched)) == len(worker.launched)

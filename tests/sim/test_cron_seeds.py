@@ -18,11 +18,13 @@ from dataclasses import dataclass, replace
 import pytest
 
 from coordinator.control import interface
+from coordinator.cron.actions import SendLaunch
 from coordinator.cron.launches import tracker
 from coordinator.cron.launches import watch as launch_watch
 from coordinator.cron.machine import jobs as machine_cron
+from coordinator.cron.machine import pause
+from coordinator.cron.machine.tables import JOBS, put_job
 from coordinator.cron.model import CatchUpPolicy, CronJob, CronJobSpec, Launch, LaunchState, OverlapPolicy, RetryPolicy
-from coordinator.machine import ranges
 from coordinator.machine.draft import Draft
 from tests.sim.cron import worker
 from tests.sim.cron.faults import LEADER_MOMENTS, WORKER_MOMENTS, Plan, run_seed
@@ -158,9 +160,9 @@ def _order_before_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     def propose(self: Leader, action: interface.Propose) -> None:
         commit = action.command.commit_launch
         if action.command.HasField("commit_launch") and commit.worker:
-            spec = self.world.state.jobs[commit.job_id].spec
+            spec = JOBS.of(self.world.state)[commit.job_id].spec
             launch = Launch(commit.job_id, commit.scheduled_at_unix_ms)  # type: ignore[arg-type]
-            self._act(interface.SendLaunch(commit.worker, launch, spec))
+            self._act(SendLaunch(commit.worker, launch, spec))
         real(self, action)
 
     monkeypatch.setattr(Leader, "_propose", propose)
@@ -173,15 +175,13 @@ def _retry_never(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def _decide_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     """Decisions do not move the watermark in the state."""
-    real = Draft.put_job
 
-    def put_job(self: Draft, job: object) -> None:
-        known = self.jobs.get(job.id)  # type: ignore[attr-defined]
-        if known is not None and replace(job, decided_until_ms=known.decided_until_ms) == known:  # type: ignore[type-var]
-            return
-        real(self, job)  # type: ignore[arg-type]
+    def put(draft: Draft, job: CronJob) -> None:
+        known = JOBS.of(draft).get(job.id)
+        if known is None or replace(job, decided_until_ms=known.decided_until_ms) != known:
+            put_job(draft, job)
 
-    monkeypatch.setattr(Draft, "put_job", put_job)
+    monkeypatch.setattr("coordinator.cron.machine.launches.put_job", put)
 
 
 def _lose_by_suspicion(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -206,7 +206,7 @@ def _begin_all(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def _leave_pauses_open(monkeypatch: pytest.MonkeyPatch) -> None:
     """A resume and an edit close nothing: what passed looks as if nobody had come to it in time."""
-    for module in (machine_cron, ranges):
+    for module in (machine_cron, pause):
         monkeypatch.setattr(module, "pass_over", lambda draft, job, reason: job)
 
 
@@ -216,7 +216,7 @@ def _forget_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     def pass_over(draft: Draft, job: CronJob, reason: str) -> CronJob:
         return replace(job, decided_until_ms=max(job.decided_until_ms, draft.time_ms))
 
-    for module in (machine_cron, ranges):
+    for module in (machine_cron, pause):
         monkeypatch.setattr(module, "pass_over", pass_over)
 
 

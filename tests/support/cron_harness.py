@@ -15,15 +15,15 @@ from coordinator.control.interface import (
     LaunchReported,
     ProposalEnded,
     Propose,
-    SendLaunch,
     SendToNode,
     SessionOpened,
     Step,
-    StopLaunch,
     Tokens,
 )
 from coordinator.control.timers import Gathered
+from coordinator.cron.actions import SendLaunch, StopLaunch
 from coordinator.cron.codec import job_spec_to_proto
+from coordinator.cron.machine.tables import LAUNCH_TIMES, LAUNCHES
 from coordinator.cron.model import CronJobSpec, Launch, LaunchState
 from coordinator.cron.scheduler.controller import CronControl
 from coordinator.cron.settings import CronSettings
@@ -231,7 +231,7 @@ class CronHarness:
 
     def history(self, job_id: str = "tick") -> list[Launch]:
         """The launches of a job that are kept, by scheduled time."""
-        return [self.state.launches[(job_id, at)] for at in self.state.launch_times.get(job_id, ())]
+        return [LAUNCHES.of(self.state)[(job_id, at)] for at in LAUNCH_TIMES.of(self.state).get(job_id, ())]
 
     def story(self, job_id: str = "tick") -> list[tuple[int, str]]:
         """The launches as (seconds since the start, state)."""
@@ -239,7 +239,7 @@ class CronHarness:
 
     def launch(self, second: int, job_id: str = "tick") -> Launch:
         """One launch, by its scheduled second since the start."""
-        return self.state.launches[(job_id, WallMs(START_MS + second * 1_000))]
+        return LAUNCHES.of(self.state)[(job_id, WallMs(START_MS + second * 1_000))]
 
 
 def report_of(launch: Launch, state: LaunchState) -> session_pb2.LaunchReport:

@@ -52,12 +52,11 @@ class MachineDriver:
         transition = self.run(**operation)  # type: ignore[arg-type]
         assert transition.result.WhichOneof("outcome") == "refusal", transition.result
         assert transition.changes == ()
-        assert (before.shards, before.nodes, before.moves, before.jobs, before.launches) == (
+        assert (before.shards, before.nodes, before.moves, before.tables) == (
             self.state.shards,
             self.state.nodes,
             self.state.moves,
-            self.state.jobs,
-            self.state.launches,
+            self.state.tables,
         )
         return transition.result.refusal
 

@@ -9,7 +9,9 @@ from dataclasses import replace
 from immutables import Map
 
 from coordinator.config.settings import PlacementSettings
+from coordinator.cron.machine.tables import JOBS
 from coordinator.cron.model import CronJob, CronJobSpec
+from coordinator.cron.placement import place_jobs
 from coordinator.machine.state import State
 from coordinator.model import HASH_SPACE, ClusterSettings, Move, MoveKind, MovePhase, Node, NodeState, Shard, WallMs
 from coordinator.placement import Plan, PlannedMove, Planner
@@ -72,15 +74,15 @@ def with_node(state: State, node: Node) -> State:
 def with_jobs(state: State, *jobs: CronJob | str) -> State:
     """The state with these jobs; a name stands for a new job."""
     made = [CronJob(CronJobSpec(job, "* * * * *")) if isinstance(job, str) else job for job in jobs]
-    return replace(state, jobs=state.jobs.update({job.id: job for job in made}))
+    return JOBS.with_rows(state, JOBS.of(state).update({job.id: job for job in made}))
 
 
 def with_job_decisions(state: State, planner: Planner) -> State:
     """The state once the planner's decisions about jobs are carried out."""
-    jobs = dict(state.jobs)
-    for job_id, owner, backups in planner.assign_jobs(state):
+    jobs = dict(JOBS.of(state))
+    for job_id, owner, backups in place_jobs(planner, state):
         jobs[job_id] = replace(jobs[job_id], owner=owner, backups=backups)
-    return replace(state, jobs=Map(jobs))
+    return JOBS.with_rows(state, Map(jobs))
 
 
 def lose(state: State, name: str, node: Node) -> State:

@@ -17,6 +17,7 @@ from typing import Any
 
 from coordinator.api.v1 import command_pb2
 from coordinator.config.settings import MasterSettings, RaftSettings
+from coordinator.cron.machine import tables
 from coordinator.dev.ports import free_ports
 from coordinator.model import SystemClock
 from coordinator.raft.node import RaftNode
@@ -52,7 +53,7 @@ class _Node:
     async def _write(self) -> None:
         """Commits what OurMember.write has committed."""
         self._number += 1
-        job = self.raft.state.jobs[job_id(self._number)]
+        job = tables.JOBS.of(self.raft.state)[job_id(self._number)]
         change = command_pb2.SetJobPaused(job_id=job.id, paused=not job.paused)
         request_id = uuid.uuid4().hex
         command = command_pb2.Command(request_id=request_id, cause=request_id, set_job_paused=change)

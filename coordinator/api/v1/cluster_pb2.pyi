@@ -139,6 +139,7 @@ class Master(_message.Message):
     REFUSES_TO_LEAD_FIELD_NUMBER: _builtins.int
     CERTIFICATE_ENDS_UNIX_MS_FIELD_NUMBER: _builtins.int
     SETTINGS_DIGEST_FIELD_NUMBER: _builtins.int
+    CLUSTER_VERSION_MAX_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Its id, for example "m1"."""
     grpc_address: _builtins.str
@@ -183,6 +184,8 @@ class Master(_message.Message):
     """When its certificate ends; 0 with plain text."""
     settings_digest: _builtins.str
     """Digest of the settings that it started with and that all masters must share, the cron jobs of the file among them."""
+    cluster_version_max: _builtins.int
+    """Highest cluster version that its software supports; 0 if unknown."""
     @_builtins.property
     def connected_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Peers that it is connected with."""
@@ -212,10 +215,11 @@ class Master(_message.Message):
         refuses_to_lead: _builtins.bool = ...,
         certificate_ends_unix_ms: _builtins.int = ...,
         settings_digest: _builtins.str = ...,
+        cluster_version_max: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "certificate_ends_unix_ms", b"certificate_ends_unix_ms", "clock_is_off", b"clock_is_off", "clock_offset_ms", b"clock_offset_ms", "clocks_known", b"clocks_known", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "connected_peers", b"connected_peers", "grpc_address", b"grpc_address", "http_address", b"http_address", "id", b"id", "leader_id", b"leader_id", "log_bytes", b"log_bytes", "log_entries", b"log_entries", "peer_address", b"peer_address", "problem", b"problem", "refuses_to_lead", b"refuses_to_lead", "role", b"role", "settings_digest", b"settings_digest", "started_unix_ms", b"started_unix_ms", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "certificate_ends_unix_ms", b"certificate_ends_unix_ms", "clock_is_off", b"clock_is_off", "clock_offset_ms", b"clock_offset_ms", "clocks_known", b"clocks_known", "cluster_id", b"cluster_id", "cluster_version_max", b"cluster_version_max", "commit_index", b"commit_index", "connected_peers", b"connected_peers", "grpc_address", b"grpc_address", "http_address", b"http_address", "id", b"id", "leader_id", b"leader_id", "log_bytes", b"log_bytes", "log_entries", b"log_entries", "peer_address", b"peer_address", "problem", b"problem", "refuses_to_lead", b"refuses_to_lead", "role", b"role", "settings_digest", b"settings_digest", "started_unix_ms", b"started_unix_ms", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -344,6 +348,7 @@ class GetStatusResponse(_message.Message):
     PROBLEMS_FIELD_NUMBER: _builtins.int
     TIME_UNIX_MS_FIELD_NUMBER: _builtins.int
     LAUNCHES_IN_PROGRESS_FIELD_NUMBER: _builtins.int
+    CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """Identity of the cluster."""
     cluster_name: _builtins.str
@@ -370,6 +375,8 @@ class GetStatusResponse(_message.Message):
     """Time of the machine."""
     launches_in_progress: _builtins.int
     """Launches that have not ended."""
+    cluster_version: _builtins.int
+    """Commands introduced up to this version are enabled. It rises once every master supports a higher one."""
     @_builtins.property
     def masters(self) -> _containers.RepeatedCompositeFieldContainer[Global___Master]:
         """Masters, with their figures."""
@@ -406,10 +413,11 @@ class GetStatusResponse(_message.Message):
         problems: _abc.Iterable[_builtins.str] | None = ...,
         time_unix_ms: _builtins.int = ...,
         launches_in_progress: _builtins.int = ...,
+        cluster_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "index", b"index", "jobs", b"jobs", "jobs_without_owner", b"jobs_without_owner", "launches_in_progress", b"launches_in_progress", "leader_id", b"leader_id", "masters", b"masters", "moves", b"moves", "nodes_by_state", b"nodes_by_state", "problems", b"problems", "settings", b"settings", "shards", b"shards", "shards_short_of_replicas", b"shards_short_of_replicas", "shards_unavailable", b"shards_unavailable", "term", b"term", "time_unix_ms", b"time_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "cluster_version", b"cluster_version", "index", b"index", "jobs", b"jobs", "jobs_without_owner", b"jobs_without_owner", "launches_in_progress", b"launches_in_progress", "leader_id", b"leader_id", "masters", b"masters", "moves", b"moves", "nodes_by_state", b"nodes_by_state", "problems", b"problems", "settings", b"settings", "shards", b"shards", "shards_short_of_replicas", b"shards_short_of_replicas", "shards_unavailable", b"shards_unavailable", "term", b"term", "time_unix_ms", b"time_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -117,6 +117,7 @@ class Snapshot(_message.Message):
     NEXT_MOVE_ID_FIELD_NUMBER: _builtins.int
     NEXT_EVENT_SEQUENCE_FIELD_NUMBER: _builtins.int
     MASTERS_FIELD_NUMBER: _builtins.int
+    CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     format_version: _builtins.int
     """Version of this message's meaning; 1 now."""
     cluster_id: _builtins.str
@@ -131,6 +132,8 @@ class Snapshot(_message.Message):
     """Next move id."""
     next_event_sequence: _builtins.int
     """Next event sequence."""
+    cluster_version: _builtins.int
+    """Commands introduced up to this version are enabled; 0 means 1."""
     @_builtins.property
     def settings(self) -> _types_pb2.Settings:
         """Settings that operators change."""
@@ -191,10 +194,11 @@ class Snapshot(_message.Message):
         next_move_id: _builtins.int = ...,
         next_event_sequence: _builtins.int = ...,
         masters: _abc.Iterable[Global___AdmittedMaster] | None = ...,
+        cluster_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "ended_moves", b"ended_moves", "events", b"events", "format_version", b"format_version", "index", b"index", "jobs", b"jobs", "launches", b"launches", "masters", b"masters", "moves", b"moves", "next_event_sequence", b"next_event_sequence", "next_move_id", b"next_move_id", "next_shard_id", b"next_shard_id", "nodes", b"nodes", "results", b"results", "settings", b"settings", "shards", b"shards", "time_unix_ms", b"time_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "cluster_version", b"cluster_version", "ended_moves", b"ended_moves", "events", b"events", "format_version", b"format_version", "index", b"index", "jobs", b"jobs", "launches", b"launches", "masters", b"masters", "moves", b"moves", "next_event_sequence", b"next_event_sequence", "next_move_id", b"next_move_id", "next_shard_id", b"next_shard_id", "nodes", b"nodes", "results", b"results", "settings", b"settings", "shards", b"shards", "time_unix_ms", b"time_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

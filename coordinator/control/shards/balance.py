@@ -1,4 +1,4 @@
-"""Keeps the map as the planner wants it: first replicas, moves within the budgets, owners of jobs.
+"""Keeps the map as the planner wants it: first replicas, and moves within the budgets.
 
 The planner is pure and costs time in proportion to the shards, so the art here is when to ask it:
 
@@ -15,7 +15,7 @@ would be spent twice.
 
 The first replicas are a decision that is cheap to make once and dear to correct by moves. So they wait until as many
 workers as a shard wants are there and no further one has come for `SETTLE_QUIET_S`, but not longer than `SETTLE_S_MAX`
-after the first one came: workers that start together share from the start. Jobs without an owner wait along.
+after the first one came: workers that start together share from the start.
 """
 
 from __future__ import annotations
@@ -29,18 +29,10 @@ from coordinator.control.proposals import Outcome, Proposals
 from coordinator.control.shards.stalls import Stalls
 from coordinator.control.shards.throttle import LOOK_S, Pace
 from coordinator.control.timers import earliest
-from coordinator.cron.model import CronJob
-from coordinator.machine.state import (
-    JobChanged,
-    MoveChanged,
-    NodeChanged,
-    SettingsChanged,
-    ShardChanged,
-    State,
-)
-from coordinator.model import Monotonic, MovePhase, Node, WallMs
+from coordinator.machine.state import MoveChanged, NodeChanged, SettingsChanged, ShardChanged, State
+from coordinator.model import Monotonic, MovePhase, WallMs
 from coordinator.placement.plan import Plan, PlannedMove, Without, within_budgets
-from coordinator.placement.planner import Planner
+from coordinator.placement.planner import Planner, placement_inputs
 
 SETTLE_QUIET_S = 1.0
 SETTLE_S_MAX = 5.0
@@ -79,7 +71,6 @@ class BalanceControl:
         self._pace = pace if pace is not None else Pace(settings)
         self._firsts = Proposals("assign", tokens)
         self._starts = Proposals("balance", tokens)
-        self._owners = Proposals("jobs", tokens)
         self._unassigned = {shard.id for shard in state.shards.values() if shard.epoch == 0}
         self._receivers = {node.id for node in state.nodes.values() if node.may_receive}
         self._first_came_at: Monotonic | None = now if self._receivers else None
@@ -94,7 +85,6 @@ class BalanceControl:
         """Moves of the latest plan that the budgets did not admit; none once anything but the moves changed."""
         self._waiting_due: Monotonic | None = None
         """When it is looked which of them may start."""
-        self._jobs_due: Monotonic | None = now
 
     def plan(self) -> Plan | None:
         """The latest plan with its refusals; None before the first one."""
@@ -121,11 +111,8 @@ class BalanceControl:
                             self._take_shard(now, change, moved)
                         case MoveChanged():
                             self._take_move(now, change)
-                        case JobChanged():
-                            self._take_job(now, change)
                         case SettingsChanged():
                             self._ask_plan(now)
-                            self._ask_jobs(now)
                         case _:
                             pass
             case ProposalEnded():
@@ -149,9 +136,8 @@ class BalanceControl:
             self._receivers.discard(node.id if node is not None else "")
             if not self._receivers:
                 self._first_came_at = None
-        if _what_matters(change.before) != _what_matters(change.after):
+        if placement_inputs(change.before) != placement_inputs(change.after):
             self._ask_plan(now)
-            self._ask_jobs(now)
 
     def _take_move(self, now: Monotonic, change: MoveChanged) -> None:
         if change.after.phase is MovePhase.DONE and self._waiting:
@@ -172,27 +158,16 @@ class BalanceControl:
             # Its primary goes on without a replica that lagged: nothing else tells of that.
             self._ask_plan(now)
 
-    def _take_job(self, now: Monotonic, change: JobChanged) -> None:
-        before, after = change.before, change.after
-        if before is None or after is None or _where(before) != _where(after):
-            self._ask_jobs(now)
-
     def _take_end(self, now: Monotonic, event: ProposalEnded) -> None:
         self._firsts.end(now, event)
         started = self._starts.end(now, event)
         if started is not None and started.outcome is not Outcome.APPLIED:
             self._ask_plan(now, 0.0 if started.outcome is Outcome.STALE else WAITING_S)
-        owned = self._owners.end(now, event)
-        if owned is not None and owned.outcome is not Outcome.APPLIED:
-            self._ask_jobs(now)
 
     def _ask_plan(self, now: Monotonic, after_s: float = 0.0) -> None:
         self._waiting, self._waiting_due = (), None
         due = Monotonic(max(now + DEBOUNCE_S + after_s, self._planned_at + self.plan_interval_s))
         self._plan_due = earliest(self._plan_due, due)
-
-    def _ask_jobs(self, now: Monotonic) -> None:
-        self._jobs_due = earliest(self._jobs_due, Monotonic(now + DEBOUNCE_S))
 
     # Decisions
 
@@ -206,9 +181,6 @@ class BalanceControl:
         actions: list[Action] = []
         if self._unassigned and not is_waiting:
             actions += self._assign_firsts(now)
-        if not is_waiting and self._jobs_due is not None and now >= self._jobs_due:
-            if self._owners.is_free(now, self._state.index, "all"):
-                actions += self._assign_jobs(now)
         if not self._unassigned and not len(self._starts):
             if self._plan_due is not None and now >= self._plan_due:
                 actions += self._make_plan(now, wall)
@@ -229,13 +201,10 @@ class BalanceControl:
         times = [settled_at]
         if self._unassigned and settled_at is None and not len(self._firsts):
             times.append(self._firsts_due)
-        if settled_at is None and not len(self._owners):
-            times.append(self._jobs_due)
         if not self._unassigned and not len(self._starts):
             times += [self._plan_due, self._waiting_due]
         times.append(self._stalls.next_end())
-        # What is due and could not be done now waits for an event, or for the rest of a proposal.
-        times.append(self._owners.next_free(now) if self._jobs_due is not None else None)
+        # What is due and could not be done now waits for an event.
         return earliest(*(time for time in times if time is not None and time > now))
 
     def _assign_firsts(self, now: Monotonic) -> Iterator[Action]:
@@ -252,18 +221,6 @@ class BalanceControl:
             part = command_pb2.AssignShards(assignments=assignments[start : start + ASSIGNMENTS_PER_COMMAND])
             command = command_pb2.Command(assign_shards=part)
             yield from self._firsts.propose(now, self._state.index, str(start), command)
-
-    def _assign_jobs(self, now: Monotonic) -> Iterator[Action]:
-        """Owners and backups of the jobs whose present ones are not the planner's choice."""
-        wanted = [
-            command_pb2.AssignJobs.Assignment(job_id=job_id, owner=owner, backups=backups)
-            for job_id, owner, backups in self._planner.assign_jobs(self._state)
-            if (job := self._state.jobs.get(job_id)) is not None and (job.owner, job.backups) != (owner, tuple(backups))
-        ]
-        command = command_pb2.Command(assign_jobs=command_pb2.AssignJobs(assignments=wanted))
-        self._jobs_due = None
-        if wanted:
-            yield from self._owners.propose(now, self._state.index, "all", command)
 
     def _make_plan(self, now: Monotonic, wall: WallMs) -> Iterator[Action]:
         """Makes a plan and proposes the moves of it that the budgets admit."""
@@ -295,18 +252,6 @@ class BalanceControl:
         if plan.wake_ms is not None:
             waits_s.append(max((plan.wake_ms - now_ms) / 1_000, WAITING_S))
         return Monotonic(now + max(min(waits_s), self.plan_interval_s)) if waits_s else None
-
-
-def _what_matters(node: Node | None) -> tuple[object, ...] | None:
-    """What the planner reads of a worker."""
-    if node is None:
-        return None
-    return (node.state, node.is_suspect, node.drain_requested, node.weight, node.zone, node.labels)
-
-
-def _where(job: CronJob) -> tuple[object, ...]:
-    """Where a job is, and what its place depends on."""
-    return (job.owner, job.backups, job.spec.required_labels)
 
 
 def _start_move(move: PlannedMove) -> command_pb2.StartMove:

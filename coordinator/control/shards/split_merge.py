@@ -22,7 +22,7 @@ from coordinator.control.interface import Action, Applied, Event, FiguresReporte
 from coordinator.control.proposals import Proposals
 from coordinator.control.shards.stats import Figures
 from coordinator.control.timers import earliest
-from coordinator.machine.state import JobChanged, LaunchChanged, MoveChanged, ShardChanged, State
+from coordinator.machine.state import MoveChanged, RowChanged, ShardChanged, State
 from coordinator.model import Monotonic, MoveKind, MovePhase, Shard, WallMs
 
 RESHAPE_BYTES_MAX = 256 << 20
@@ -75,8 +75,8 @@ class ReshapeControl:
         match event:
             case Applied():
                 self._state = event.state
-                # Launches change the state hundreds of times a second, and a look at all pairs takes a while.
-                concerns_it = any(not isinstance(change, LaunchChanged | JobChanged) for change in event.changes)
+                # Feature tables change hundreds of times a second, and a look at all pairs takes a while.
+                concerns_it = any(not isinstance(change, RowChanged) for change in event.changes)
                 for change in event.changes:
                     if isinstance(change, ShardChanged):
                         self._take_shard(change)

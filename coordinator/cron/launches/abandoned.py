@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from coordinator.control.interface import Action, StopLaunch
+from coordinator.control.interface import Action
+from coordinator.cron.actions import StopLaunch
 from coordinator.cron.launches.reports import was_given_up
-from coordinator.machine.state import LaunchKey, State
+from coordinator.cron.machine.tables import LAUNCHES, LaunchKey
+from coordinator.machine.state import State
 
 
 class GivenUp:
@@ -20,7 +22,7 @@ class GivenUp:
         """What to tell a worker whose heartbeat names these attempts."""
         told_in, told = self._told.pop(node_id, (session, set()))
         told = told & set(named) if told_in == session else set()
-        launches = state.launches
+        launches = LAUNCHES.of(state)
         new = [(key, attempt) for key, attempt in named if (key, attempt) not in told and key in launches]
         new = [(key, attempt) for key, attempt in new if was_given_up(launches[key], attempt)]
         if told or new:

@@ -9,8 +9,9 @@ from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator
 from typing import TypeAlias, TypeVar
 
+from coordinator.cron.machine.tables import JOBS, LAUNCHES, LaunchKey
 from coordinator.cron.model import Launch, LaunchState, LaunchTrigger
-from coordinator.machine.state import LaunchKey, State
+from coordinator.machine.state import State
 from coordinator.model import WallMs
 
 Member = TypeVar("Member")
@@ -65,7 +66,7 @@ class OpenLaunches:
 
 def most_urgent_first(state: State, keys: Iterable[LaunchKey]) -> list[LaunchKey]:
     """Launches by the class of their jobs, then by when they were due; without those that are gone."""
-    known = [key for key in keys if key[0] in state.jobs and key in state.launches]
+    known = [key for key in keys if key[0] in JOBS.of(state) and key in LAUNCHES.of(state)]
     return sorted(known, key=lambda key: _urgency(state, key))
 
 
@@ -97,11 +98,13 @@ class StarvedLaunches:
 
 
 def _urgency(state: State, key: LaunchKey) -> _Urgency:
-    return (state.jobs[key[0]].spec.priority_class, state.launches[key].due_ms, key)
+    return (JOBS.of(state)[key[0]].spec.priority_class, LAUNCHES.of(state)[key].due_ms, key)
 
 
 def _found(state: State, keys: Iterable[LaunchKey]) -> Iterable[Launch]:
-    return (launch for key in keys if (launch := state.launches.get(key)) is not None and not launch.state.has_ended)
+    return (
+        launch for key in keys if (launch := LAUNCHES.of(state).get(key)) is not None and not launch.state.has_ended
+    )
 
 
 def _discard(sets: dict[str, set[Member]], name: str, member: Member) -> None:

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.control.interface import SendToNode
+from coordinator.cron.machine.tables import LaunchKey
 from coordinator.cron.model import Launch, LaunchState
-from coordinator.machine.state import LaunchKey
 from coordinator.model import WallMs
 
 FINAL_STATES = (

@@ -27,8 +27,9 @@ from collections.abc import Callable, Iterable
 
 from coordinator.api.v1 import command_pb2, session_pb2
 from coordinator.control.in_flight import Ended, InFlight
-from coordinator.control.interface import Action, SendLaunch, StopLaunch, Tokens
+from coordinator.control.interface import Action, Tokens
 from coordinator.control.timers import Moment, Timers
+from coordinator.cron.actions import SendLaunch, StopLaunch
 from coordinator.cron.launches import commands
 from coordinator.cron.launches.abandoned import GivenUp
 from coordinator.cron.launches.job_workers import serving_workers, waits_without_deadline, why_none_serves
@@ -37,11 +38,12 @@ from coordinator.cron.launches.reports import Report, judge, never_starts, recei
 from coordinator.cron.launches.retries import is_last, may_follow_end, may_follow_loss, retry_at_ms, wait_left_ms
 from coordinator.cron.launches.watch import Watch, answer_all, lost_reason, step_of
 from coordinator.cron.launches.worker_slots import WorkerSlots
+from coordinator.cron.machine.tables import JOBS, LAUNCHES, LaunchChanged, LaunchKey
 from coordinator.cron.model import CronJob, Launch, LaunchState, LaunchTrigger
 from coordinator.cron.scheduler.commit_ahead import is_ahead, start_in_ms
 from coordinator.cron.scheduler.overlap import may_begin, superseded
 from coordinator.cron.settings import CronSettings
-from coordinator.machine.state import LaunchChanged, LaunchKey, State
+from coordinator.machine.state import State
 from coordinator.model import Monotonic, WallMs
 
 RETRY_S = 0.5
@@ -70,7 +72,7 @@ class LaunchTracker:
         self._given_up = GivenUp()
         self._slots = WorkerSlots()
         self._starved = StarvedLaunches()
-        for launch in state.launches.values():
+        for launch in LAUNCHES.of(state).values():
             if not launch.state.has_ended:
                 self._watch(at, launch)
 
@@ -135,7 +137,7 @@ class LaunchTracker:
 
     def on_report(self, at: Moment, report: Report) -> list[Action]:
         """A worker says what became of a launch; the next `review` of it proposes that."""
-        launch = self._state.launches.get(report.key)
+        launch = LAUNCHES.of(self._state).get(report.key)
         verdict = judge(launch, report)
         if verdict is not None or launch is None:
             answer: list[Action] = [receipt(report, verdict or "")]
@@ -168,7 +170,7 @@ class LaunchTracker:
             actions += self.on_report(at, Report(session, node_id, message))
         keys = self._open.of_worker(node_id)
         for key in keys:
-            launch, watch = self._state.launches[key], self._watches[key]
+            launch, watch = LAUNCHES.of(self._state)[key], self._watches[key]
             watch.stop_sent_at = None
             if (*key, launch.attempt) in known:
                 continue
@@ -186,7 +188,7 @@ class LaunchTracker:
         gone = []
         unseen = 0
         for key in self._open.of_worker(node_id):
-            launch, watch = self._state.launches[key], self._watches[key]
+            launch, watch = LAUNCHES.of(self._state)[key], self._watches[key]
             is_named = (key, launch.attempt) in named
             if is_named and launch.state is LaunchState.COMMITTED and watch.ordered_at is not None:
                 watch.ordered_at = max(watch.ordered_at, at.now)
@@ -215,7 +217,7 @@ class LaunchTracker:
     def review_waiting(self, at: Moment, job_id: str) -> list[Action]:
         """Begins those of a job's WAITING launches that may; tells those to stop that a later one replaces."""
         keys = self._open.waiting_of_job(job_id)
-        job = self._state.jobs.get(job_id)
+        job = JOBS.of(self._state).get(job_id)
         if not keys or job is None:
             return []
         open_launches = self.open_launches(job_id)
@@ -223,7 +225,7 @@ class LaunchTracker:
         actions = [self._propose(it, commands.cancel(it, why)) for it in replaced if self._is_free(at, it.key)]
         if self._is_deciding(job_id):
             return actions
-        manual = [launch for key in keys if (launch := self._state.launches[key]).trigger is LaunchTrigger.MANUAL]
+        manual = [launch for key in keys if (launch := LAUNCHES.of(self._state)[key]).trigger is LaunchTrigger.MANUAL]
         for launch in (*may_begin(job.spec, open_launches), *manual):
             if self._is_free(at, launch.key):
                 actions += self._begin(at, job, launch)
@@ -232,7 +234,7 @@ class LaunchTracker:
     def forget_job(self, at: Moment, job_id: str) -> list[Action]:
         """The job was deleted, and its launches with it: those that are not due yet shall not start."""
         keys = self._open.of_job(job_id)
-        early = [launch for key in keys if is_ahead(launch := self._state.launches[key], at.wall)]
+        early = [launch for key in keys if is_ahead(launch := LAUNCHES.of(self._state)[key], at.wall)]
         for key in keys:
             self._drop(key)
         return [StopLaunch(it.worker, *it.key, it.attempt, "the job was deleted") for it in early]
@@ -254,8 +256,8 @@ class LaunchTracker:
         watch = self._watches.get(key)
         if watch is None:
             return []
-        launch = self._state.launches.get(key)
-        job = self._state.jobs.get(key[0])
+        launch = LAUNCHES.of(self._state).get(key)
+        job = JOBS.of(self._state).get(key[0])
         if launch is None or job is None or launch.state.has_ended:
             # Reports that wait are answered from the state that ended the launch.
             return answer_all(self._drop(key), launch)
@@ -366,7 +368,7 @@ class LaunchTracker:
         for job_id in dict.fromkeys(key[0] for key in self._starved):
             if not self._slots.has_free(node_id):
                 break
-            if node_id in serving_workers(self._state, self._state.jobs[job_id]):
+            if node_id in serving_workers(self._state, JOBS.of(self._state)[job_id]):
                 actions += self.review_waiting(at, job_id)
         return actions
 
@@ -389,7 +391,7 @@ class LaunchTracker:
         self._open.put(launch)
         watch = self._watches.get(launch.key)
         if watch is None:
-            wait_ms = wait_left_ms(self._state.jobs.get(launch.job_id), launch, at.wall)
+            wait_ms = wait_left_ms(JOBS.of(self._state).get(launch.job_id), launch, at.wall)
             watch = self._watches[launch.key] = Watch(begin_at=Monotonic(at.now + wait_ms / 1_000))
         return watch
 

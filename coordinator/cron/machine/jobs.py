@@ -14,6 +14,7 @@ from coordinator.api.v1 import command_pb2
 from coordinator.cron.codec import job_spec_from_proto
 from coordinator.cron.machine.launches import drop_unbegun
 from coordinator.cron.machine.passed import JOB_PAUSED, pass_over, why_not_launched
+from coordinator.cron.machine.tables import JOBS, drop_job, put_job, require_job
 from coordinator.cron.model import CronJob, CronJobSpec
 from coordinator.machine.draft import Draft
 from coordinator.machine.nodes import check_name
@@ -49,9 +50,10 @@ def apply_job(draft: Draft, command: command_pb2.ApplyJob) -> None:
     except ValueError as error:
         raise Refused(RefusalReason.INVALID, f"job {command.spec.id}: {error}") from None
     _check_spec(spec)
-    before = draft.jobs.get(spec.id)
+    before = JOBS.of(draft).get(spec.id)
     if before is None:
-        draft.put_job(
+        put_job(
+            draft,
             CronJob(
                 spec=spec,
                 source=command.source or "api",
@@ -59,31 +61,31 @@ def apply_job(draft: Draft, command: command_pb2.ApplyJob) -> None:
                 created_ms=draft.time_ms,
                 updated_ms=draft.time_ms,
                 generation=draft.index,
-            )
+            ),
         )
         draft.record("cron", spec.id, f"created: {spec.schedule} ({spec.time_zone})")
     elif before.spec != spec:
         if (before.spec.schedule, before.spec.time_zone) != (spec.schedule, spec.time_zone):
             before = pass_over(draft, before, why_not_launched(draft, before))
         source, now_ms = command.source or "api", draft.time_ms
-        draft.put_job(replace(before, spec=spec, source=source, updated_ms=now_ms, generation=draft.index))
+        put_job(draft, replace(before, spec=spec, source=source, updated_ms=now_ms, generation=draft.index))
         draft.record("cron", spec.id, f"changed: {spec.schedule} ({spec.time_zone})")
 
 
 def delete_job(draft: Draft, command: command_pb2.DeleteJob) -> None:
     """Forgets a job and its history."""
-    draft.drop_job(draft.job(command.job_id))
+    drop_job(draft, require_job(draft, command.job_id))
     draft.record("cron", command.job_id, "deleted")
 
 
 def set_job_paused(draft: Draft, command: command_pb2.SetJobPaused) -> None:
     """Pauses or resumes a job."""
-    job = draft.job(command.job_id)
+    job = require_job(draft, command.job_id)
     if job.paused == command.paused:
         return
     if not command.paused:
         job = pass_over(draft, job, JOB_PAUSED)
-    draft.put_job(replace(job, paused=command.paused, generation=draft.index))
+    put_job(draft, replace(job, paused=command.paused, generation=draft.index))
     if command.paused:
         drop_unbegun(draft, job.id, JOB_PAUSED)
     draft.record("cron", job.id, "paused" if command.paused else "resumed")
@@ -92,7 +94,7 @@ def set_job_paused(draft: Draft, command: command_pb2.SetJobPaused) -> None:
 def assign_jobs(draft: Draft, command: command_pb2.AssignJobs) -> None:
     """Sets owners and backups."""
     for assignment in command.assignments:
-        job = draft.jobs.get(assignment.job_id)
+        job = JOBS.of(draft).get(assignment.job_id)
         if job is None:
             continue
         if assignment.owner:
@@ -102,6 +104,6 @@ def assign_jobs(draft: Draft, command: command_pb2.AssignJobs) -> None:
             raise Refused(
                 RefusalReason.INVALID, f"job {job.id}: owner {assignment.owner} and backups {backups} must be distinct"
             )
-        draft.put_job(replace(job, owner=assignment.owner, backups=backups))
+        put_job(draft, replace(job, owner=assignment.owner, backups=backups))
         if job.owner != assignment.owner:
             draft.record("cron", job.id, f"owner is {assignment.owner or 'nobody'}, was {job.owner or 'nobody'}")

@@ -35,6 +35,7 @@ from itertools import pairwise
 
 from coordinator.api.v1 import command_pb2
 from coordinator.cron.machine.passed import move_watermark, why_paused
+from coordinator.cron.machine.tables import LAUNCH_TIMES, LAUNCHES, put_job, put_launch, require_job
 from coordinator.cron.model import CronJob, Launch, LaunchAttempt, LaunchState, LaunchTrigger
 from coordinator.machine.draft import Draft
 from coordinator.model import WallMs
@@ -57,7 +58,7 @@ def _show_time(time_ms: int) -> str:
 
 
 def _require_undecided(draft: Draft, command: command_pb2.CommitLaunch | command_pb2.RecordNoLaunch) -> CronJob:
-    job, scheduled_at_ms = draft.job(command.job_id), command.scheduled_at_unix_ms
+    job, scheduled_at_ms = require_job(draft, command.job_id), command.scheduled_at_unix_ms
     first_ms = scheduled_at_ms
     if isinstance(command, command_pb2.RecordNoLaunch) and command.earlier_unix_ms:
         first_ms = command.earlier_unix_ms[0]
@@ -77,10 +78,10 @@ def commit_launch(draft: Draft, command: command_pb2.CommitLaunch) -> None:
     if command.worker:
         draft.node(command.worker)
     if command.trigger == LaunchTrigger.MANUAL.value:
-        job = draft.job(command.job_id)
+        job = require_job(draft, command.job_id)
         scheduled_at_ms = command.scheduled_at_unix_ms or draft.time_ms
         # Schedules know whole seconds only, so a manual launch beside them never takes the identity of a scheduled one.
-        while scheduled_at_ms % 1_000 == 0 or (job.id, WallMs(scheduled_at_ms)) in draft.launches:
+        while scheduled_at_ms % 1_000 == 0 or (job.id, WallMs(scheduled_at_ms)) in LAUNCHES.of(draft):
             scheduled_at_ms += 1
         due_ms = command.due_unix_ms or draft.time_ms
     else:
@@ -92,9 +93,10 @@ def commit_launch(draft: Draft, command: command_pb2.CommitLaunch) -> None:
         if scheduled_at_ms <= job.closed_until_ms:
             when = _show_time(scheduled_at_ms)
             raise Refused(RefusalReason.STALE, f"job {job.id} at {when} is not launched: {job.passed[-1].reason}")
-        draft.put_job(move_watermark(job, WallMs(scheduled_at_ms)))
+        put_job(draft, move_watermark(job, WallMs(scheduled_at_ms)))
     draft.scheduled_at_ms = scheduled_at_ms
-    draft.put_launch(
+    put_launch(
+        draft,
         Launch(
             job_id=job.id,
             scheduled_at_ms=WallMs(scheduled_at_ms),
@@ -107,7 +109,7 @@ def commit_launch(draft: Draft, command: command_pb2.CommitLaunch) -> None:
             cause=draft.cause,
             due_ms=WallMs(due_ms),
             not_before_ms=WallMs(0 if command.worker else command.not_before_unix_ms),
-        )
+        ),
     )
 
 
@@ -117,7 +119,8 @@ def assign_launch(draft: Draft, command: command_pb2.AssignLaunch) -> None:
     if launch.state is not LaunchState.WAITING:
         raise Refused(RefusalReason.STALE, f"{_named(launch)} does not wait: it is {launch.state.name.lower()}")
     draft.node(command.worker)
-    draft.put_launch(
+    put_launch(
+        draft,
         replace(
             launch,
             attempt=launch.attempt + 1,
@@ -125,13 +128,13 @@ def assign_launch(draft: Draft, command: command_pb2.AssignLaunch) -> None:
             state=LaunchState.COMMITTED,
             reason="",
             not_before_ms=WallMs(0),
-        )
+        ),
     )
 
 
 def cancel_launch(draft: Draft, command: command_pb2.CancelLaunch) -> None:
     """A launch shall stop, or never start."""
-    launch = draft.launches.get((command.job_id, WallMs(command.scheduled_at_unix_ms)))
+    launch = LAUNCHES.of(draft).get((command.job_id, WallMs(command.scheduled_at_unix_ms)))
     if launch is None or launch.state.has_ended:
         _require_attempt(draft, command.job_id, command.scheduled_at_unix_ms, 0)  # Says which, and raises.
         return
@@ -139,7 +142,7 @@ def cancel_launch(draft: Draft, command: command_pb2.CancelLaunch) -> None:
     if launch.state is LaunchState.WAITING:
         _cancel_waiting(draft, launch, reason)
     elif not launch.cancel_reason:
-        draft.put_launch(replace(launch, cancel_reason=reason))
+        put_launch(draft, replace(launch, cancel_reason=reason))
         when = _show_time(launch.scheduled_at_ms)
         draft.record("launch", launch.job_id, f"told to stop at {when} on {launch.worker}: {reason}")
 
@@ -149,14 +152,14 @@ def drop_unbegun(draft: Draft, job_id: str, reason: str) -> None:
 
     One that a worker has and that is not due yet is told to stop, which ends it before it starts.
     """
-    for scheduled_at_ms in draft.launch_times.get(job_id, ()):
-        launch = draft.launches[(job_id, scheduled_at_ms)]
+    for scheduled_at_ms in LAUNCH_TIMES.of(draft).get(job_id, ()):
+        launch = LAUNCHES.of(draft)[(job_id, scheduled_at_ms)]
         # Before it is due nothing has started, however many attempts were lost with their workers.
         is_early = launch.due_ms > draft.time_ms
         if launch.state is LaunchState.WAITING and (is_early or _is_unbegun(launch)):
             _cancel_waiting(draft, launch, reason)
         elif launch.state is LaunchState.COMMITTED and is_early and not launch.cancel_reason:
-            draft.put_launch(replace(launch, cancel_reason=reason))
+            put_launch(draft, replace(launch, cancel_reason=reason))
 
 
 def _is_unbegun(launch: Launch) -> bool:
@@ -166,7 +169,7 @@ def _is_unbegun(launch: Launch) -> bool:
 
 def _cancel_waiting(draft: Draft, launch: Launch, reason: str) -> None:
     ended = _end_waiting(draft, launch, reason)
-    draft.put_launch(replace(ended, state=LaunchState.CANCELLED, cancel_reason=reason))
+    put_launch(draft, replace(ended, state=LaunchState.CANCELLED, cancel_reason=reason))
     draft.record("launch", launch.job_id, f"cancelled at {_show_time(launch.scheduled_at_ms)}: {reason}")
 
 
@@ -179,11 +182,12 @@ def record_no_launch(draft: Draft, command: command_pb2.RecordNoLaunch) -> None:
     if command.state not in (LaunchState.MISSED.value, LaunchState.SKIPPED.value):
         raise Refused(RefusalReason.INVALID, f"job {job.id}: state {command.state} is neither MISSED nor SKIPPED")
     state = LaunchState(command.state)
-    draft.put_job(move_watermark(job, times[-1]))
+    put_job(draft, move_watermark(job, times[-1]))
     for scheduled_at_ms in times:
-        if (job.id, scheduled_at_ms) in draft.launches:
+        if (job.id, scheduled_at_ms) in LAUNCHES.of(draft):
             continue
-        draft.put_launch(
+        put_launch(
+            draft,
             Launch(
                 job_id=job.id,
                 scheduled_at_ms=scheduled_at_ms,
@@ -193,14 +197,14 @@ def record_no_launch(draft: Draft, command: command_pb2.RecordNoLaunch) -> None:
                 committed_ms=draft.time_ms,
                 finished_ms=draft.time_ms,
                 cause=draft.cause,
-            )
+            ),
         )
     earlier = f" and {len(times) - 1} times before, from {_show_time(times[0])} on" if len(times) > 1 else ""
     draft.record("launch", job.id, f"{state.name.lower()} at {_show_time(times[-1])}{earlier}: {command.reason}")
 
 
 def _require_attempt(draft: Draft, job_id: str, scheduled_at_ms: int, attempt: int) -> Launch:
-    launch = draft.launches.get((job_id, WallMs(scheduled_at_ms)))
+    launch = LAUNCHES.of(draft).get((job_id, WallMs(scheduled_at_ms)))
     if launch is None:
         raise Refused(RefusalReason.NOT_FOUND, f"there is no launch of job {job_id!r} at {_show_time(scheduled_at_ms)}")
     if launch.state.has_ended:
@@ -224,13 +228,14 @@ def start_launch(draft: Draft, command: command_pb2.StartLaunch) -> None:
     """The worker started the run."""
     launch = _require_attempt(draft, command.job_id, command.scheduled_at_unix_ms, command.attempt)
     _refuse_waiting(launch)
-    draft.put_launch(
+    put_launch(
+        draft,
         replace(
             launch,
             state=LaunchState.RUNNING,
             reason="",
             started_ms=WallMs(command.started_unix_ms or draft.time_ms),
-        )
+        ),
     )
 
 
@@ -253,7 +258,7 @@ def finish_launch(draft: Draft, command: command_pb2.FinishLaunch) -> None:
     will_retry = bool(command.retry_at_unix_ms) and not launch.cancel_reason
     if will_retry and state not in (LaunchState.FAILED, LaunchState.TIMED_OUT):
         raise Refused(RefusalReason.INVALID, f"{_named(launch)} ended as {state.name.lower()}: nothing to try again")
-    draft.put_launch(_wait_for_retry(ended, command.retry_at_unix_ms) if will_retry else ended)
+    put_launch(draft, _wait_for_retry(ended, command.retry_at_unix_ms) if will_retry else ended)
     if state is not LaunchState.SUCCEEDED:
         draft.record(
             "launch",
@@ -273,18 +278,19 @@ def lose_launch(draft: Draft, command: command_pb2.LoseLaunch) -> None:
     lost = replace(launch, state=LaunchState.LOST, reason=command.reason, finished_ms=draft.time_ms)
     if command.next_worker and not launch.cancel_reason:
         draft.node(command.next_worker)
-        draft.put_launch(
+        put_launch(
+            draft,
             replace(
                 _wait_for_retry(lost, 0),
                 attempt=launch.attempt + 1,
                 worker=command.next_worker,
                 state=LaunchState.COMMITTED,
-            )
+            ),
         )
         next_words = f"; attempt {launch.attempt + 1} on {command.next_worker}"
     else:
         will_retry = bool(command.retry_at_unix_ms) and not launch.cancel_reason
-        draft.put_launch(_wait_for_retry(lost, command.retry_at_unix_ms) if will_retry else lost)
+        put_launch(draft, _wait_for_retry(lost, command.retry_at_unix_ms) if will_retry else lost)
         next_words = _next_words(lost, will_retry)
     lost_words = f"attempt {launch.attempt} at {when} lost on {launch.worker}: {command.reason}"
     draft.record("launch", launch.job_id, f"{lost_words}{next_words}")
@@ -299,15 +305,17 @@ def decline_launch(draft: Draft, command: command_pb2.DeclineLaunch) -> None:
     if launch.cancel_reason:
         reason = launch.cancel_reason
         ended = replace(declined, state=LaunchState.CANCELLED, reason=reason, finished_ms=draft.time_ms)
-        draft.put_launch(ended)
+        put_launch(draft, ended)
         draft.record("launch", launch.job_id, f"cancelled at {_show_time(launch.scheduled_at_ms)}: {reason}")
-    elif _is_unbegun(declined) and (reason := why_paused(draft, draft.job(launch.job_id))):
+    elif _is_unbegun(declined) and (reason := why_paused(draft, require_job(draft, launch.job_id))):
         _cancel_waiting(draft, declined, reason)
     elif command.next_worker:
         draft.node(command.next_worker)
-        draft.put_launch(replace(launch, attempt=launch.attempt + 1, worker=command.next_worker, reason=command.reason))
+        put_launch(
+            draft, replace(launch, attempt=launch.attempt + 1, worker=command.next_worker, reason=command.reason)
+        )
     else:
-        draft.put_launch(declined)
+        put_launch(draft, declined)
 
 
 def _refuse_waiting(launch: Launch) -> None:
@@ -345,7 +353,7 @@ def _wait_for_retry(ended: Launch, retry_at_unix_ms: int) -> Launch:
 def _give_up_waiting(draft: Draft, launch: Launch, reason: str) -> None:
     """Nobody can run it: it never ran, or ends as its last attempt did."""
     given_up = _end_waiting(draft, launch, reason)
-    draft.put_launch(given_up)
+    put_launch(draft, given_up)
     draft.record(
         "launch", launch.job_id, f"{given_up.state.name.lower()} at {_show_time(launch.scheduled_at_ms)}: {reason}"
     )

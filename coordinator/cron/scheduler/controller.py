@@ -48,6 +48,7 @@ from coordinator.cron.launches.job_workers import has_moved_on, serving_workers,
 from coordinator.cron.launches.reports import Report
 from coordinator.cron.launches.retries import survives_loss
 from coordinator.cron.launches.tracker import RETRY_S, LaunchTracker
+from coordinator.cron.machine.tables import JOBS, JobChanged, LaunchChanged, LaunchKey
 from coordinator.cron.model import CronJob, LaunchState
 from coordinator.cron.schedule.parser import Schedule, compile_schedule
 from coordinator.cron.scheduler import commands
@@ -60,7 +61,7 @@ from coordinator.cron.scheduler.missed import TURN_S, PassedRecorder
 from coordinator.cron.scheduler.overlap import Verdict, judge
 from coordinator.cron.scheduler.slots import ON_TIME_MS, Slots, split_late
 from coordinator.cron.settings import CronSettings
-from coordinator.machine.state import JobChanged, LaunchChanged, LaunchKey, NodeChanged, SettingsChanged, State
+from coordinator.machine.state import NodeChanged, SettingsChanged, State
 from coordinator.model import Monotonic, WallMs
 from coordinator.model.errors import InvalidRequest
 
@@ -131,7 +132,7 @@ class CronControl:
     def _step(self, at: Moment, actions: list[Action]) -> Step:
         """Does what is due, and says when to come again."""
         if self._unseen is None:
-            self._unseen = sorted(self._state.jobs, key=self._urgency, reverse=True)
+            self._unseen = sorted(JOBS.of(self._state), key=self._urgency, reverse=True)
             actions += self._launches.review_all(at)
         if at.now >= self._look_at:  # Events come by the dozen, without a turn for others between them.
             self._look_at = Monotonic(at.now + TURN_S)
@@ -167,7 +168,7 @@ class CronControl:
         return actions
 
     def _urgency(self, job_id: str) -> tuple[int, str]:
-        job = self._state.jobs.get(job_id)
+        job = JOBS.of(self._state).get(job_id)
         return (job.spec.priority_class if job is not None else 0, job_id)
 
     def _is_held_up(self, job_id: str) -> bool:
@@ -225,7 +226,7 @@ class CronControl:
         else:
             for job_id in freed:
                 actions += self._launches.review_job(at, job_id)
-        return actions + self._review_jobs(at, self._state.jobs if review_all else touched)
+        return actions + self._review_jobs(at, JOBS.of(self._state) if review_all else touched)
 
     def _on_proposal_ended(self, at: Moment, event: ProposalEnded) -> list[Action]:
         ended = self._in_flight.on_ended(event, self._state.index)
@@ -244,7 +245,7 @@ class CronControl:
 
     def _review(self, at: Moment, job_id: str) -> list[Action]:
         """Looks at one job: proposes the next decision, or notes when to look again."""
-        job = self._state.jobs.get(job_id)
+        job = JOBS.of(self._state).get(job_id)
         if job is None:
             self._jobs.pop(job_id, None)
             self._backing_off.discard(job_id)

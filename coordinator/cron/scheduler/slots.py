@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
+from coordinator.cron.machine.tables import JOBS, LAUNCHES
 from coordinator.cron.model import Launch
 from coordinator.cron.scheduler.overlap import is_only_late, is_paced
 from coordinator.machine.state import State
@@ -26,9 +27,9 @@ def split_late(state: State) -> tuple[list[Launch], list[Launch]]:
     """The launches that wait for a slot: those that are only late, and those of catch-ups."""
     late: list[Launch] = []
     old: list[Launch] = []
-    for launch in state.launches.values():
-        if is_paced(launch) and launch.job_id in state.jobs:
-            (late if is_only_late(state.jobs[launch.job_id].spec, launch) else old).append(launch)
+    for launch in LAUNCHES.of(state).values():
+        if is_paced(launch) and launch.job_id in JOBS.of(state):
+            (late if is_only_late(JOBS.of(state)[launch.job_id].spec, launch) else old).append(launch)
     return late, old
 
 

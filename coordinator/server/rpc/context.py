@@ -10,13 +10,11 @@ import asyncio
 import uuid
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
-
-from grpc import aio
 
 from coordinator.api.v1 import cluster_pb2, command_pb2
 from coordinator.config.settings import ClusterConfig, MasterSettings
 from coordinator.control.batches import batches, results_of
+from coordinator.machine.machine import refusal_if_disabled
 from coordinator.machine.state import State
 from coordinator.model import NEVER_MS, Clock, WallMs
 from coordinator.model.errors import (
@@ -30,6 +28,7 @@ from coordinator.model.errors import (
 )
 from coordinator.raft.node import RaftNode
 from coordinator.raft.protocol.proposals import check_size
+from coordinator.serving import Call
 
 CALL_TIMEOUT_S = 30.0
 """Deadline of a call whose caller set none."""
@@ -39,8 +38,6 @@ LEADER_POLL_S = 0.02
 LEADER_WAIT_S = 3.0
 """How long a call waits for an election to end before it is refused with NoLeader."""
 REQUEST_ID_BYTES_MAX = 200
-
-Call = aio.ServicerContext[Any, Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,14 +73,14 @@ class MasterContext:
         """Id of the leader; empty when this master knows none, or has lost the connection to the one that it knew."""
         return self.raft.leader_id or ""
 
-    async def read(self, consistency: cluster_pb2.Consistency.ValueType, call: Call) -> State:
+    async def read(self, consistency: cluster_pb2.Consistency.ValueType, call: Call | None) -> State:
         """The state as fresh as asked for. Raises NoLeader or TimedOut when that cannot be had in time."""
         if consistency != cluster_pb2.CONSISTENCY_STALE:
             await self.wait_for_leader(min(LEADER_WAIT_S, time_left_s(call)))
             await self.raft.read_barrier(time_left_s(call))
         return self.raft.state
 
-    async def submit(self, command: command_pb2.Command, request_id: str, call: Call) -> command_pb2.Applied:
+    async def submit(self, command: command_pb2.Command, request_id: str, call: Call | None) -> command_pb2.Applied:
         """Proposes a request's command and waits until it is applied.
 
         The request id, made here when the caller gave none, is the command's name and its cause. Raises Refused with
@@ -93,7 +90,7 @@ class MasterContext:
         return applied
 
     async def submit_all(
-        self, requests: Sequence[tuple[command_pb2.Command, str]], call: Call
+        self, requests: Sequence[tuple[command_pb2.Command, str]], call: Call | None
     ) -> list[command_pb2.Applied]:
         """Like `submit` for many commands with their request ids, in few log entries; their order is kept.
 
@@ -110,6 +107,12 @@ class MasterContext:
             command.cause = command.cause or command.request_id
             check_size(command.ByteSize(), self.config.raft.command_bytes_max)
         await self.wait_for_leader(min(LEADER_WAIT_S, time_left_s(call)))
+        for command, _ in requests:
+            if refusal_if_disabled(command, self.raft.state.cluster_version):
+                # This master may not have applied the latest version change yet.
+                await self.raft.read_barrier(time_left_s(call))
+                if refusal := refusal_if_disabled(command, self.raft.state.cluster_version):
+                    raise refusal
         results: list[command_pb2.CommandResult] = []
         for entry, count in batches([command for command, _ in requests], self.config.raft.command_bytes_max):
             try:
@@ -124,7 +127,9 @@ class MasterContext:
                 raise Refused(RefusalReason(result.refusal.code), result.refusal.message)
         return [result.applied for result in results]
 
-    async def _propose(self, entry: command_pb2.Command, count: int, call: Call) -> list[command_pb2.CommandResult]:
+    async def _propose(
+        self, entry: command_pb2.Command, count: int, call: Call | None
+    ) -> list[command_pb2.CommandResult]:
         failure: CoordinatorError | None = None
         results: list[command_pb2.CommandResult | None] = [None] * count
         try:
@@ -164,9 +169,9 @@ class MasterContext:
         return leader_id
 
 
-def time_left_s(call: Call) -> float:
+def time_left_s(call: Call | None) -> float:
     """Seconds that a call may still take here; CALL_TIMEOUT_S when its caller set no deadline."""
-    remaining_s = call.time_remaining()
+    remaining_s = None if call is None else call.time_remaining()
     if remaining_s is None:
         return CALL_TIMEOUT_S
     return max(0.0, min(remaining_s - ANSWER_RESERVE_S, CALL_TIMEOUT_S))

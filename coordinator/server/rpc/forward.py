@@ -23,7 +23,8 @@ from coordinator.client.errors import error_of
 from coordinator.config.settings import ClusterConfig
 from coordinator.model.errors import CoordinatorError, NoLeader, NotLeader, OutcomeUnknown, Unreachable
 from coordinator.security.credentials import Credentials, open_channel
-from coordinator.server.rpc.context import LEADER_POLL_S, LEADER_WAIT_S, Call, MasterContext, time_left_s
+from coordinator.server.rpc.context import LEADER_POLL_S, LEADER_WAIT_S, MasterContext, time_left_s
+from coordinator.serving import Call
 
 FORWARDED_METADATA = "coordinator-forwarded"
 MASTER_TIMEOUT_S = 1.0

@@ -19,7 +19,8 @@ from coordinator.model import AdmittedMaster
 from coordinator.model.errors import InvalidRequest, Overloaded, RefusalReason, Refused
 from coordinator.raft.interface import encode_throttled
 from coordinator.server.rpc.base import ClusterParts
-from coordinator.server.rpc.context import LEADER_POLL_S, Call, time_left_s
+from coordinator.server.rpc.context import LEADER_POLL_S, time_left_s
+from coordinator.serving import Call
 
 CHUNK_BYTES = 256 << 10
 BACKUPS_MAX = 2

@@ -18,14 +18,15 @@ from coordinator.config.loader import shared_digest
 from coordinator.control.shards.replicas import LostCopy
 from coordinator.control.shards.stats import DamagedCopy
 from coordinator.machine.codec import event_to_proto, move_to_proto, node_to_proto, settings_to_proto, shard_to_proto
+from coordinator.machine.machine import supported_version
 from coordinator.machine.state import State
 from coordinator.model import Node, Shard, key_hash
 from coordinator.model.errors import CoordinatorError, InvalidRequest
 from coordinator.placement import ShardMap
 from coordinator.raft.protocol.clocks import ClockStatus
 from coordinator.server.rpc.base import ClusterParts, not_found, planned_move_to_proto, progress_to_proto
-from coordinator.server.rpc.context import Call
 from coordinator.server.telemetry.status import Surroundings, fill_status
+from coordinator.serving import Call, server_parts
 
 KEYS_MAX = 10_000
 CLOCK_MS_MAX = 1 << 60
@@ -142,6 +143,7 @@ class ClusterReads:
             log_bytes=status.log_bytes,
             connected_peers=sorted(status.connected_peers),
             version=__version__,
+            cluster_version_max=supported_version(),
             started_unix_ms=self._master.started_ms,
             cluster_id=self._master.raft.cluster_id,
             clock_offset_ms=max(-CLOCK_MS_MAX, min(CLOCK_MS_MAX, round(clock.offset_s * 1_000))),
@@ -168,7 +170,10 @@ class ClusterReads:
     def _node_views(self, state: State, only: str) -> list[cluster_pb2.NodeView]:
         loads = _loads(state)
         nodes = [state.nodes[only]] if only else sorted(state.nodes.values(), key=lambda node: node.id)
-        return [self._node_view(node, loads) for node in nodes]
+        views = [self._node_view(node, loads) for node in nodes]
+        for part in server_parts():
+            part.fill_nodes(views, state)
+        return views
 
     def _node_view(self, node: Node, loads: Mapping[str, Counter[str]]) -> cluster_pb2.NodeView:
         load = loads[node.id]
@@ -177,7 +182,6 @@ class ClusterReads:
             primaries=load["primaries"],
             replicas=load["replicas"],
             joining=load["joining"],
-            jobs=load["jobs"],
             key_share=load["hashes"] / (1 << 64),
             heartbeat_age_ms=-1,
         )
@@ -315,7 +319,7 @@ class ClusterReads:
 
 
 def _loads(state: State) -> Mapping[str, Counter[str]]:
-    """What each worker holds: primaries, replicas, joining, jobs, and the hashes that it is primary of."""
+    """What each worker holds: primaries, replicas, joining, and the hashes that it is primary of."""
     loads: defaultdict[str, Counter[str]] = defaultdict(Counter)
     for shard in state.shards.values():
         for node_id in shard.in_sync:
@@ -325,6 +329,4 @@ def _loads(state: State) -> Mapping[str, Counter[str]]:
         if shard.primary:
             loads[shard.primary]["primaries"] += 1
             loads[shard.primary]["hashes"] += shard.hi - shard.lo
-    for job in state.jobs.values():
-        loads[job.owner]["jobs"] += 1
     return loads

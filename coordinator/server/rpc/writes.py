@@ -15,7 +15,8 @@ from coordinator.machine.codec import settings_to_proto
 from coordinator.model import MovePhase
 from coordinator.model.errors import RefusalReason, Refused, TimedOut
 from coordinator.server.rpc.base import ClusterParts, not_found, planned_move_to_proto
-from coordinator.server.rpc.context import Call, time_left_s
+from coordinator.server.rpc.context import time_left_s
+from coordinator.serving import Call, server_parts
 
 LINEARIZABLE = cluster_pb2.CONSISTENCY_LINEARIZABLE
 MOVE_POLL_S = 0.02
@@ -45,17 +46,20 @@ class ClusterWrites:
         if node is None:
             raise not_found(f"worker {request.node_id!r}", "`clusterctl nodes list` names those that exist")
         check = self._parts.planner.drain_check(state, request.node_id, self._master.clock.wall_ms())
+        problems = list(check.problems)
+        for part in server_parts():
+            problems += part.drain_problems(state, node.id)
         if not request.dry_run:
             # A drain that was asked for already is not refused halfway: whoever retries wants it to go on.
-            if not check.safe and not node.drain_requested:
+            if problems and not node.drain_requested:
                 raise Refused(
                     RefusalReason.PRECONDITION,
-                    f"worker {request.node_id} cannot be drained safely: {'; '.join(check.problems)}",
+                    f"worker {request.node_id} cannot be drained safely: {'; '.join(problems)}",
                 )
             command = command_pb2.Command(drain_node=command_pb2.DrainNode(node_id=request.node_id))
             await self._master.submit(command, request.request_id, context)
         return cluster_pb2.DrainNodeResponse(
-            safe=check.safe, problems=check.problems, moves=[planned_move_to_proto(move) for move in check.moves]
+            safe=not problems, problems=problems, moves=[planned_move_to_proto(move) for move in check.moves]
         )
 
     async def UndrainNode(

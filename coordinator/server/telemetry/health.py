@@ -16,12 +16,10 @@ from typing import Any
 import psutil
 
 from coordinator import __version__
-from coordinator.cron.model import LaunchState
 from coordinator.machine.state import State
 from coordinator.model import WallMs
 from coordinator.raft import RaftStatus
-
-_BAD_ENDS = (LaunchState.FAILED, LaunchState.TIMED_OUT, LaunchState.LOST, LaunchState.MISSED)
+from coordinator.serving import server_parts
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +63,6 @@ def health_document(
 ) -> tuple[int, Mapping[str, Any]]:
     """The HTTP status and the document."""
     is_healthy = bool(view.leader_id) and not view.is_stopping
-    owned = [job.id for job in state.jobs.values() if job.owner]
     document = {
         "status": "healthy" if is_healthy else "unhealthy",
         "instance_id": view.master_id,
@@ -83,7 +80,7 @@ def health_document(
             "peers": f"{len(raft.connected_peers)} of {view.masters - 1} connected",
             "discovery": view.discovery,
         },
-        "loops": {"running": len(owned), "healthy": sum(not _is_failing(state, job_id) for job_id in owned)},
+        **{key: value for part in server_parts() for key, value in part.health(state).items()},
         "cluster": view.cluster_name,
         "version": __version__,
         "role": raft.role,
@@ -93,12 +90,3 @@ def health_document(
         "applied_index": raft.applied_index,
     }
     return (200 if is_healthy else 503), document
-
-
-def _is_failing(state: State, job_id: str) -> bool:
-    """True when the latest launch of the job that has ended did not do its work."""
-    for scheduled_at_ms in reversed(state.launch_times.get(job_id, ())):
-        launch = state.launches[(job_id, scheduled_at_ms)]
-        if launch.state.has_ended:
-            return launch.state in _BAD_ENDS
-    return False

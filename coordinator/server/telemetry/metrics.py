@@ -1,5 +1,5 @@
 """What a master tells Prometheus, all with the prefix `coordinator_`. The consensus is raft_metrics.py's,
-launches are cron/metrics.py's.
+and features register their own.
 
 Figures that the state or Raft already has are read when Prometheus asks; only what happens between two questions is
 counted as it happens. Each master has a registry of its own, so that several can run in one process (tests).
@@ -120,9 +120,7 @@ class _Figures(Collector):
         unavailable = sum(is_unavailable(shard, state) for shard in shards)
         yield _gauge("shards_unavailable", "Shards that nobody can answer for.", unavailable)
         yield _gauge("moves_in_progress", "Moves in progress.", len(state.moves))
-        yield _gauge("jobs", "Cron jobs.", len(state.jobs))
-        orphans = sum(not job.owner for job in state.jobs.values())
-        yield _gauge("jobs_without_owner", "Cron jobs without an owner.", orphans)
+        yield _gauge("cluster_version", "Replicated cluster version.", state.cluster_version)
         nodes = Tally(node.state for node in state.nodes.values())
         suspects = sum(node.is_suspect for node in state.nodes.values())
         by_state = GaugeMetricFamily("coordinator_nodes", "Workers by state.", labels=("state",))

@@ -13,16 +13,13 @@ from dataclasses import dataclass, field
 from coordinator.api.v1 import cluster_pb2, session_pb2
 from coordinator.control.shards.replicas import LostCopy
 from coordinator.control.shards.stats import DamagedCopy
-from coordinator.cron.schedule.parser import format_wall
 from coordinator.machine.state import State
 from coordinator.model import Node, NodeState, Shard, WallMs
 from coordinator.model.clock import offset_words
+from coordinator.model.formatting import NAMES_SHOWN, format_duration, format_names
 from coordinator.raft.protocol.clocks import ADVICE
 from coordinator.security.certificates import ENDS_SOON
-
-NAMES_SHOWN = 5
-TIME_AHEAD_MS = 5_000
-"""The log's time never goes back, so it is ahead of a wall clock that was set back; by less nobody has to know."""
+from coordinator.serving import server_parts
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,9 +74,9 @@ def fill_status(response: cluster_pb2.GetStatusResponse, state: State, around: S
         is_unavailable(shard, state) or not shard.is_formed or bool(shard.restoring_from) for shard in shards
     )
     response.moves = len(state.moves)
-    response.jobs = len(state.jobs)
-    response.jobs_without_owner = sum(not job.owner for job in state.jobs.values())
-    response.launches_in_progress = sum(count for at, count in state.launch_counts.items() if not at.has_ended)
+    response.cluster_version = state.cluster_version
+    for part in server_parts():
+        part.fill_status(response, state)
     response.problems.extend(problems(state, around))
 
 
@@ -96,7 +93,8 @@ def problems(state: State, around: Surroundings) -> list[str]:
         *_restore_problems(state),
         *_shard_problems(state),
         *_node_problems(state, around),
-        *_job_problems(state, around.now_ms),
+        *(problem for part in server_parts() for problem in part.problems(state, around.now_ms)),
+        *_version_problems(state, around.masters),
         *_discovery_problems(around),
         *_certificate_problems(state, around),
         *around.refusals,
@@ -140,11 +138,23 @@ def _file_problems(masters: Sequence[cluster_pb2.Master]) -> list[str]:
     odd = [master.id for master in told if master.settings_digest != usual]
     if not odd:
         return []
-    who, it = (f"master {odd[0]}", "it") if len(odd) == 1 else (f"masters {_some(odd)}", "one of them")
+    who, it = (f"master {odd[0]}", "it") if len(odd) == 1 else (f"masters {format_names(odd)}", "one of them")
     return [
         f"{who} started with another cluster.toml than the other masters: when {it} leads, its settings count, and "
         f"cron jobs are changed or deleted as its file says; give all masters the same file, then restart those that "
         "started before they had it"
+    ]
+
+
+def _version_problems(state: State, masters: Sequence[cluster_pb2.Master]) -> list[str]:
+    """Name the masters that hold back a rolling upgrade."""
+    newest = max((master.cluster_version_max for master in masters), default=0)
+    behind = [master.id for master in masters if master.cluster_version_max < newest]
+    if newest <= state.cluster_version or not behind:
+        return []
+    return [
+        f"cluster version {newest} is not enabled until every master supports it; "
+        f"upgrade or start {format_names(behind)}"
     ]
 
 
@@ -213,7 +223,7 @@ def _shard_problems(state: State) -> list[str]:
         makers = sorted({name for shard in unformed for name in shard.in_sync})
         found.append(
             f"{_count(unformed, 'shard')} cannot answer yet: {_ids(unformed)}; "
-            f"{_some(makers)} {'is' if len(makers) == 1 else 'are'} making the first stores"
+            f"{format_names(makers)} {'is' if len(makers) == 1 else 'are'} making the first stores"
         )
     for shard in quarantined[:NAMES_SHOWN]:
         silent = ", and cannot answer" if is_unavailable(shard, state) else ""
@@ -228,7 +238,7 @@ def _shard_problems(state: State) -> list[str]:
         primaries = sorted({shard.primary for shard in unavailable})
         found.append(
             f"{_count(unavailable, 'shard')} cannot answer: {_ids(unavailable)}; "
-            f"no other worker has a whole copy, so start {_some(primaries)} again"
+            f"no other worker has a whole copy, so start {format_names(primaries)} again"
         )
     if short:
         wanted = state.settings.replicas
@@ -254,7 +264,7 @@ def _node_problem(node: Node, around: Surroundings) -> str:
     since_s = max(0, around.now_ms - node.state_since_ms) / 1_000
     if node.is_suspect:
         silent_s = max(0, around.now_ms - node.suspect_since_ms) / 1_000
-        return f"worker {node.id} is suspect: it has not been heard for {_duration(silent_s)}"
+        return f"worker {node.id} is suspect: it has not been heard for {format_duration(silent_s)}"
     said = around.metrics.get(node.id)
     if node.is_serving and said is not None and (count := said.unwritable_shards):
         return (
@@ -264,7 +274,7 @@ def _node_problem(node: Node, around: Surroundings) -> str:
     match node.state:
         case NodeState.DOWN:
             return (
-                f"worker {node.id} is down since {_duration(since_s)}; "
+                f"worker {node.id} is down since {format_duration(since_s)}; "
                 f"start it again, or forget it with `clusterctl nodes remove {node.id}`"
             )
         case NodeState.JOINING if around.uses_discovery and around.healthy is None:
@@ -276,9 +286,10 @@ def _node_problem(node: Node, around: Surroundings) -> str:
                 "services and nodes: without service:read and node:read it is shown nobody"
             )
         case NodeState.JOINING if around.connected is not None and node.id not in around.connected:
-            return f"worker {node.id} registered and went away again {_duration(since_s)} ago, before it was admitted"
+            age = format_duration(since_s)
+            return f"worker {node.id} registered and went away again {age} ago, before it was admitted"
         case NodeState.JOINING:
-            return f"worker {node.id} waits to be admitted since {_duration(since_s)}"
+            return f"worker {node.id} waits to be admitted since {format_duration(since_s)}"
         case _:
             return ""
 
@@ -295,21 +306,6 @@ def _discovery_problems(around: Surroundings) -> list[str]:
     return [f"Consul does not answer, or has only just come back: {follows}"]
 
 
-def _job_problems(state: State, now_ms: WallMs) -> list[str]:
-    found = []
-    orphans = sorted(job.id for job in state.jobs.values() if not job.owner)
-    if orphans:
-        have = "job has" if len(orphans) == 1 else "jobs have"
-        found.append(f"{len(orphans)} cron {have} no owner: {_some(orphans)}")
-    if state.jobs and state.time_ms - now_ms > TIME_AHEAD_MS:
-        found.append(
-            f"no cron job is launched by its schedule before {format_wall(state.time_ms)}: a leader's wall clock was "
-            f"{_duration((state.time_ms - now_ms) / 1_000)} fast, and no time is launched twice; `clusterctl cron "
-            "trigger` launches one now"
-        )
-    return found
-
-
 def _certificate_problems(state: State, around: Surroundings) -> list[str]:
     """One sentence: those that were issued together end together."""
     ends_ms = {f"master {master.id}": master.certificate_ends_unix_ms for master in around.masters}
@@ -321,8 +317,8 @@ def _certificate_problems(state: State, around: Surroundings) -> list[str]:
         return []
     first_ms, who = soon[0]
     role, _, name = who.partition(" ")
-    when = f"in {_duration((first_ms - around.now_ms) / 1_000)}" if first_ms > around.now_ms else "now"
-    names = _some([who for _, who in soon])
+    when = f"in {format_duration((first_ms - around.now_ms) / 1_000)}" if first_ms > around.now_ms else "now"
+    names = format_names([who for _, who in soon])
     which = f"certificate of {names} ends" if len(soon) == 1 else f"certificates of {names} end, the first"
     return [
         f"the {which} {when}; nobody speaks with a daemon after that: `clusterctl certs issue --role {role} --id "
@@ -344,8 +340,6 @@ def _pauses(state: State) -> list[str]:
     found = []
     if state.settings.rebalance_paused:
         found.append("rebalancing is paused: only repairs and drains go on; `clusterctl rebalance --resume` ends that")
-    if state.settings.cron_paused:
-        found.append("all cron schedules are paused: nothing is launched by its schedule")
     return found
 
 
@@ -354,17 +348,4 @@ def _count(shards: Sequence[Shard], noun: str) -> str:
 
 
 def _ids(shards: Iterable[Shard]) -> str:
-    return _some([str(shard.id) for shard in shards])
-
-
-def _some(names: Sequence[str]) -> str:
-    shown = ", ".join(names[:NAMES_SHOWN])
-    return shown if len(names) <= NAMES_SHOWN else f"{shown} and {len(names) - NAMES_SHOWN} more"
-
-
-def _duration(seconds: float) -> str:
-    if seconds < 120:
-        return f"{seconds:.1f} s" if seconds < 10 else f"{seconds:.0f} s"
-    if seconds < 7_200:
-        return f"{seconds / 60:.0f} min"
-    return f"{seconds / 3_600:.0f} h"
+    return format_names([str(shard.id) for shard in shards])

@@ -18,7 +18,7 @@ from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.config.settings import ClusterConfig
 from coordinator.control import interface
 from coordinator.control.leader import LeaderControl
-from coordinator.cron.codec import job_spec_to_proto, launch_to_proto
+from coordinator.cron.machine.tables import JOBS
 from coordinator.machine.machine import apply
 from coordinator.machine.state import State
 from coordinator.machine.validate import validate, validate_step
@@ -146,18 +146,8 @@ class World:
             case interface.SendAssignment():
                 assignment = control.assignment(action.node_id)
                 self._send(action.session, session_pb2.OpenResponse(assignment=assignment))
-            case interface.SendLaunch():
-                order = session_pb2.LaunchOrder(
-                    launch=launch_to_proto(action.launch), spec=job_spec_to_proto(action.spec)
-                )
-                session = self.workers[action.node_id].session
-                self._send(session, session_pb2.OpenResponse(launch_order=order))
-            case interface.StopLaunch():
-                token = session_pb2.LaunchToken(
-                    job_id=action.job_id, scheduled_at_unix_ms=action.scheduled_at_ms, attempt=action.attempt
-                )
-                stop = session_pb2.LaunchStop(token=token, reason=action.reason)
-                self._send(self.workers[action.node_id].session, session_pb2.OpenResponse(launch_stop=stop))
+            case interface.Dispatch():
+                self._send(self.workers[action.node_id].session, action.to_proto())
             case interface.CloseSession():
                 farewell = session_pb2.Farewell(reason=action.reason, final=action.final)
                 self._send(action.session, session_pb2.OpenResponse(farewell=farewell))
@@ -279,7 +269,7 @@ class World:
             and all(len(shard.in_sync) == wanted for shard in self.state.shards.values())
             and all(shard.is_formed and not shard.parents for shard in self.state.shards.values())
             and all(set(shard.in_sync) <= keepers for shard in self.state.shards.values())
-            and all(job.owner in keepers for job in self.state.jobs.values())
+            and all(job.owner in keepers for job in JOBS.of(self.state).values())
         )
 
     def is_known(self) -> bool:

@@ -10,6 +10,7 @@ from functools import partial
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.cron.codec import job_spec_to_proto
 from coordinator.cron.launches.job_workers import serving_workers
+from coordinator.cron.machine.tables import JOBS, LAUNCHES
 from coordinator.cron.model import CronJobSpec
 from coordinator.machine.codec import settings_to_proto
 from coordinator.model import NodeState
@@ -256,7 +257,7 @@ class Faults:
         what()
 
     def _job_id(self) -> str:
-        return self.rng.choice(sorted(self.world.state.jobs))
+        return self.rng.choice(sorted(JOBS.of(self.world.state)))
 
     def _pause_job(self) -> None:
         job_id = self._job_id()
@@ -275,7 +276,7 @@ class Faults:
         self.world.operator(change_settings=command_pb2.ChangeSettings(settings=settings))
 
     def _edit(self) -> None:
-        job = self.world.state.jobs[self._job_id()]
+        job = JOBS.of(self.world.state)[self._job_id()]
         spec = draw_policies(job.spec, self.rng)
         spec = replace(spec, retry=job.spec.retry)  # NEVER shall mean never, whatever else is edited.
         if self.rng.random() < 0.6:
@@ -284,14 +285,14 @@ class Faults:
 
     def _delete_job(self) -> None:
         """Deletes a job, and makes it anew later."""
-        job = self.world.state.jobs[self._job_id()]
-        if len(self.world.state.jobs) > 10:
+        job = JOBS.of(self.world.state)[self._job_id()]
+        if len(JOBS.of(self.world.state)) > 10:
             self.world.operator(delete_job=command_pb2.DeleteJob(job_id=job.id))
             anew = command_pb2.ApplyJob(spec=job_spec_to_proto(job.spec), source="api")
             self._later(self._span_s(600.0, 3_600.0), partial(self.world.operator, apply_job=anew))
 
     def _trigger(self) -> None:
-        job = self.world.state.jobs[self._job_id()]
+        job = JOBS.of(self.world.state)[self._job_id()]
         workers = serving_workers(self.world.state, job)
         if workers:
             manual = types_pb2.LAUNCH_TRIGGER_MANUAL
@@ -303,7 +304,7 @@ class Faults:
         """What runs now, or what runs next."""
 
         def cancel() -> None:
-            running = sorted(key for key, launch in self.world.state.launches.items() if not launch.state.has_ended)
+            running = sorted(key for key, launch in LAUNCHES.of(self.world.state).items() if not launch.state.has_ended)
             if running:
                 job_id, scheduled_at_ms = self.rng.choice(running)
                 self.world.operator(
@@ -358,7 +359,7 @@ class Faults:
     def _calm_operators(self) -> None:
         world = self.world
         self._set_all_paused(False)
-        for job_id in sorted(world.state.jobs):
+        for job_id in sorted(JOBS.of(world.state)):
             self._set_paused(job_id, False)
         for node in sorted(world.state.nodes.values(), key=lambda node: node.id):
             if node.state is not NodeState.LEFT:

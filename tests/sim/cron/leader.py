@@ -18,10 +18,13 @@ from coordinator.control.assignment import AssignmentIndex, build_assignment
 from coordinator.control.membership import Membership
 from coordinator.control.proposals import Proposals
 from coordinator.control.shards.reports import LossWishes, Reports
+from coordinator.cron.actions import SendLaunch, StopLaunch
 from coordinator.cron.codec import job_spec_to_proto
+from coordinator.cron.machine.tables import JobChanged
 from coordinator.cron.model import CronJobSpec
+from coordinator.cron.placement import place_jobs
 from coordinator.cron.scheduler.controller import CronControl
-from coordinator.machine.state import JobChanged, NodeChanged, SettingsChanged, State
+from coordinator.machine.state import NodeChanged, SettingsChanged, State
 from coordinator.model import Monotonic, WallMs
 from coordinator.model.errors import NoLeader, OutcomeUnknown
 from coordinator.placement.planner import Planner
@@ -32,7 +35,7 @@ if TYPE_CHECKING:
 
 
 FOR_OWNERS = (interface.Applied, interface.ProposalEnded)
-ORDERS = (interface.SendLaunch, interface.StopLaunch)
+ORDERS = (SendLaunch, StopLaunch)
 """Sent last, behind everything that was decided with them."""
 
 
@@ -75,7 +78,7 @@ class JobOwners:
         self._is_due = False
         wanted = [
             command_pb2.AssignJobs.Assignment(job_id=job_id, owner=owner, backups=backups)
-            for job_id, owner, backups in self._planner.assign_jobs(self._state)
+            for job_id, owner, backups in place_jobs(self._planner, self._state)
         ]
         if not wanted:
             return interface.Step()
@@ -248,19 +251,15 @@ class Leader:
             case interface.SendAssignment():
                 assignment = build_assignment(self.world.state, action.node_id, self._index)
                 net.send_down(action.session, session_pb2.OpenResponse(assignment=assignment))
-            case interface.SendLaunch():
+            case SendLaunch():
                 session = self.membership.session_of(action.node_id)
                 if session is not None:
                     net.send_down(session, self._order(action))
                     self.world.hook("ordered")
-            case interface.StopLaunch():
+            case interface.Dispatch():
                 session = self.membership.session_of(action.node_id)
                 if session is not None:
-                    token = session_pb2.LaunchToken(
-                        job_id=action.job_id, scheduled_at_unix_ms=action.scheduled_at_ms, attempt=action.attempt
-                    )
-                    stop = session_pb2.LaunchStop(token=token, reason=action.reason)
-                    net.send_down(session, session_pb2.OpenResponse(launch_stop=stop))
+                    net.send_down(session, action.to_proto())
                     self.world.counts["stops"] += 1
             case interface.CloseSession():
                 farewell = session_pb2.Farewell(reason=action.reason, final=action.final)
@@ -269,7 +268,7 @@ class Leader:
             case _:
                 assert_never(action)
 
-    def _order(self, action: interface.SendLaunch) -> session_pb2.OpenResponse:
+    def _order(self, action: SendLaunch) -> session_pb2.OpenResponse:
         launch, spec = action.launch, action.spec
         known = self._specs.get(id(spec))
         if known is None or known[0] is not spec:

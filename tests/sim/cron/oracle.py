@@ -38,6 +38,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from coordinator.api.v1 import command_pb2
+from coordinator.cron.machine.tables import JOBS, LAUNCHES, LaunchChanged
 from coordinator.cron.model import (
     CatchUpPolicy,
     CronJobSpec,
@@ -48,7 +49,7 @@ from coordinator.cron.model import (
     RetryPolicy,
 )
 from coordinator.cron.scheduler.commit_ahead import TOGETHER_MS
-from coordinator.machine.state import LaunchChanged, NodeChanged, State, Transition
+from coordinator.machine.state import NodeChanged, State, Transition
 from coordinator.model import WallMs
 from tests.sim.cron.calendar import Calendar
 from tests.sim.cron.jobs import SLICE_S
@@ -178,7 +179,7 @@ class Oracle:
                 self._ceased_at[change.before.id] = self._world.time.now
 
     def _on_job(self, state: State, job_id: str) -> None:
-        spec, book = state.jobs[job_id].spec, self.books.get(job_id)
+        spec, book = JOBS.of(state)[job_id].spec, self.books.get(job_id)
         if book is None:
             self.books[job_id] = Book(spec, self._calendar_of(spec), state.time_ms)
         elif book.spec != spec:
@@ -283,7 +284,7 @@ class Oracle:
     def _check_planned(self, record: command_pb2.RecordNoLaunch, before: State) -> None:
         """A job that catches up loses no time for want of a worker."""
         assert "of the missed times" in record.reason, f"{_name(record)} is missed without a plan: {record.reason}"
-        job, now = before.jobs[record.job_id], self._world.time.now
+        job, now = JOBS.of(before)[record.job_id], self._world.time.now
         served_at = [
             now if name in before.nodes and before.nodes[name].is_serving else self._ceased_at.get(name, 0.0)
             for name in (job.owner, *job.backups)
@@ -335,7 +336,7 @@ class Oracle:
             assert count <= limit, f"{job_id} at {show(scheduled_at_ms)}: attempt {count} of {limit}"
 
     def _check_starved(self, job_id: str, scheduled_at_ms: int) -> None:
-        world, job = self._world, self._world.state.jobs[job_id]
+        world, job = self._world, JOBS.of(self._world.state)[job_id]
         for name in (job.owner, *job.backups):
             process = world.workers[name].process if name in world.workers else None
             is_there = process is not None and process.is_well() and not process.is_paused and name not in world.net.cut
@@ -402,7 +403,7 @@ class Oracle:
             ]
             assert not missed, f"{job_id}: {show(missed[0])} is missed and all is well"
         for key, launch in self.launches.items():
-            if not launch.state.has_ended and (key[0], WallMs(key[1])) in world.state.launches:
+            if not launch.state.has_ended and (key[0], WallMs(key[1])) in LAUNCHES.of(world.state):
                 self._check_open(key, launch)
         self._check_overlaps()
 

@@ -21,6 +21,7 @@ from functools import partial
 
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.cron.codec import job_spec_to_proto
+from coordinator.cron.machine.tables import LAUNCHES
 from coordinator.cron.model import CronJobSpec
 from coordinator.cron.scheduler import controller as cron_control
 from coordinator.machine.machine import apply
@@ -260,7 +261,7 @@ class World:
 
     def _counts(self, token: Token) -> bool:
         """True for an attempt that goes on; one that was given up is stopped by the next heartbeat."""
-        launch = self.state.launches.get((token[0], WallMs(token[1])))
+        launch = LAUNCHES.of(self.state).get((token[0], WallMs(token[1])))
         return launch is not None and launch.attempt == token[2] and not launch.state.has_ended
 
     def is_well(self) -> bool:

@@ -176,7 +176,7 @@ def services() -> list[ServiceDescriptor]:
 def test_the_table_names_every_call_and_no_other() -> None:
     """Shows that each method that a daemon serves stands in the table of roles, and nothing else does."""
     methods = {f"/{service.full_name}/{method.name}" for service in services() for method in service.methods}
-    assert methods == set(authorization.ALLOWED)
+    assert methods == set(authorization.allowed_roles())
 
 
 def test_the_whole_table() -> None:
@@ -185,7 +185,7 @@ def test_the_whole_table() -> None:
     changes |= {"ReleaseShard", "ReadOutput"}
     changes |= {"ChangeSettings", "AbortMove", "ApplyJobs", "DeleteJob", "SetJobPaused", "TransferLeadership", "Backup"}
     changes |= {"ReplaceMaster", "CancelLaunches", "FinishRestore"}
-    for method in authorization.ALLOWED:
+    for method in authorization.allowed_roles():
         name = method.rsplit("/", 1)[1]
         for role in Role:
             if name == "Open":

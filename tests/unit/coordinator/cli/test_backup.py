@@ -13,10 +13,11 @@ from coordinator.api.v1 import cluster_pb2, command_pb2, snapshot_pb2, types_pb2
 from coordinator.cli import main as cli_main
 from coordinator.config.loader import render
 from coordinator.config.settings import ClusterConfig, MasterSettings, RaftSettings
+from coordinator.cron.machine.pause import OPEN
+from coordinator.cron.machine.tables import LAUNCHES
 from coordinator.machine.backup import (
     EPOCH_LEAP,
     INDEX_LEAP,
-    OPEN,
     TERM_LEAP,
     Backup,
     check_restored_id,
@@ -153,11 +154,11 @@ def test_a_cluster_that_begins_with_cron_paused_runs_nothing_again() -> None:
     driver.accept(finish_launch=finish(retried, 1, types_pb2.LAUNCH_STATE_FAILED, retry_at=running + 60_000))
     driver.accept(start_launch=command_pb2.StartLaunch(job_id="j", scheduled_at_unix_ms=running, attempt=1))
     backup = some_backup(driver.state)
-    assert restored_state(backup, "x").launches == driver.state.launches
+    assert LAUNCHES.of(restored_state(backup, "x")) == LAUNCHES.of(driver.state)
     paused = restored_state(backup, "x", pause_cron=True)
     validate(paused)
     assert paused.settings.cron_paused
-    ends = [paused.launches["j", WallMs(time)] for time in times]
+    ends = [LAUNCHES.of(paused)["j", WallMs(time)] for time in times]
     assert [end.state.name for end in ends] == ["CANCELLED", "CANCELLED", "LOST", "LOST"]
     assert [end.reason for end in ends] == [OPEN, f"exit status 1; {OPEN}", OPEN, OPEN]
 

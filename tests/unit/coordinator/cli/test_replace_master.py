@@ -16,8 +16,8 @@ from coordinator.model import WallMs
 from coordinator.model.errors import InvalidRequest
 from coordinator.raft.interface import PeerProgress
 from coordinator.server.rpc.base import ClusterParts
-from coordinator.server.rpc.context import Call
 from coordinator.server.rpc.masters import ClusterMasters
+from coordinator.serving import Call
 
 CALL = cast(Call, SimpleNamespace(time_remaining=lambda: 5.0))
 

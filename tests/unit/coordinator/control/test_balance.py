@@ -308,33 +308,6 @@ def test_a_refused_move_does_not_make_a_storm() -> None:
     assert operations(scene.advance(0.6)) == ["start_move", "start_move"]
 
 
-def test_jobs_get_owners_and_follow_a_lost_worker() -> None:
-    """A new job is given an owner at once, and another one when its owner is not heard."""
-    scene = Scene()
-    scene.assign_all("w1", "w2", "w3")
-    scene.add_job("j")
-    assert operations(scene.settle(scene.advance(0.05))) == ["assign_jobs"]
-    job = scene.machine.state.jobs["j"]
-    assert job.owner
-    assert len(job.backups) == 2
-    scene.run(suspect_node=command_pb2.SuspectNode(node_id=job.owner, incarnation="1"))
-    actions = scene.settle(scene.advance(0.05))
-    assert "assign_jobs" in operations(actions)
-    assert scene.machine.state.jobs["j"].owner == job.backups[0]
-
-
-def test_a_batch_of_jobs_is_proposed_once() -> None:
-    """While the owners of one batch are on their way no other batch is proposed."""
-    scene = Scene()
-    scene.assign_all("w1", "w2")
-    scene.add_job("j")
-    first = scene.advance(0.05)
-    assert operations(first) == ["assign_jobs"]
-    assert operations(scene.add_job("k") + scene.advance(1.0)) == []
-    assert operations(scene.settle(first)) == ["assign_jobs", "assign_jobs"]
-    assert all(job.owner for job in scene.machine.state.jobs.values())
-
-
 def test_a_new_leader_knows_what_is_unassigned() -> None:
     """A leader that begins with workers and unassigned shards settles and assigns."""
     scene = Scene()

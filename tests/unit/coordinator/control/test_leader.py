@@ -18,14 +18,14 @@ from coordinator.control.interface import (
     ProposalEnded,
     Propose,
     SendAssignment,
-    SendLaunch,
     SendToNode,
     SessionClosed,
     SessionOpened,
-    StopLaunch,
     queue,
 )
 from coordinator.control.leader import MOVES_PAUSE_S_MIN, PAUSE_S_MIN, LeaderControl
+from coordinator.cron.actions import SendLaunch, StopLaunch
+from coordinator.cron.machine.tables import JOBS, LAUNCHES
 from coordinator.cron.model import CronJobSpec
 from coordinator.cron.scheduler.controller import REPORT_GATHER_S
 from coordinator.cron.settings import CronSettings
@@ -93,7 +93,7 @@ def test_the_first_leader_founds_the_cluster() -> None:
     assert operations(done) == ["bootstrap_cluster", "apply_job"]
     state = scene.machine.state
     assert (len(state.cluster_id), len(state.shards), state.settings.replicas) == (32, 4, 2)
-    assert state.jobs["loop"].source == "config"
+    assert JOBS.of(state)["loop"].source == "config"
 
 
 def test_the_founding_is_tried_until_it_is_done() -> None:
@@ -126,7 +126,7 @@ def test_jobs_of_the_configuration_follow_the_file_unless_the_api_changed_them()
     scene.begin(replace(CONFIG, cron=CronSettings(jobs=(changed, third))))
     done = scene.settle(scene.advance())
     assert sorted(operations(done)) == ["apply_job", "delete_job"]
-    jobs = scene.machine.state.jobs
+    jobs = JOBS.of(scene.machine.state)
     assert {job.id: (job.spec.schedule, job.source) for job in jobs.values()} == {
         "loop": ("0 6 * * *", "config"),
         "third": ("1 1 * * *", "api"),
@@ -220,7 +220,7 @@ def test_workers_hear_of_a_move_together() -> None:
 def test_an_order_goes_only_to_a_worker_that_was_welcomed() -> None:
     """A launch on a worker without a session stays committed and is ordered after its Welcome."""
     scene = founded("w1", "w2")
-    owner = scene.machine.state.jobs["loop"].owner
+    owner = JOBS.of(scene.machine.state)["loop"].owner
     session = 1 if owner == "w1" else 2
     scene.tell(SessionClosed(session, owner))
     launch = command_pb2.CommitLaunch(job_id="loop", worker=owner, trigger=types_pb2.LAUNCH_TRIGGER_MANUAL)
@@ -243,7 +243,7 @@ def test_only_the_heartbeats_of_the_current_session_lose_runs() -> None:
     scene = founded("w1", "w2")
     manual = command_pb2.CommitLaunch(job_id="loop", worker="w1", trigger=types_pb2.LAUNCH_TRIGGER_MANUAL)
     scene.settle(scene.run(commit_launch=manual))
-    [launch] = scene.machine.state.launches.values()
+    [launch] = LAUNCHES.of(scene.machine.state).values()
     token = session_pb2.LaunchToken(job_id="loop", scheduled_at_unix_ms=launch.scheduled_at_ms, attempt=1)
     report = session_pb2.LaunchReport(
         job_id="loop", scheduled_at_unix_ms=launch.scheduled_at_ms, attempt=1, state=types_pb2.LAUNCH_STATE_RUNNING

@@ -12,6 +12,7 @@ import pytest
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.control.timers import Moment
 from coordinator.cron.codec import job_spec_to_proto
+from coordinator.cron.machine.tables import JOBS, LAUNCHES
 from coordinator.cron.model import CatchUpPolicy, CronJobSpec, Launch, LaunchState, OverlapPolicy
 from coordinator.cron.schedule.calendar import CronCalendar
 from coordinator.cron.schedule.parser import Every, compile_schedule
@@ -60,7 +61,7 @@ def test_an_outage_of_many_jobs_does_not_end_in_a_flood() -> None:
     assert len(harness.orders) == 1 + 1  # What is late does not wait behind what is made up for.
     for name in ("w1", "w2", "w3"):
         harness.heartbeat(name, slots_free=1_000)
-    waiting = [launch for launch in harness.state.launches.values() if launch.state is LaunchState.WAITING]
+    waiting = [launch for launch in LAUNCHES.of(harness.state).values() if launch.state is LaunchState.WAITING]
     late = [launch for launch in waiting if launch.reason == "is late and waits for its turn"]
     assert len(late) == 20 - 1
     assert sorted(launch.not_before_ms - START_MS for launch in late) == [659_500, *[660_000] * 18]
@@ -138,10 +139,10 @@ def test_a_catch_up_runs_one_after_the_other(overlap: OverlapPolicy) -> None:
         running = [launch for launch in harness.history() if launch.state is LaunchState.COMMITTED]
         assert len(running) <= 1
         for order in harness.orders:
-            if harness.state.launches[order.launch.key].state is LaunchState.COMMITTED:
+            if LAUNCHES.of(harness.state)[order.launch.key].state is LaunchState.COMMITTED:
                 harness.finish(order)
         harness.advance(0.5)
-    ended = [harness.state.launches[launch.key].state for launch in made_up]
+    ended = [LAUNCHES.of(harness.state)[launch.key].state for launch in made_up]
     assert ended == [LaunchState.SUCCEEDED] * 4
 
 
@@ -218,7 +219,7 @@ def test_no_step_makes_the_plans_of_many_jobs(
     assert max(steps) <= TIMES_PER_TURN + 1_700 + 2 * len(specs)
     assert max(steps[1:]) <= TIMES_PER_TURN + 1_700
     for spec in specs:
-        job = harness.state.jobs[spec.id]
+        job = JOBS.of(harness.state)[spec.id]
         schedule = compile_schedule(spec.schedule, "UTC")
         alone = make_plan(schedule, spec, job.closed_until_ms, at.wall, "no leader", Counts())
         made = harness.control._jobs[spec.id].plan
@@ -330,7 +331,7 @@ def test_a_pause_or_an_edit_within_a_catch_up() -> None:
         harness.advance(0.5)
         assert len(harness.history()) == before
         harness.advance(12)
-        states = {harness.state.launches[launch.key].state for launch in waiting}
+        states = {LAUNCHES.of(harness.state)[launch.key].state for launch in waiting}
         assert states == {LaunchState.CANCELLED if change == "pause" else LaunchState.COMMITTED}
 
 

@@ -7,8 +7,10 @@ from dataclasses import replace
 import pytest
 
 from coordinator.api.v1 import command_pb2, types_pb2
-from coordinator.control.interface import ProposalEnded, SendLaunch
+from coordinator.control.interface import ProposalEnded
+from coordinator.cron.actions import SendLaunch
 from coordinator.cron.launches.tracker import RETRY_S
+from coordinator.cron.machine.tables import JOBS
 from coordinator.cron.model import CatchUpPolicy, CronJobSpec, LaunchState, OverlapPolicy, RetryPolicy
 from tests.support.cron_harness import START_MS, CronHarness, every_second, report_of
 
@@ -59,7 +61,7 @@ def test_commits_before_it_orders() -> None:
     assert harness.orders == []
     harness.release()
     [order] = harness.orders
-    assert order == SendLaunch("w1", harness.launch(1), harness.state.jobs["tick"].spec)
+    assert order == SendLaunch("w1", harness.launch(1), JOBS.of(harness.state)["tick"].spec)
 
 
 def test_wakes_exactly_when_due_and_at_least_every_second() -> None:

@@ -10,6 +10,7 @@ from coordinator.api.v1 import command_pb2
 from coordinator.cron.codec import job_spec_to_proto
 from coordinator.cron.launches.open_launches import StarvedLaunches, most_urgent_first
 from coordinator.cron.launches.worker_slots import SLOTS_ASSUMED, WorkerSlots
+from coordinator.cron.machine.tables import JOBS, LAUNCHES
 from coordinator.cron.model import CronJobSpec, LaunchState, OverlapPolicy, RetryPolicy
 from coordinator.model import WallMs
 from tests.support.cron_harness import CronHarness, report_of
@@ -251,7 +252,7 @@ def test_a_worker_that_could_not_run_it_may_later() -> None:
     harness.heartbeat("w2", slots_free=5, session=2)
     assert orders(harness)[3:] == [("w2", 4)]
     harness.decline(harness.orders[-1], unfit=True, session=2)
-    spec = replace(harness.state.jobs["tick"].spec, command=("true", "now"))
+    spec = replace(JOBS.of(harness.state)["tick"].spec, command=("true", "now"))
     harness.accept(apply_job=command_pb2.ApplyJob(spec=job_spec_to_proto(spec), source="api"))
     assert orders(harness)[4:] == [("w1", 5)]
 
@@ -272,7 +273,7 @@ def test_a_new_leader_does_not_flood_workers_that_have_not_said_how_much_they_ta
     harness.proposed.clear()
     harness.lead()
     jobs = [command.assign_launch.job_id for command in harness.proposed]
-    classes = [harness.state.jobs[job_id].spec.priority_class for job_id in jobs]
+    classes = [JOBS.of(harness.state)[job_id].spec.priority_class for job_id in jobs]
     assert len(classes) == SLOTS_ASSUMED
     assert classes == sorted(classes)
     assert max(classes) == 3
@@ -283,7 +284,7 @@ def test_starved_launches_stand_by_urgency() -> None:
     harness = CronHarness(*(replace(minutely(), id=f"job-{n}", priority_class=n % 3) for n in range(6)))
     harness.lead()
     harness.advance(120)
-    keys = sorted(harness.state.launches)
+    keys = sorted(LAUNCHES.of(harness.state))
     starved = StarvedLaunches()
     for key in (*keys, *reversed(keys)):
         starved.add(harness.state, key)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coordinator.api.v1 import command_pb2, types_pb2
+from coordinator.cron.machine.tables import JOBS, LAUNCHES
 from coordinator.cron.model import Launch, LaunchState
 from coordinator.machine.machine import BATCH_COMMANDS_MAX
 from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
@@ -39,7 +40,7 @@ def commit(driver: MachineDriver, at: int, worker: str = "", **fields: object) -
 
 def launch_at(driver: MachineDriver, at: int) -> Launch:
     """The launch at a scheduled time."""
-    return driver.state.launches[("j", WallMs(at))]
+    return LAUNCHES.of(driver.state)[("j", WallMs(at))]
 
 
 def assign(at: int, attempt: int, worker: str) -> command_pb2.AssignLaunch:
@@ -222,7 +223,7 @@ def test_launches_that_wait_survive_a_snapshot() -> None:
     commit(driver, at + 1_000, not_before_unix_ms=at + 9_000, reason="its turn")
     commit(driver, at + 2_000, "b")
     driver.accept(cancel_launch=cancel(at + 2_000))
-    assert decode_snapshot(encode_snapshot(driver.state)).launches == driver.state.launches
+    assert LAUNCHES.of(decode_snapshot(encode_snapshot(driver.state))) == LAUNCHES.of(driver.state)
 
 
 def test_many_due_launches_are_one_entry() -> None:
@@ -239,7 +240,7 @@ def test_many_due_launches_are_one_entry() -> None:
     transition = driver.accept(batch=command_pb2.Batch(commands=commits))
     assert driver.state.index == index + 1
     assert all(result.HasField("applied") for result in transition.result.applied.results)
-    assert len(driver.state.launches) == BATCH_COMMANDS_MAX
+    assert len(LAUNCHES.of(driver.state)) == BATCH_COMMANDS_MAX
 
 
 def test_nothing_is_decided_long_before_its_time() -> None:
@@ -251,7 +252,7 @@ def test_nothing_is_decided_long_before_its_time() -> None:
     for decision in ({"commit_launch": launch}, {"record_no_launch": missed}):
         transition = driver.accept(batch=command_pb2.Batch(commands=[command_pb2.Command(**decision)]))
         assert "by a clock that was fast" in transition.result.applied.results[0].refusal.message
-    assert driver.state.jobs["j"].decided_until_ms < at
+    assert JOBS.of(driver.state)["j"].decided_until_ms < at
 
 
 def decline(at: int, attempt: int, worker: str = "") -> command_pb2.DeclineLaunch:

@@ -10,6 +10,7 @@ from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.cron.codec import job_spec_from_proto, job_to_proto
 from coordinator.cron.machine.launches import RECORDS_MAX
 from coordinator.cron.machine.passed import PASSED_MAX
+from coordinator.cron.machine.tables import JOBS, LAUNCH_TIMES, LAUNCHES
 from coordinator.cron.model import CronJob, LaunchState, PassedTimes
 from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.model import WallMs
@@ -49,7 +50,7 @@ def pause_all(driver: MachineDriver, paused: bool = True) -> None:
 
 def job(driver: MachineDriver, job_id: str = "j") -> CronJob:
     """The job as it stands."""
-    return driver.state.jobs[job_id]
+    return JOBS.of(driver.state)[job_id]
 
 
 def skip(at_ms: int, **fields: Any) -> command_pb2.RecordNoLaunch:
@@ -84,7 +85,7 @@ def test_what_passed_in_a_pause_is_recorded_in_order_and_never_launched() -> Non
     driver.accept(record_no_launch=skip(resumed))
     assert job(driver).passed == ()
     driver.accept(commit_launch=launch(resumed + 1_000))
-    states = [driver.state.launches[("j", at_ms)].state for at_ms in driver.state.launch_times["j"]]
+    states = [LAUNCHES.of(driver.state)[("j", at_ms)].state for at_ms in LAUNCH_TIMES.of(driver.state)["j"]]
     assert states == [LaunchState.SKIPPED, LaunchState.SKIPPED, LaunchState.COMMITTED]
 
 
@@ -99,7 +100,7 @@ def test_one_command_records_many_times_or_none() -> None:
         refusal = driver.refuse(record_no_launch=skip(first + 9_000, earlier_unix_ms=wrong))
         assert refusal.code == command_pb2.REFUSAL_CODE_INVALID
     transition = driver.accept(record_no_launch=skip(first + 9_000, earlier_unix_ms=[first, first + 5_000]))
-    assert driver.state.launch_times["j"] == (first, first + 5_000, first + 9_000)
+    assert LAUNCH_TIMES.of(driver.state)["j"] == (first, first + 5_000, first + 9_000)
     assert "and 2 times before, from" in transition.records[-1].message
     late = skip(first + 60_000, earlier_unix_ms=[first + 9_000])
     assert driver.refuse(record_no_launch=late).code == STALE
@@ -213,7 +214,7 @@ def test_what_passed_is_in_the_snapshot() -> None:
     apply_job(driver, schedule=OTHER, time_zone="Europe/Berlin")
     pause(driver)
     pause(driver, False)
-    assert decode_snapshot(encode_snapshot(driver.state)).jobs["j"] == job(driver)
+    assert JOBS.of(decode_snapshot(encode_snapshot(driver.state)))["j"] == job(driver)
     message = job_to_proto(job(driver))
     message.ClearField("passed")
     older = types_pb2.CronJob.FromString(message.SerializeToString())

@@ -7,10 +7,10 @@ from immutables import Map
 from prometheus_client import CollectorRegistry
 
 from coordinator.api.v1 import command_pb2
+from coordinator.cron.machine.tables import LAUNCH_COUNTS, LAUNCHES, LaunchChanged
 from coordinator.cron.metrics import CronMetrics
 from coordinator.cron.model import Launch, LaunchAttempt, LaunchState, LaunchTrigger
-from coordinator.machine.snapshot import launch_counts
-from coordinator.machine.state import LaunchChanged, State, Transition
+from coordinator.machine.state import State, Transition
 from coordinator.model import WallMs
 
 DUE_MS = WallMs(1_700_000_000_000)
@@ -29,8 +29,9 @@ class Counted:
         """A launch goes through states, the first from nothing."""
         before = None
         for after in states:
-            launches = self.state.launches.set(after.key, after)
-            self.state = State(launches=launches, launch_counts=Map(launch_counts(launches.values())))
+            launches = LAUNCHES.of(self.state).set(after.key, after)
+            state = LAUNCHES.with_rows(State(), launches)
+            self.state = LAUNCH_COUNTS.with_rows(state, Map(LAUNCH_COUNTS.build(state)))
             change = LaunchChanged(before, after)
             self.metrics.on_transition(Transition(self.state, command_pb2.CommandResult(), (change,)))
             before = after
@@ -134,7 +135,7 @@ def test_only_the_leader_counts() -> None:
 def test_a_scrape_does_not_look_at_the_launches() -> None:
     """What a scrape costs does not grow with the launches that are kept: it reads the counts that the machine keeps."""
     counted = Counted()
-    counted.state = State(launches=None, launch_counts=Map({RUNNING: 2, SUCCEEDED: 100_000}))  # type: ignore[arg-type]
+    counted.state = LAUNCH_COUNTS.with_rows(State(), Map({RUNNING: 2, SUCCEEDED: 100_000}))
     assert counted.value("launches", state="succeeded") == 100_000
     assert counted.value("launches", state="lost") == 0
     assert counted.value("cron_running") == 2

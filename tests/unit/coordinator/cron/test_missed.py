@@ -8,6 +8,7 @@ import pytest
 
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.cron.codec import job_spec_to_proto
+from coordinator.cron.machine.tables import JOBS
 from coordinator.cron.model import CatchUpPolicy, CronJob, CronJobSpec, LaunchState, OverlapPolicy, PassedTimes
 from coordinator.cron.scheduler.catch_up import MISSED_COUNT_MAX
 from coordinator.cron.scheduler.missed import JOBS_AT_ONCE, PASSED_RECORDS_MAX, TIMES_PER_STEP, records_of
@@ -60,7 +61,7 @@ def test_a_pause_of_a_week_makes_few_records(catch_up: CatchUpPolicy) -> None:
     assert harness.orders == []
     harness.advance(1)
     assert harness.story()[-1] == (WEEK_S + 1, "COMMITTED")
-    assert harness.state.jobs["tick"].passed == ()
+    assert JOBS.of(harness.state)["tick"].passed == ()
 
 
 def test_the_next_leader_goes_on_with_the_records() -> None:
@@ -146,7 +147,7 @@ def test_a_clock_that_steps_over_a_pause_launches_nothing_of_it() -> None:
         harness.advance(30)
         harness.clock.step_wall(step_s)
         pause(harness, False)
-        closed_ms = harness.state.jobs["tick"].closed_until_ms
+        closed_ms = JOBS.of(harness.state)["tick"].closed_until_ms
         harness.clock.step_wall(-step_s)
         harness.advance(40)
         launched = [launch for launch in harness.history() if launch.state is not LaunchState.SKIPPED]
@@ -188,7 +189,7 @@ def test_many_jobs_that_go_on_together_leave_the_event_loop_its_turns() -> None:
     for spec in specs:
         skipped = [launch for launch in harness.history(spec.id) if launch.state is LaunchState.SKIPPED]
         assert len(skipped) == PASSED_RECORDS_MAX + 1
-        assert harness.state.jobs[spec.id].passed == ()
+        assert JOBS.of(harness.state)[spec.id].passed == ()
 
 
 def test_records_are_those_of_each_stretch() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coordinator.api.v1 import command_pb2, types_pb2
-from coordinator.control.interface import StopLaunch
+from coordinator.cron.actions import StopLaunch
 from coordinator.cron.launches.retries import pause_ms
 from coordinator.cron.model import CronJobSpec, Launch, LaunchState, OverlapPolicy, RetryPolicy
 from coordinator.model import WallMs

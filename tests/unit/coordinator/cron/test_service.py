@@ -12,6 +12,7 @@ import pytest
 from coordinator.api.v1 import cluster_pb2, command_pb2, cron_pb2, types_pb2
 from coordinator.config.settings import ClusterConfig
 from coordinator.cron import service as cron
+from coordinator.cron.machine.tables import JOBS, LAUNCHES
 from coordinator.cron.model import CronJobSpec
 from coordinator.cron.service import CronService
 from coordinator.cron.settings import CronSettings
@@ -19,7 +20,7 @@ from coordinator.machine.machine import apply
 from coordinator.machine.state import State
 from coordinator.model import ManualClock, WallMs
 from coordinator.model.errors import InvalidRequest, OutcomeUnknown, RefusalReason, Refused
-from coordinator.server.rpc.context import Call
+from coordinator.serving import Call
 from tests.support.cron_harness import START_MS, CronHarness
 from tests.support.machine_driver import late_enough
 
@@ -42,12 +43,12 @@ class OneMaster:
         self.meanwhile: Callable[[], Awaitable[None]] | None = None
         """What the log gets just before the next `submit_all`."""
 
-    async def read(self, consistency: cluster_pb2.Consistency.ValueType, call: Call) -> State:
+    async def read(self, consistency: cluster_pb2.Consistency.ValueType, call: Call | None) -> State:
         """The state; notes how fresh it had to be."""
         self.reads.append(consistency)
         return self.state
 
-    async def submit(self, command: command_pb2.Command, request_id: str, call: Call) -> command_pb2.Applied:
+    async def submit(self, command: command_pb2.Command, request_id: str, call: Call | None) -> command_pb2.Applied:
         """Applies a command under its request id."""
         command.request_id = request_id
         self.commands.append(command)
@@ -58,7 +59,7 @@ class OneMaster:
         return transition.result.applied
 
     async def submit_all(
-        self, requests: Sequence[tuple[command_pb2.Command, str]], call: Call
+        self, requests: Sequence[tuple[command_pb2.Command, str]], call: Call | None
     ) -> list[command_pb2.Applied]:
         """Applies commands one after another, all of them whatever is refused."""
         meanwhile, self.meanwhile = self.meanwhile, None
@@ -118,7 +119,7 @@ async def test_apply_says_what_changed_and_applies_it(service: CronService, mast
     second = await apply_jobs(service, spec("a"), spec("b", schedule="0 * * * *"), spec("c"), request_id="r2")
     assert (list(second.created), list(second.changed), list(second.unchanged)) == (["c"], ["b"], ["a"])
     assert [command.request_id for command in master.commands] == ["r1/a", "r1/b", "r2/b", "r2/c"]
-    assert master.state.jobs["b"].spec.schedule == "0 * * * *"
+    assert JOBS.of(master.state)["b"].spec.schedule == "0 * * * *"
 
 
 async def test_apply_tells_each_field_that_changes(service: CronService) -> None:
@@ -161,12 +162,12 @@ async def test_prune_forgets_what_was_applied_before_and_nothing_else(service: C
     await apply_jobs(service, spec("edited"), spec("kept"), spec("old"), spec("older"))
     dry = await apply_jobs(service, spec("kept"), spec("new"), prune=True, dry_run=True)
     assert (list(dry.created), list(dry.deleted), list(dry.unchanged)) == (["new"], ["old", "older"], ["kept"])
-    assert sorted(master.state.jobs) == ["configured", "edited", "kept", "old", "older"]
+    assert sorted(JOBS.of(master.state)) == ["configured", "edited", "kept", "old", "older"]
     assert not (await apply_jobs(service, spec("kept"), spec("new"), dry_run=True)).deleted
     done = await apply_jobs(service, spec("kept"), spec("new"), prune=True, request_id="r")
     assert list(done.deleted) == ["old", "older"]
     assert [command.request_id for command in master.commands[-3:]] == ["r/new", "r/old", "r/older"]
-    assert sorted(master.state.jobs) == ["configured", "edited", "kept", "new"]
+    assert sorted(JOBS.of(master.state)) == ["configured", "edited", "kept", "new"]
 
 
 async def test_lists_what_runs_and_waits(service: CronService, master: OneMaster) -> None:
@@ -234,7 +235,7 @@ async def test_what_was_declined_and_never_started_did_not_run(service: CronServ
     await master.run(lose_launch=command_pb2.LoseLaunch(**fields[0], attempt=1))
     await master.run(cancel_launch=command_pb2.CancelLaunch(**fields[1]))
     await master.run(lose_launch=command_pb2.LoseLaunch(**fields[3], attempt=1))  # It may have started.
-    launches = [master.state.launches[("tick", WallMs(at))] for at in times]
+    launches = [LAUNCHES.of(master.state)[("tick", WallMs(at))] for at in times]
     assert [(launch.state.name, launch.attempts_counted) for launch in launches] == [
         ("MISSED", 0),
         ("CANCELLED", 0),
@@ -301,9 +302,9 @@ async def test_a_repeated_cancellation_goes_on_where_it_was_cut(service: CronSer
     master.fails_after = 1
     with pytest.raises(OutcomeUnknown):
         await service.CancelLaunches(request, CALL)
-    assert [launch.cancel_reason for launch in master.state.launches.values()].count("cancelled by hand") == 1
+    assert [launch.cancel_reason for launch in LAUNCHES.of(master.state).values()].count("cancelled by hand") == 1
     await service.CancelLaunches(request, CALL)
-    assert {launch.cancel_reason for launch in master.state.launches.values()} == {"cancelled by hand"}
+    assert {launch.cancel_reason for launch in LAUNCHES.of(master.state).values()} == {"cancelled by hand"}
 
 
 async def test_what_is_not_due_yet_is_cancelled_only_by_its_name(service: CronService, master: OneMaster) -> None:
@@ -398,7 +399,7 @@ async def test_lists_jobs_with_their_next_times_and_latest_launch(service: CronS
 async def test_a_time_that_waits_for_its_jitter_is_the_next(service: CronService, master: OneMaster) -> None:
     """The next time is the first that is not decided, also when it has come and its start has not."""
     await apply_jobs(service, spec(jitter_s=50.0))
-    jitter_ms = master.state.jobs["tick"].spec.jitter_ms
+    jitter_ms = JOBS.of(master.state)["tick"].spec.jitter_ms
     assert jitter_ms > 1_000
     master.clock.advance(60 + jitter_ms / 1_000 - 0.5)
     response = await service.ListJobs(cron_pb2.ListJobsRequest(next=2), CALL)
@@ -432,7 +433,7 @@ async def test_a_time_that_passed_in_a_pause_is_not_the_next(service: CronServic
     await service.SetJobPaused(cron_pb2.SetJobPausedRequest(job_id="tick", paused=True), CALL)
     master.clock.advance(61)
     await service.SetJobPaused(cron_pb2.SetJobPausedRequest(job_id="tick", paused=False), CALL)
-    assert master.state.jobs["tick"].spec.jitter_ms > 1_000
+    assert JOBS.of(master.state)["tick"].spec.jitter_ms > 1_000
     response = await service.ListJobs(cron_pb2.ListJobsRequest(next=1), CALL)
     assert list(response.jobs[0].next_unix_ms) == [START_MS + 120_000]
 
@@ -446,7 +447,7 @@ async def test_a_trigger_goes_to_the_first_worker_that_serves(service: CronServi
     first = await service.TriggerJob(request, CALL)
     second = await service.TriggerJob(request, CALL)
     assert first == second
-    [launch] = master.state.launches.values()
+    [launch] = LAUNCHES.of(master.state).values()
     assert (launch.worker, launch.scheduled_at_ms) == ("w2", first.scheduled_at_unix_ms)
 
 

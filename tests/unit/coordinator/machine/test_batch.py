@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.control.batches import ENTRY_COMMANDS_MAX, batches, results_of
+from coordinator.cron.machine.tables import JOBS
 from coordinator.machine.machine import BATCH_COMMANDS_MAX, apply
 from coordinator.machine.snapshot import encode_snapshot
 from coordinator.machine.state import Change, State
@@ -54,7 +55,7 @@ def test_each_command_has_its_own_result_and_cause() -> None:
     assert [one.WhichOneof("outcome") for one in applied.results] == ["applied", "refusal", "applied"]
     assert applied.results[1].refusal.code == command_pb2.REFUSAL_CODE_INVALID
     assert [one.applied.index for one in applied.results if one.HasField("applied")] == [applied.index] * 2
-    assert sorted(driver.state.jobs) == ["a", "c"]
+    assert sorted(JOBS.of(driver.state)) == ["a", "c"]
     assert [(record.subject, record.cause) for record in done.records] == [("a", "all"), ("c", "mine")]
     assert len(done.changes) == 2
 
@@ -66,7 +67,7 @@ def test_a_later_command_sees_what_an_earlier_one_did() -> None:
     paused = command_pb2.Command(set_job_paused=command_pb2.SetJobPaused(job_id="a", paused=True))
     done = driver.accept(batch=batch_of(paused, apply_job("a"), paused))
     assert [one.WhichOneof("outcome") for one in done.result.applied.results] == ["refusal", "applied", "applied"]
-    assert driver.state.jobs["a"].paused
+    assert JOBS.of(driver.state)["a"].paused
 
 
 def test_a_command_is_applied_once_whether_alone_or_in_a_batch() -> None:
@@ -81,7 +82,7 @@ def test_a_command_is_applied_once_whether_alone_or_in_a_batch() -> None:
     whole = driver.accept(batch=batch_of(apply_job("a", request_id="r1"), apply_job("b", request_id="r2")))
     assert list(whole.result.applied.results) == list(first.result.applied.results)
     assert whole.changes == ()
-    assert "a" not in driver.state.jobs
+    assert "a" not in JOBS.of(driver.state)
 
 
 @pytest.mark.parametrize(

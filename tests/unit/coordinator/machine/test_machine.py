@@ -9,15 +9,16 @@ from typing import Any
 import pytest
 
 from coordinator.api.v1 import command_pb2, types_pb2
+from coordinator.cron.machine.tables import JOBS, LAUNCH_TIMES, LAUNCHES, LAUNCHES_PRUNED_AT_ONCE_MAX
 from coordinator.cron.model import LaunchState
-from coordinator.machine.draft import LAUNCHES_FORGOTTEN_AT_ONCE_MAX, Draft
+from coordinator.machine.draft import Draft
 from coordinator.machine.machine import (
     FORGOTTEN_AT_ONCE_MAX,
-    HANDLERS,
     RESULT_AGE_MS_MAX,
     RESULTS_KEPT,
     apply,
     apply_bytes,
+    handlers,
 )
 from coordinator.machine.state import State
 from coordinator.machine.validate import validate
@@ -57,7 +58,7 @@ def remove(driver: MachineDriver, move_id: int) -> None:
 def test_every_operation_has_a_handler() -> None:
     """Shows that the list of handlers and the contract name the same operations."""
     operations = {field.name for field in command_pb2.Command.DESCRIPTOR.oneofs_by_name["operation"].fields}
-    assert operations == {*HANDLERS, "batch"}
+    assert operations == {*handlers(), "batch"}
 
 
 def test_bootstrap_cuts_the_whole_space_once() -> None:
@@ -76,8 +77,8 @@ def test_bytes_that_are_no_command_are_refused() -> None:
     assert transition.state.index == 5
 
 
-def test_an_unknown_operation_is_refused() -> None:
-    """Shows that a command of a newer version is refused by name and not applied."""
+def test_a_command_without_an_operation_is_refused() -> None:
+    """An empty command means the same to every release, so refusing it is safe."""
     transition = apply(State(), command_pb2.Command(cause="x"), 1, START_MS)
     assert "no operation" in transition.result.refusal.message
 
@@ -445,7 +446,7 @@ def test_a_scheduled_time_is_decided_once_and_in_order() -> None:
     )
     driver.accept(record_no_launch=missed)
     assert driver.refuse(record_no_launch=missed).code == command_pb2.REFUSAL_CODE_STALE
-    states = [driver.state.launches[("j", WallMs(time_ms))].state for time_ms in (at, at + 1)]
+    states = [LAUNCHES.of(driver.state)[("j", WallMs(time_ms))].state for time_ms in (at, at + 1)]
     assert states == [LaunchState.COMMITTED, LaunchState.MISSED]
 
 
@@ -470,9 +471,9 @@ def test_an_edit_that_leaves_the_times_alone_decides_none() -> None:
     """Shows that the watermark stays where it is when neither schedule nor time zone changes."""
     driver = cluster()
     job(driver)
-    before = driver.state.jobs["j"].decided_until_ms
+    before = JOBS.of(driver.state)["j"].decided_until_ms
     job(driver, description="edited", jitter_s=10.0)
-    assert driver.state.jobs["j"].decided_until_ms == before
+    assert JOBS.of(driver.state)["j"].decided_until_ms == before
 
 
 def test_a_lost_attempt_is_fenced() -> None:
@@ -490,7 +491,7 @@ def test_a_lost_attempt_is_fenced() -> None:
     driver.accept(start_launch=command_pb2.StartLaunch(job_id="j", scheduled_at_unix_ms=at, attempt=2))
     late.attempt = 2
     driver.accept(finish_launch=late)
-    launch = driver.state.launches[("j", WallMs(at))]
+    launch = LAUNCHES.of(driver.state)[("j", WallMs(at))]
     assert (launch.state, launch.attempt, launch.worker) == (LaunchState.SUCCEEDED, 2, "b")
     assert driver.refuse(finish_launch=late).code == command_pb2.REFUSAL_CODE_STALE
 
@@ -499,13 +500,13 @@ def test_a_manual_launch_leaves_the_schedule_alone() -> None:
     """Shows that a trigger makes a launch of its own and does not decide any scheduled time."""
     driver = cluster()
     job(driver)
-    before = driver.state.jobs["j"].decided_until_ms
+    before = JOBS.of(driver.state)["j"].decided_until_ms
     manual = command_pb2.CommitLaunch(job_id="j", worker="a", trigger=types_pb2.LAUNCH_TRIGGER_MANUAL)
     first = driver.accept(commit_launch=manual).result.applied.scheduled_at_unix_ms
     second = driver.accept(commit_launch=manual).result.applied.scheduled_at_unix_ms
     assert first != second
     assert first % 1_000 != 0, "a whole second could be a scheduled time"
-    assert driver.state.jobs["j"].decided_until_ms == before
+    assert JOBS.of(driver.state)["j"].decided_until_ms == before
 
 
 def test_history_is_bounded_and_keeps_what_runs() -> None:
@@ -520,7 +521,7 @@ def test_history_is_bounded_and_keeps_what_runs() -> None:
             job_id="j", scheduled_at_unix_ms=start + number, state=types_pb2.LAUNCH_STATE_SKIPPED, reason="test"
         )
         driver.accept(record_no_launch=missed)
-    times = driver.state.launch_times["j"]
+    times = LAUNCH_TIMES.of(driver.state)["j"]
     assert times[0] == start
     assert times[-1] == start + 19
     assert len(times) <= 6
@@ -541,13 +542,13 @@ def test_a_history_that_was_made_shorter_is_forgotten_in_steps() -> None:
 
     for _ in range(5):
         skip(1, 100)
-    before = len(driver.state.launch_times["j"])
+    before = len(LAUNCH_TIMES.of(driver.state)["j"])
     settings = types_pb2.Settings(replicas=2, launches_kept=5)
     driver.accept(change_settings=command_pb2.ChangeSettings(settings=settings))
     skip(1, 1)
-    assert before - len(driver.state.launch_times["j"]) == LAUNCHES_FORGOTTEN_AT_ONCE_MAX - 1
+    assert before - len(LAUNCH_TIMES.of(driver.state)["j"]) == LAUNCHES_PRUNED_AT_ONCE_MAX - 1
     skip(1, 1)
-    assert len(driver.state.launch_times["j"]) == 5
+    assert len(LAUNCH_TIMES.of(driver.state)["j"]) == 5
     for kept_s in (float("inf"), float("nan"), 1.0):
         settings = types_pb2.Settings(replicas=2, launches_kept_s=kept_s)
         refusal = driver.refuse(change_settings=command_pb2.ChangeSettings(settings=settings))
@@ -578,11 +579,11 @@ def test_the_result_of_a_long_run_outlives_what_was_skipped_behind_it() -> None:
     )
     driver.accept(finish_launch=end)
     for number in range(10, 14):
-        assert driver.state.launches["j", WallMs(start)].state is LaunchState.SUCCEEDED
+        assert LAUNCHES.of(driver.state)["j", WallMs(start)].state is LaunchState.SUCCEEDED
         skip(number)
     for number in range(14, 20):
         skip(number)
-    assert list(driver.state.launch_times["j"]) == [start + number for number in range(15, 20)]
+    assert list(LAUNCH_TIMES.of(driver.state)["j"]) == [start + number for number in range(15, 20)]
 
 
 def test_history_forgets_by_age_and_keeps_the_latest() -> None:
@@ -604,11 +605,13 @@ def test_history_forgets_by_age_and_keeps_the_latest() -> None:
     driver.time_ms = WallMs(driver.time_ms + 1_800_000)
     half_way = driver.time_ms
     skip(half_way)
-    assert list(driver.state.launch_times["j"]) == [start, second, half_way], "nothing is an hour old"
+    assert list(LAUNCH_TIMES.of(driver.state)["j"]) == [start, second, half_way], "nothing is an hour old"
     driver.time_ms = WallMs(half_way + 3_600_500)
     latest = WallMs(half_way + 1)
     skip(latest)
-    assert list(driver.state.launch_times["j"]) == [start, latest], "the one that runs, and the latest, old as it is"
+    assert list(LAUNCH_TIMES.of(driver.state)["j"]) == [start, latest], (
+        "the one that runs, and the latest, old as it is"
+    )
 
 
 def test_deleting_a_job_forgets_its_launches() -> None:
@@ -617,8 +620,8 @@ def test_deleting_a_job_forgets_its_launches() -> None:
     job(driver)
     commit(driver, driver.time_ms + 5_000)
     driver.accept(delete_job=command_pb2.DeleteJob(job_id="j"))
-    assert not driver.state.launches
-    assert "j" not in driver.state.launch_times
+    assert not LAUNCHES.of(driver.state)
+    assert "j" not in LAUNCH_TIMES.of(driver.state)
 
 
 def test_a_fault_in_a_handler_becomes_a_refusal() -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.v1 import command_pb2, snapshot_pb2
+from coordinator.cron.machine.tables import LAUNCH_TIMES, LAUNCHES
 from coordinator.cron.model import LaunchState
 from coordinator.machine import snapshot
 from coordinator.machine.snapshot import FORMAT_VERSION, PIECE_ITEMS, _pieces, decode_snapshot, encode_snapshot
@@ -58,7 +59,7 @@ def test_a_snapshot_of_the_first_format_still_loads() -> None:
     validate(state)
     assert sorted(state.nodes) == ["a", "b", "c"]
     assert (state.shards[1].primary, state.shards[1].joining) == ("a", ("c",))
-    assert state.launches[("j", state.launch_times["j"][0])].state is LaunchState.COMMITTED
+    assert LAUNCHES.of(state)[("j", LAUNCH_TIMES.of(state)["j"][0])].state is LaunchState.COMMITTED
     assert "r1" in state.results
 
 

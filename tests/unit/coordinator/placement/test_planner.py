@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 
 from coordinator.config.settings import PlacementSettings
+from coordinator.cron.status import drain_problems
 from coordinator.machine.state import State
 from coordinator.model import MoveKind, Node, NodeState, WallMs
 from coordinator.placement import Plan, Planner
@@ -170,7 +171,7 @@ def test_the_drain_check_lists_the_moves_that_would_empty_the_worker() -> None:
 def test_the_drain_check_looks_at_jobs() -> None:
     """The last worker cannot go while it owns jobs."""
     state = with_job_decisions(with_jobs(assigned(cluster(named(1), 4, replicas=1), PLANNER), "job"), PLANNER)
-    problems = PLANNER.drain_check(state, "w1", NOW_MS).problems
+    problems = drain_problems(state, "w1")
     assert any("cron jobs" in problem for problem in problems)
 
 

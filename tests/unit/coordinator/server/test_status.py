@@ -9,6 +9,7 @@ from immutables import Map
 from coordinator.api.v1 import cluster_pb2, session_pb2
 from coordinator.control.shards.replicas import LostCopy
 from coordinator.control.shards.stats import DamagedCopy
+from coordinator.cron.machine.tables import JOBS
 from coordinator.cron.model import CronJob, CronJobSpec
 from coordinator.machine.state import State
 from coordinator.model import ClusterSettings, Node, NodeState, Shard, WallMs
@@ -36,7 +37,7 @@ def whole_cluster() -> State:
         settings=ClusterSettings(replicas=2),
         nodes=Map({"w1": node("w1"), "w2": node("w2")}),
         shards=Map({shard.id: shard for shard in shards}),
-        jobs=Map({"loop_01": CronJob(CronJobSpec("loop_01", "* * * * *"), owner="w1")}),
+        tables=Map({JOBS.name: Map({"loop_01": CronJob(CronJobSpec("loop_01", "* * * * *"), owner="w1")})}),
     )
 
 
@@ -183,7 +184,7 @@ def test_a_clock_that_was_set_back_holds_schedules_up() -> None:
     (problem,) = problems(state, ALL_WELL)
     assert problem.startswith("no cron job is launched by its schedule before 2023-11-15T00:14:20Z: ")
     assert "2 h fast" in problem
-    assert problems(replace(state, jobs=Map()), ALL_WELL) == []
+    assert problems(JOBS.with_rows(state, Map()), ALL_WELL) == []
 
 
 def test_certificates_that_end_soon() -> None:
@@ -205,15 +206,14 @@ def test_certificates_that_end_soon() -> None:
 def test_jobs_without_owner_refusals_and_pauses() -> None:
     """Orphaned jobs are named, the planner's refusals are passed on, and what is paused is remembered."""
     state = whole_cluster()
-    orphan = replace(state.jobs["loop_01"], owner="")
+    orphan = replace(JOBS.of(state)["loop_01"], owner="")
     state = replace(
-        state,
-        jobs=state.jobs.set("loop_01", orphan),
+        JOBS.with_rows(state, Map(loop_01=orphan)),
         settings=ClusterSettings(replicas=2, rebalance_paused=True, cron_paused=True),
     )
     found = problems(state, replace(ALL_WELL, refusals=("shard 1 stays: no zone is free",)))
-    assert found[:2] == ["1 cron job has no owner: loop_01", "shard 1 stays: no zone is free"]
-    assert [sentence.split(" ")[0] for sentence in found[2:]] == ["rebalancing", "all"]
+    assert found[::2] == ["1 cron job has no owner: loop_01", "shard 1 stays: no zone is free"]
+    assert [sentence.split(" ")[0] for sentence in found[1::2]] == ["all", "rebalancing"]
 
 
 def test_a_file_with_another_number_of_replicas() -> None:

@@ -1,0 +1,39 @@
+"""Register cron's controllers with the leader."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from coordinator.config.settings import ClusterConfig
+from coordinator.control.feature import ControlPart, LeaderContext, Subscription
+from coordinator.control.interface import (
+    Applied,
+    HeartbeatReceived,
+    LaunchReported,
+    ProposalEnded,
+    SessionClosed,
+    SessionOpened,
+)
+from coordinator.cron.config_jobs import ConfigJobsControl
+from coordinator.cron.ownership import JobAssignments, OwnershipControl
+from coordinator.cron.scheduler.controller import CronControl
+from coordinator.model import ClusterSettings
+
+
+def _controllers(leader: LeaderContext) -> Iterator[Subscription]:
+    state, config, tokens = leader.state, leader.config, leader.tokens
+    config_jobs = ConfigJobsControl(state, config.cron.jobs, tokens)
+    yield Subscription(config_jobs, (Applied, ProposalEnded), config_jobs.problems)
+    yield Subscription(OwnershipControl(state, config.placement, tokens, leader.now), (Applied, ProposalEnded))
+    scheduler = CronControl(state, config.cron, tokens, leader.now, leader.wall)
+    yield Subscription(
+        scheduler, (Applied, ProposalEnded, SessionOpened, SessionClosed, HeartbeatReceived, LaunchReported)
+    )
+
+
+def _initial_settings(settings: ClusterSettings, config: ClusterConfig) -> ClusterSettings:
+    return replace(settings, launches_kept=config.cron.launches_kept, launches_kept_s=config.cron.launches_kept_s)
+
+
+PART = ControlPart(_controllers, assignment=JobAssignments, initial_settings=_initial_settings)

@@ -1,0 +1,39 @@
+"""Invariants of cron's tables. Tests check them after every command."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+
+from coordinator.cron.machine.passed import PASSED_MAX
+from coordinator.cron.machine.tables import JOBS, LAUNCHES
+from coordinator.cron.model import LaunchState
+from coordinator.machine.state import State
+
+
+def validate(state: State) -> None:
+    """Assert the invariants of jobs and launches."""
+    for (job_id, _), launch in LAUNCHES.of(state).items():
+        assert job_id in JOBS.of(state), f"launch of {job_id}, which is gone"
+        if launch.state is LaunchState.WAITING:
+            assert not launch.worker, f"{launch.key} waits and has a worker"
+            assert not launch.cancel_reason, f"{launch.key} waits although it was cancelled"
+        else:
+            assert launch.state.has_ended or launch.worker in state.nodes, f"{launch.key} runs on an unknown worker"
+        attempts = [attempt.attempt for attempt in launch.earlier_attempts]
+        latest = launch.attempt if launch.state is LaunchState.WAITING else launch.attempt - 1
+        # Attempts that were declined are left out.
+        is_ascending = attempts == sorted({attempt for attempt in attempts if 1 <= attempt <= latest})
+        assert is_ascending, f"{launch.key} is at {launch.attempt} after {attempts}"
+    for job in JOBS.of(state).values():
+        assert not job.owner or job.owner in state.nodes, f"{job.id} is owned by {job.owner}, which is unknown"
+        ends = [job.decided_until_ms, *(past.until_ms for past in job.passed)]
+        assert all(first < second for first, second in pairwise(ends)), f"what passed of {job.id} ends at {ends}"
+        assert len(job.passed) <= PASSED_MAX, f"{job.id} has {len(job.passed)} stretches to record"
+
+
+def validate_step(before: State, after: State) -> None:
+    """Assert that no job's watermarks moved backwards."""
+    for job_id, job in JOBS.of(after).items():
+        earlier = JOBS.of(before).get(job_id)
+        assert earlier is None or job.decided_until_ms >= earlier.decided_until_ms, f"{job_id} is undecided again"
+        assert earlier is None or job.closed_until_ms >= earlier.closed_until_ms, f"{job_id} is open again"

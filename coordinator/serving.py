@@ -1,0 +1,99 @@
+"""What a feature adds to the master daemon, and what the daemon offers in return.
+
+This module is outside `server/` because features sit below the daemon and must not import it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache
+from typing import Any, Protocol
+
+from grpc import aio
+from prometheus_client import CollectorRegistry
+
+from coordinator.api.v1 import cluster_pb2, command_pb2
+from coordinator.config.settings import ClusterConfig
+from coordinator.features import load_parts
+from coordinator.machine.state import State, Transition
+from coordinator.model import Clock, WallMs
+
+Call = aio.ServicerContext[Any, Any]
+
+
+class Master(Protocol):
+    """A feature's access to the replicated state, on any master.
+
+    `call` supplies the deadline. Outside an RPC, pass None for the default deadline.
+    """
+
+    @property
+    def clock(self) -> Clock:
+        """The master's clock."""
+        ...
+
+    @property
+    def config(self) -> ClusterConfig:
+        """The configuration that the master started with."""
+        ...
+
+    async def read(self, consistency: cluster_pb2.Consistency.ValueType, call: Call | None) -> State:
+        """Return the state at the requested consistency."""
+        ...
+
+    async def submit(self, command: command_pb2.Command, request_id: str, call: Call | None) -> command_pb2.Applied:
+        """Propose a command and wait until it is applied. Raises Refused or another CoordinatorError."""
+        ...
+
+    async def submit_all(
+        self, requests: Sequence[tuple[command_pb2.Command, str]], call: Call | None
+    ) -> list[command_pb2.Applied]:
+        """Submit (command, request id) pairs in batches. Raises the first refusal after all have been applied."""
+        ...
+
+
+@dataclass(frozen=True)
+class Service:
+    """A gRPC service. The daemon adds health checks, reflection, authorization and error mapping."""
+
+    name: str
+    """The full name, such as "coordinator.api.v1.CronService"."""
+    servicer: Callable[[Master], Any]
+    add_to_server: Callable[[Any, Any], None]
+    """The generated `add_..._to_server` function."""
+
+
+@dataclass(frozen=True)
+class MetricsContext:
+    """What a feature needs to export Prometheus metrics."""
+
+    registry: CollectorRegistry
+    state: Callable[[], State]
+    is_leading: Callable[[], bool]
+    on_transition: Callable[[Callable[[Transition], None]], None]
+    """Registers a callback for every applied log entry."""
+
+
+@dataclass(frozen=True)
+class ServerPart:
+    """Services, metrics and status. Everything runs on the Raft event loop and must not block it."""
+
+    services: Sequence[Service] = ()
+    leader_tasks: Sequence[Callable[[Master], Coroutine[Any, Any, None]]] = ()
+    """I/O that only the leader does. Cancelled when its term ends; an uncaught exception stops the master."""
+    register_metrics: Callable[[MetricsContext], None] = lambda context: None
+    problems: Callable[[State, WallMs], Iterable[str]] = lambda state, now_ms: ()
+    """Returns warnings for `clusterctl status`."""
+    drain_problems: Callable[[State, str], Iterable[str]] = lambda state, node_id: ()
+    """Returns the reasons why a worker cannot be drained safely."""
+    fill_status: Callable[[cluster_pb2.GetStatusResponse, State], None] = lambda response, state: None
+    fill_nodes: Callable[[Sequence[cluster_pb2.NodeView], State], None] = lambda views, state: None
+    health: Callable[[State], Mapping[str, Any]] = lambda state: {}
+    """Returns extra keys for the `/health` document."""
+
+
+@cache
+def server_parts() -> tuple[ServerPart, ...]:
+    """Return the server part of every feature."""
+    return load_parts("server")
