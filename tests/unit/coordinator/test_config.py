@@ -101,7 +101,7 @@ def test_every_number_has_a_range() -> None:
 
 CONFLICTS = [
     pytest.param(
-        "[raft]\nelection_timeout_s_min = 0.3\nappend_period_s = 0.2",
+        "[raft]\nelection_timeout_s_min = 0.3\nheartbeat_interval_s = 0.2",
         "cluster.toml:7: raft.heartbeat_interval_s = 0.2 must be at most 0.1 because "
         "raft.election_timeout_s_min = 0.3 (line 6)",
         id="append-period",
@@ -119,7 +119,7 @@ CONFLICTS = [
         id="election-timeouts",
     ),
     pytest.param(
-        "[raft]\nleader_fallback_s = 0.5",
+        "[raft]\nquorum_timeout_s = 0.5",
         "cluster.toml:6: raft.quorum_timeout_s = 0.5 must be at least 0.6",
         id="fallback",
     ),
@@ -224,8 +224,8 @@ SINGLE_FAULTS = [
     pytest.param("[raft]\nproposals_max = 1.5", "proposals_max = 1.5 must be an integer", id="whole"),
     pytest.param("[raft]\nproposals_max = true", "proposals_max = true must be an integer", id="bool"),
     pytest.param("[raft]\nproposals_max = 0", "proposals_max = 0 is too small; use 1 to 1000000", id="range"),
-    pytest.param("[raft]\nappend_period_s = nan", "must be a finite number", id="nan"),
-    pytest.param("[raft]\nappend_period_s = 1979-05-27", "must be a finite number", id="date"),
+    pytest.param("[raft]\nheartbeat_interval_s = nan", "must be a finite number", id="nan"),
+    pytest.param("[raft]\nheartbeat_interval_s = 1979-05-27", "must be a finite number", id="date"),
     pytest.param("raft = 3", "raft must be a table", id="section-type"),
     pytest.param("[cluster]\nname = 3", "cluster.name = 3 must be a quoted string", id="text"),
     pytest.param('[cluster]\nname = "a b"', 'cluster.name = "a b" is not a valid name; use 1 to 63 letters', id="name"),
