@@ -23,7 +23,7 @@ from coordinator.config.loader import load, worker_settings
 from coordinator.config.settings import ClusterConfig, WorkerSettings
 from coordinator.model.errors import CoordinatorError
 from coordinator.runtime import logs
-from coordinator.runtime.open_files import allow_open_files
+from coordinator.runtime.open_files import raise_open_file_limit
 from worker_agent.session.interface import End
 
 LEAVE_S = 3.0
@@ -69,7 +69,7 @@ def main(config_path: Path, worker_id: str, accept_cluster: str) -> None:
         config = load(config_path)
         settings = worker_settings(config, worker_id)
         logs.configure(config.logging, worker_id)
-        allow_open_files()
+        raise_open_file_limit()
         end = _run(config, settings, accept_cluster)
     except (CoordinatorError, OSError) as error:
         _fail(str(error))

@@ -26,7 +26,7 @@ from coordinator.api.v1 import (
 from coordinator.client.channels import server_options
 from coordinator.model.errors import CoordinatorError
 from coordinator.runtime.grpc_errors import ErrorInterceptor
-from coordinator.runtime.grpc_handlers import Continuation, around, registering_once
+from coordinator.runtime.grpc_handlers import Continuation, generic_handlers_only, wrap_handler
 from coordinator.runtime.http import join_address, split_address
 from coordinator.security.credentials import Credentials, add_port
 from coordinator.security.interceptor import AuthorizationInterceptor
@@ -53,7 +53,7 @@ class WorkerServer:
         guards = () if credentials is None else (AuthorizationInterceptor(credentials.identity.cluster),)
         interceptors = (ErrorInterceptor(), *guards, self._calls)
         self._server = aio.server(interceptors=interceptors, options=server_options())
-        once = registering_once(self._server)
+        once = generic_handlers_only(self._server)
         state_pb2_grpc.add_StateServiceServicer_to_server(state, once)
         replication_pb2_grpc.add_ReplicationServiceServicer_to_server(replication, once)
         launch_pb2_grpc.add_LaunchServiceServicer_to_server(launches, once)
@@ -104,7 +104,7 @@ class OpenCalls(aio.ServerInterceptor):
         self, continuation: Continuation, handler_call_details: grpc.HandlerCallDetails
     ) -> grpc.RpcMethodHandler[Any, Any] | None:
         handler = await continuation(handler_call_details)
-        return None if handler is None else around(handler, self._coroutine, self._generator)
+        return None if handler is None else wrap_handler(handler, self._coroutine, self._generator)
 
     def _coroutine(self, behaviour: Any) -> Any:
         async def call(request: Any, context: Any) -> Any:

@@ -23,7 +23,7 @@ from grpc import aio
 from coordinator.api.v1 import cluster_pb2, cluster_pb2_grpc
 from coordinator.client.channels import channel_options
 from coordinator.client.errors import CLOSED, told_as_ours
-from coordinator.client.retry import Backoff, RetryBudget, may_retry
+from coordinator.client.retry import WAIT_S_FIRST, WAIT_S_MAX, RetryBudget, may_retry
 from coordinator.model.errors import (
     CoordinatorError,
     IndefiniteError,
@@ -32,6 +32,7 @@ from coordinator.model.errors import (
     TimedOut,
     Unreachable,
 )
+from coordinator.runtime.backoff import Backoff
 from coordinator.security.credentials import Credentials, open_channel
 
 CONNECT_TIMEOUT_S = 1.5
@@ -164,7 +165,7 @@ class Masters:
 
     def backoff(self) -> Backoff:
         """The waits of a new call."""
-        return Backoff(self._rng)
+        return Backoff(WAIT_S_FIRST, WAIT_S_MAX, self._rng)
 
 
 class Search:

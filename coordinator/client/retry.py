@@ -7,8 +7,6 @@ retries must not become most of its load.
 
 from __future__ import annotations
 
-import random
-
 from coordinator.model import errors
 from coordinator.model.errors import CoordinatorError
 
@@ -37,21 +35,6 @@ def may_retry(error: CoordinatorError) -> bool:
         | errors.OutcomeUnknown
         | errors.TimedOut,
     )
-
-
-class Backoff:
-    """The waits of one call."""
-
-    def __init__(self, rng: random.Random, wait_s_max: float = WAIT_S_MAX) -> None:
-        self._rng = rng
-        self._bound_s = WAIT_S_FIRST
-        self._wait_s_max = wait_s_max
-
-    def next_s(self) -> float:
-        """How long to wait before the next round, in seconds."""
-        wait_s = self._rng.uniform(0.0, self._bound_s)
-        self._bound_s = min(self._wait_s_max, self._bound_s * 2)
-        return wait_s
 
 
 class RetryBudget:

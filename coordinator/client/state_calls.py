@@ -23,7 +23,7 @@ from typing import Any
 from coordinator.api.v1 import state_pb2
 from coordinator.client.errors import told_as_ours
 from coordinator.client.masters import Masters
-from coordinator.client.retry import Backoff, RetryBudget, may_retry
+from coordinator.client.retry import WAIT_S_FIRST, RetryBudget, may_retry
 from coordinator.client.shard_map import ShardMap, ShardTable, Target
 from coordinator.client.state_types import Message
 from coordinator.client.workers import CONNECT_TIMEOUT_S, WorkerLink, WorkerLinks
@@ -39,6 +39,7 @@ from coordinator.model.errors import (
     Unreachable,
     VersionConflict,
 )
+from coordinator.runtime.backoff import Backoff
 
 WATCH_S = 0.5
 ATTEMPT_S_MIN = 1.0
@@ -109,7 +110,7 @@ class Clockwork:
     def __init__(self, timeout_s: float, rng: random.Random) -> None:
         self._loop = asyncio.get_running_loop()
         self._give_up_at_s = self._loop.time() + timeout_s
-        self._backoff = Backoff(rng, WAIT_S_MAX)
+        self._backoff = Backoff(WAIT_S_FIRST, WAIT_S_MAX, rng)
 
     def left_s(self) -> float:
         """Seconds that are left, at least 0."""

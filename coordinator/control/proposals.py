@@ -19,6 +19,7 @@ from coordinator.control.interface import ProposalEnded, Propose, Tokens
 from coordinator.control.timers import earliest
 from coordinator.model import Monotonic
 from coordinator.model.errors import CoordinatorError
+from coordinator.runtime.backoff import backoff_s
 
 REST_S = 0.1
 """After the first refusal or failure; doubles with each one that follows at once."""
@@ -98,7 +99,7 @@ class Proposals:
             before = self._rests.get(subject)
             in_a_row = before is not None and now < before.until + REST_S_MAX
             failures = before.failures + 1 if before is not None and in_a_row else 1
-            rest_s = min(REST_S * 2 ** min(failures - 1, 10), REST_S_MAX)
+            rest_s = backoff_s(failures, REST_S, REST_S_MAX)
             self._rests[subject] = _Rest(Monotonic(now + rest_s), 0, failures)
         return ended
 

@@ -31,6 +31,7 @@ from consul.exceptions import ACLDisabled, ACLPermissionDenied, BadRequest, Clie
 from coordinator.config.settings import ConsulSettings, MasterSettings
 from coordinator.discovery.consul_client import ConsulClient
 from coordinator.discovery.interface import HealthySet, MasterAddress, Registration
+from coordinator.runtime.backoff import Backoff
 
 logger = logging.getLogger(__name__)
 
@@ -147,7 +148,7 @@ class ConsulDiscovery:
 
     async def _keep_registered(self, client: ConsulClient) -> None:
         """Makes the agent show what is wanted, now, on every change, and every few seconds."""
-        backoff = Backoff(self._rng)
+        backoff = Backoff(BACKOFF_S_MIN, BACKOFF_S_MAX, self._rng, jitter=0.5)
         while True:
             self._has_changed.clear()
             delay_s = ANTI_ENTROPY_PERIOD_S
@@ -209,7 +210,7 @@ class ConsulDiscovery:
 
     async def _follow(self, client: ConsulClient, service: str) -> None:
         """Keeps the view of one service as new as Consul's."""
-        backoff = Backoff(self._rng)
+        backoff = Backoff(BACKOFF_S_MIN, BACKOFF_S_MAX, self._rng, jitter=0.5)
         wait_s = self._settings.poll_wait_s
         index = 0
         while True:
@@ -288,23 +289,6 @@ class ConsulDiscovery:
     @staticmethod
     def _loop_time_s() -> float:
         return asyncio.get_running_loop().time()
-
-
-class Backoff:
-    """Growing delays with jitter, so that a fleet does not come back in step."""
-
-    def __init__(self, rng: random.Random) -> None:
-        self._rng = rng
-        self._next_s = BACKOFF_S_MIN
-
-    def reset(self) -> None:
-        """Starts over after a success."""
-        self._next_s = BACKOFF_S_MIN
-
-    def next_s(self) -> float:
-        """The next delay: half of it certain, half random."""
-        delay_s, self._next_s = self._next_s, min(self._next_s * 2, BACKOFF_S_MAX)
-        return delay_s * (0.5 + 0.5 * self._rng.random())
 
 
 def go_duration(duration_s: float) -> str:

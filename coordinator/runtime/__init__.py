@@ -1,0 +1,1 @@
+"""Infrastructure shared by both daemons: logging, locks, durable files, backoff, gRPC and HTTP."""

@@ -1,9 +1,8 @@
-"""Exceptions become gRPC statuses, in one place.
+"""Convert exceptions to gRPC statuses.
 
-Every call passes `ErrorInterceptor`. A CoordinatorError ends the call with the status of its class and an ErrorDetail
-in the trailing metadata `coordinator-error-bin`, from which coordinator/client/errors.py rebuilds the exception.
-Anything else is a bug: the caller sees INTERNAL and a number to quote, and the log has the traceback under that number;
-what the exception says stays inside (it may hold a secret).
+A CoordinatorError ends the call with the status of its class and an ErrorDetail in the trailing metadata, from which
+the client rebuilds the exception. Any other exception is a bug. Its message may contain a secret, so the caller only
+receives INTERNAL and an id that identifies the traceback in the log.
 """
 
 from __future__ import annotations
@@ -21,8 +20,8 @@ from grpc import aio
 
 from coordinator.api.v1 import cluster_pb2
 from coordinator.model.errors import CoordinatorError, NotLeader, NotPrimary, Refused, VersionConflict
-from coordinator.runtime.grpc_handlers import Context, Continuation, Wrapped, method_name
-from coordinator.runtime.grpc_requests import readable
+from coordinator.runtime.grpc_handlers import Context, Continuation, HandlerCache, method_name
+from coordinator.runtime.grpc_requests import reject_malformed
 
 ERROR_METADATA = "coordinator-error-bin"
 """Name of the trailing metadata that carries an ErrorDetail."""
@@ -33,16 +32,16 @@ Observer = Callable[[str, str, float], None]
 """Called when a call ends: method ("/package.Service/Method"), name of the status, duration in seconds."""
 
 
-def status_of(error: CoordinatorError) -> grpc.StatusCode:
-    """The one gRPC status of an exception."""
+def error_status(error: CoordinatorError) -> grpc.StatusCode:
+    """Return the gRPC status for an error."""
     name = error.grpc_status if isinstance(error, Refused) else error.GRPC_STATUS
     return grpc.StatusCode[name]
 
 
-def detail_of(error: CoordinatorError) -> cluster_pb2.ErrorDetail:
-    """What the trailing metadata says of an exception."""
+def encode_error(error: CoordinatorError) -> cluster_pb2.ErrorDetail:
+    """Encode an error for the trailing metadata."""
     detail = cluster_pb2.ErrorDetail(code=type(error).__name__, message=str(error), definite=error.DEFINITE)
-    detail.status = status_of(error).name
+    detail.status = error_status(error).name
     match error:
         case NotLeader():
             detail.leader_id = error.leader_id
@@ -59,46 +58,46 @@ def detail_of(error: CoordinatorError) -> cluster_pb2.ErrorDetail:
     return detail
 
 
-def bug_of(error: BaseException, where: str) -> CoordinatorError:
-    """What a caller hears of an exception that nobody expected; the log has the rest under the same number."""
-    number = secrets.token_hex(4)
-    _log.error("bug %s in %s", number, where, exc_info=error)
-    return CoordinatorError(f"internal error {number}; the log of the process that answered has the details")
+def log_internal_error(error: BaseException, where: str) -> CoordinatorError:
+    """Log an unexpected exception under a random id, and return an error that reveals only that id."""
+    error_id = secrets.token_hex(4)
+    _log.error("internal error %s in %s", error_id, where, exc_info=error)
+    return CoordinatorError(f"internal error {error_id}; search the server's log for this id")
 
 
 async def abort(context: Context, error: CoordinatorError) -> None:
-    """Ends the call with the status and the detail of `error`; raises grpc's AbortError."""
-    trailing = ((ERROR_METADATA, detail_of(error).SerializeToString()),)
-    await context.abort(status_of(error), str(error), trailing)
+    """End the call with the status and detail of `error`. Always raises `grpc.aio.AbortError`."""
+    trailing = ((ERROR_METADATA, encode_error(error).SerializeToString()),)
+    await context.abort(error_status(error), str(error), trailing)
 
 
 class ErrorInterceptor(aio.ServerInterceptor):
-    """Turns what handlers raise into statuses, for calls and streams alike, and counts how calls end."""
+    """Converts handler exceptions to statuses and reports each call's outcome to `observe`."""
 
     def __init__(self, observe: Observer | None = None) -> None:
         self._observe = observe
-        self._wrapped = Wrapped()
+        self._wrapped = HandlerCache()
 
     async def intercept_service(
         self, continuation: Continuation, handler_call_details: grpc.HandlerCallDetails
     ) -> grpc.RpcMethodHandler[Any, Any] | None:
-        async def tolerant(details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
+        async def checked_handler(details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
             handler = await continuation(details)
-            return readable(handler, method_name(details)) if handler is not None else None
+            return reject_malformed(handler, method_name(details)) if handler is not None else None
 
-        return await self._wrapped.get(tolerant, handler_call_details, self._single, self._streaming)
+        return await self._wrapped.get(checked_handler, handler_call_details, self._single, self._streaming)
 
-    def _single(self, method: str, behaviour: Any) -> Any:
+    def _single(self, method: str, function: Any) -> Any:
         async def call(request: Any, context: Context) -> Any:
             async with _Outcome(method, context, self._observe):
-                return await behaviour(request, context)
+                return await function(request, context)
 
         return call
 
-    def _streaming(self, method: str, behaviour: Any) -> Any:
+    def _streaming(self, method: str, function: Any) -> Any:
         async def call(request: Any, context: Context) -> AsyncIterator[Any]:
-            # Closed here and now when the caller goes away, so that a session's end is seen at once.
-            async with _Outcome(method, context, self._observe), aclosing(behaviour(request, context)) as responses:
+            # Close the generator as soon as the caller disconnects, so that the end of a session is noticed.
+            async with _Outcome(method, context, self._observe), aclosing(function(request, context)) as responses:
                 async for response in responses:
                     yield response
 
@@ -106,7 +105,7 @@ class ErrorInterceptor(aio.ServerInterceptor):
 
 
 class _Outcome:
-    """Around one call: turns the exception that ends it into a status, and counts it."""
+    """Context manager that converts and records the outcome of one call."""
 
     def __init__(self, method: str, context: Context, observe: Observer | None) -> None:
         self._method = method
@@ -123,15 +122,15 @@ class _Outcome:
         if error is None:
             self._count("OK")
         elif isinstance(error, CoordinatorError):
-            self._count(status_of(error).name)
+            self._count(error_status(error).name)
             await abort(self._context, error)
         elif isinstance(error, aio.AbortError):
             code = self._context.code()
             self._count(code.name if isinstance(code, grpc.StatusCode) else "UNKNOWN")
         elif isinstance(error, Exception):
             self._count("INTERNAL")
-            await abort(self._context, bug_of(error, self._method))
-        else:  # The caller went away, or the server stops.
+            await abort(self._context, log_internal_error(error, self._method))
+        else:  # The caller disconnected, or the server is stopping.
             self._count("CANCELLED")
 
     def _count(self, status: str) -> None:

@@ -1,4 +1,4 @@
-"""How an interceptor puts itself around a handler, whichever of gRPC's four kinds of call it is."""
+"""Helpers for interceptors that wrap any of gRPC's four kinds of handler."""
 
 from __future__ import annotations
 
@@ -9,53 +9,53 @@ from typing import Any, TypeAlias, cast
 import grpc
 from grpc import aio
 
-# In quotes: only the type stubs of grpc know that a handler is generic.
+# Quoted because RpcMethodHandler is only generic in the type stubs.
 Continuation: TypeAlias = "Callable[[grpc.HandlerCallDetails], Awaitable[grpc.RpcMethodHandler[Any, Any] | None]]"
 Context = aio.ServicerContext[Any, Any]
-Behaviour = Any
-"""What answers a call: an async generator, or a coroutine that returns the answer or writes it to its context."""
+RpcFunction = Any
+"""An RPC implementation: an async generator, or a coroutine that returns or writes its response."""
 
 
 def method_name(details: grpc.HandlerCallDetails) -> str:
-    """The call's full name: "/package.Service/Method"."""
+    """Return the full method name, "/package.Service/Method"."""
     method: str | bytes = details.method
     return method.decode("ascii", "replace") if isinstance(method, bytes) else method
 
 
-def around(
+def wrap_handler(
     handler: grpc.RpcMethodHandler[Any, Any],
-    single: Callable[[Behaviour], Behaviour],
-    streaming: Callable[[Behaviour], Behaviour],
+    single: Callable[[RpcFunction], RpcFunction],
+    streaming: Callable[[RpcFunction], RpcFunction],
     deserializer: Any = None,
 ) -> grpc.RpcMethodHandler[Any, Any]:
-    """The handler with its behaviour wrapped: by `streaming` when it is an async generator, else by `single`.
+    """Wrap a handler with `streaming` if it is an async generator, otherwise with `single`.
 
-    With a `deserializer` that takes the place of the handler's own.
+    If given, `deserializer` replaces the handler's request deserializer.
     """
-    behaviour: Any
+    function: Any
     make: Any
     match handler.request_streaming, handler.response_streaming:
         case False, False:
-            behaviour, make = handler.unary_unary, grpc.unary_unary_rpc_method_handler
+            function, make = handler.unary_unary, grpc.unary_unary_rpc_method_handler
         case False, True:
-            behaviour, make = handler.unary_stream, grpc.unary_stream_rpc_method_handler
+            function, make = handler.unary_stream, grpc.unary_stream_rpc_method_handler
         case True, False:
-            behaviour, make = handler.stream_unary, grpc.stream_unary_rpc_method_handler
+            function, make = handler.stream_unary, grpc.stream_unary_rpc_method_handler
         case _:
-            behaviour, make = handler.stream_stream, grpc.stream_stream_rpc_method_handler
-    wrap = streaming if inspect.isasyncgenfunction(behaviour) else single
+            function, make = handler.stream_stream, grpc.stream_stream_rpc_method_handler
+    wrap = streaming if inspect.isasyncgenfunction(function) else single
     wrapped: grpc.RpcMethodHandler[Any, Any] = make(
-        wrap(behaviour),
+        wrap(function),
         request_deserializer=deserializer or handler.request_deserializer,
         response_serializer=handler.response_serializer,
     )
     return wrapped
 
 
-class Wrapped:
-    """The wrapped handlers of one interceptor, one for each method: a method's handler is the same for every call.
+class HandlerCache:
+    """Caches an interceptor's wrapped handler for each method.
 
-    So an interceptor may not look at the call when it wraps, only when the wrapped behaviour runs.
+    The handler is reused across calls, so it must inspect a call when it runs, not when it is wrapped.
     """
 
     def __init__(self) -> None:
@@ -65,34 +65,34 @@ class Wrapped:
         self,
         continuation: Continuation,
         details: grpc.HandlerCallDetails,
-        single: Callable[[str, Behaviour], Behaviour],
-        streaming: Callable[[str, Behaviour], Behaviour],
+        single: Callable[[str, RpcFunction], RpcFunction],
+        streaming: Callable[[str, RpcFunction], RpcFunction],
     ) -> grpc.RpcMethodHandler[Any, Any] | None:
-        """The handler of the call's method, wrapped by `single` or `streaming`; None for an unknown method."""
+        """Return the wrapped handler for the call's method, or None if the method is unknown."""
         method = method_name(details)
         wrapped = self._handlers.get(method)
         if wrapped is None:
             handler = await continuation(details)
             if handler is None:  # grpc answers UNIMPLEMENTED.
                 return None
-            wrapped = around(handler, lambda one: single(method, one), lambda one: streaming(method, one))
+            wrapped = wrap_handler(handler, lambda rpc: single(method, rpc), lambda rpc: streaming(method, rpc))
             self._handlers[method] = wrapped
         return wrapped
 
 
-def registering_once(server: aio.Server) -> aio.Server:
-    """The server for the generated `add_..._to_server`: each method is registered once.
+def generic_handlers_only(server: aio.Server) -> aio.Server:
+    """Return a proxy that makes the generated `add_..._to_server` functions add only generic handlers.
 
-    They register every method twice, and grpc's server waits for each of the second kind by a future of its own: it
-    hangs a callback on all of them, and takes it off again, for every single call (grpcio 1.85,
-    `AioServer._server_main_loop`). With our 30 methods that was 6 % of a commit.
+    They normally also add a "registered" handler per method. On every call, grpc then adds and removes a callback on
+    one future per registered method (grpcio 1.85, `AioServer._server_main_loop`). With 30 methods, that was 6% of the
+    cost of a commit.
     """
-    return cast("aio.Server", _RegisteringOnce(server))
+    return cast("aio.Server", _GenericHandlersOnly(server))
 
 
-class _RegisteringOnce:
+class _GenericHandlersOnly:
     def __init__(self, server: aio.Server) -> None:
         self.add_generic_rpc_handlers = server.add_generic_rpc_handlers
 
     def add_registered_method_handlers(self, service: str, handlers: object) -> None:
-        """Leaves it at the generic ones, which answer every method."""
+        """Do nothing: the generic handlers already serve every method."""

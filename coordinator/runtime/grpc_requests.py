@@ -1,7 +1,6 @@
-"""Bytes that are no message of the contract, answered as what they are: a caller's mistake, in one line.
+"""Reject malformed requests as client errors.
 
-gRPC would write a traceback to the log for each of them, and in the middle of a stream they would pass for a bug of
-ours.
+By default gRPC logs a traceback for each one, and in the middle of a stream it looks like a server bug.
 """
 
 from __future__ import annotations
@@ -15,53 +14,53 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from coordinator.model.errors import InvalidRequest
-from coordinator.runtime.grpc_handlers import Behaviour, Context, around
+from coordinator.runtime.grpc_handlers import Context, RpcFunction, wrap_handler
 
 
-def readable(handler: grpc.RpcMethodHandler[Any, Any], method: str) -> grpc.RpcMethodHandler[Any, Any]:
-    """The handler, given only requests that could be read; the others end the call with InvalidRequest."""
+def reject_malformed(handler: grpc.RpcMethodHandler[Any, Any], method: str) -> grpc.RpcMethodHandler[Any, Any]:
+    """Wrap a handler so that a request that cannot be decoded raises InvalidRequest."""
 
-    async def requests_of(requests: AsyncIterator[Any]) -> AsyncIterator[Any]:
+    async def checked_stream(requests: AsyncIterator[Any]) -> AsyncIterator[Any]:
         async for request in requests:
-            if isinstance(request, _Unreadable):
-                request.refuse(method)
+            if isinstance(request, _Malformed):
+                request.reject(method)
             yield request
 
-    def given(request: Any) -> Any:
+    def checked(request: Any) -> Any:
         if handler.request_streaming:
-            return requests_of(request)
-        if isinstance(request, _Unreadable):
-            request.refuse(method)
+            return checked_stream(request)
+        if isinstance(request, _Malformed):
+            request.reject(method)
         return request
 
-    def single(behaviour: Behaviour) -> Behaviour:
+    def single(function: RpcFunction) -> RpcFunction:
         async def call(request: Any, context: Context) -> Any:
-            return await behaviour(given(request), context)
+            return await function(checked(request), context)
 
         return call
 
-    def streaming(behaviour: Behaviour) -> Behaviour:
+    def streaming(function: RpcFunction) -> RpcFunction:
         async def call(request: Any, context: Context) -> AsyncIterator[Any]:
-            async with aclosing(behaviour(given(request), context)) as responses:
+            async with aclosing(function(checked(request), context)) as responses:
                 async for response in responses:
                     yield response
 
         return call
 
-    return around(handler, single, streaming, _reader(handler.request_deserializer))
+    return wrap_handler(handler, single, streaming, _safe_deserializer(handler.request_deserializer))
 
 
 @dataclass(frozen=True, slots=True)
-class _Unreadable:
-    """Stands in the place of a request whose bytes are no message."""
+class _Malformed:
+    """Placeholder for a request that could not be decoded."""
 
     size: int
 
-    def refuse(self, method: str) -> NoReturn:
-        raise InvalidRequest(f"{self.size} bytes that are no request of {method}; is the caller of this version?")
+    def reject(self, method: str) -> NoReturn:
+        raise InvalidRequest(f"malformed {self.size}-byte request for {method}; check the client version")
 
 
-def _reader(deserialize: Any) -> Any:
+def _safe_deserializer(deserialize: Any) -> Any:
     if deserialize is None:
         return None
 
@@ -69,6 +68,6 @@ def _reader(deserialize: Any) -> Any:
         try:
             return deserialize(data)
         except DecodeError:
-            return _Unreadable(len(data))
+            return _Malformed(len(data))
 
     return read

@@ -1,8 +1,7 @@
-"""The small HTTP server of every daemon: `/health` and `/metrics`, nothing else.
+"""The HTTP server for a daemon's `/health` and `/metrics`.
 
-It answers from memory on the daemon's event loop. It carries no secret and changes nothing, and it listens
-where it is told to: `:7201` and `7201` without a host mean the loopback address, `0.0.0.0` has to be asked
-for.
+It responds from memory on the daemon's event loop, is read-only and exposes no secrets. An address without a host binds
+to loopback.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ STOP_TIMEOUT_S = 1.0
 _log = logging.getLogger(__name__)
 
 Health = Callable[[], tuple[int, Mapping[str, Any]]]
-"""The HTTP status and the JSON document that `/health` answers with."""
+"""Returns the HTTP status and JSON body for `/health`."""
 
 
 class HttpServer:
@@ -38,14 +37,16 @@ class HttpServer:
         self._runner: web.AppRunner | None = None
 
     async def start(self) -> str:
-        """Listens; returns the address with the port that is really bound.
+        """Start listening and return the bound address.
 
-        Raises InvalidRequest when the address is none, CoordinatorError when it cannot be bound.
+        Raises:
+            InvalidRequest: The address is malformed.
+            CoordinatorError: The address cannot be bound.
         """
         host, port = split_address(self._address)
         application = web.Application()
-        application.router.add_get("/health", self._answer_health)
-        application.router.add_get("/metrics", self._answer_metrics)
+        application.router.add_get("/health", self._handle_health)
+        application.router.add_get("/metrics", self._handle_metrics)
         runner = web.AppRunner(application, access_log=None, handle_signals=False, shutdown_timeout=STOP_TIMEOUT_S)
         await runner.setup()
         try:
@@ -54,34 +55,34 @@ class HttpServer:
             await runner.cleanup()
             raise CoordinatorError(
                 f"HTTP address {self._address} cannot be used ({error.strerror or error}); "
-                f"stop what listens there or configure another http_address"
+                f"free the port or configure another http_address"
             ) from None
         self._runner = runner
         bound_port = int(runner.addresses[0][1])
         return join_address(host, bound_port)
 
     async def stop(self) -> None:
-        """Stops listening and ends what is open; harmless when it does not run."""
+        """Stop listening and close all connections. Does nothing if the server is not running."""
         runner, self._runner = self._runner, None
         if runner is not None:
             await runner.cleanup()
 
-    async def _answer_health(self, request: web.Request) -> web.Response:
+    async def _handle_health(self, request: web.Request) -> web.Response:
         try:
             status, document = self._health()
             body = json.dumps(document, separators=(",", ":"), ensure_ascii=False)
         except Exception:
-            # A health check that fails is an answer, and its reason belongs into the log, not to the caller.
+            # The endpoint is unauthenticated, so the reason only goes to the log.
             _log.exception("the health check failed")
             status, body = 500, '{"status":"unhealthy"}'
         return web.Response(status=status, text=body, content_type="application/json")
 
-    async def _answer_metrics(self, request: web.Request) -> web.Response:
+    async def _handle_metrics(self, request: web.Request) -> web.Response:
         return web.Response(body=generate_latest(self._registry), headers={"Content-Type": CONTENT_TYPE_LATEST})
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """Host and port of "host:port", "[v6]:port", ":port" or "port". Raises InvalidRequest when it is none of these."""
+    """Parse "host:port", "[v6]:port", ":port" or "port". Raises InvalidRequest if the port is invalid."""
     host, _, port_text = address.strip().rpartition(":")
     host = host.removeprefix("[").removesuffix("]") or LOOPBACK
     if not (port_text.isascii() and port_text.isdigit() and int(port_text) <= 65_535):
@@ -90,5 +91,5 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 def join_address(host: str, port: int) -> str:
-    """The address as text; an IPv6 host gets its brackets."""
+    """Format "host:port", with brackets around an IPv6 host."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

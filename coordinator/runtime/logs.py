@@ -1,12 +1,9 @@
-"""Logs of a daemon: one line per record to standard error, as text for people or as JSON for machines.
+"""Daemon logging: one line of text or JSON per record, with UTC timestamps.
 
-Times are UTC with milliseconds. A record carries the cause id of what it belongs to
-(coordinator/README.md): given as `extra={"cause": ...}`, or set for everything inside a `with
-cause("..."):` block, tasks started there included.
+A cause id links related records. Pass it as `extra={"cause": ...}`, or use `with cause(...)` to set it for a block and
+the tasks started in it.
 
     2026-01-05T10:30:00.123Z INFO    w1 worker_agent.agent: launch loop_01 ended cause=cron/loop_01/4711
-    {"time":"2026-01-05T10:30:00.123Z","level":"info","daemon":"w1","logger":"worker_agent.agent",
-     "message":"...","cause":"..."}
 """
 
 from __future__ import annotations
@@ -25,14 +22,14 @@ from coordinator.model.errors import ConfigError
 
 LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 QUIET_LOGGERS = ("aiohttp.access", "asyncio", "grpc", "pysyncobj", "urllib3", "consul")
-"""Libraries whose chatter below a warning tells an operator nothing."""
+"""Noisy libraries, limited to warnings and errors."""
 
 _cause: ContextVar[str] = ContextVar("cause", default="")
 
 
 @contextlib.contextmanager
 def cause(cause_id: str) -> Iterator[None]:
-    """Everything logged inside the block carries `cause_id`, unless the record names its own."""
+    """Attach `cause_id` to every record in the block that has no cause of its own."""
     token = _cause.set(cause_id)
     try:
         yield
@@ -41,9 +38,9 @@ def cause(cause_id: str) -> Iterator[None]:
 
 
 def configure(settings: LoggingSettings, daemon_id: str, stream: TextIO | None = None) -> None:
-    """Sets the process's logging up; called again it replaces what it set up before.
+    """Configure logging for the process, replacing any earlier call's handler.
 
-    `stream` defaults to standard error. Raises ConfigError for a level or a format that does not exist.
+    `stream` defaults to standard error. Raises ConfigError for an unknown level or format.
     """
     problems = []
     if settings.level not in LEVELS:
@@ -66,7 +63,7 @@ def configure(settings: LoggingSettings, daemon_id: str, stream: TextIO | None =
 
 
 class TextFormatter(logging.Formatter):
-    """One line for people; a traceback follows on lines of its own, indented."""
+    """Formats a record as one line, followed by an indented traceback if it has one."""
 
     def __init__(self, daemon_id: str) -> None:
         super().__init__()
@@ -74,7 +71,7 @@ class TextFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         parts = [_time(record), f"{record.levelname:<7}", self._daemon_id, f"{record.name}:", _message(record)]
-        if cause_id := _cause_of(record):
+        if cause_id := _cause_id(record):
             parts.append(f"cause={_one_line(cause_id)}")
         line = " ".join(parts)
         if trace := _trace(self, record):
@@ -83,7 +80,7 @@ class TextFormatter(logging.Formatter):
 
 
 class JsonFormatter(logging.Formatter):
-    """One JSON object per line; `cause` and `exception` only where there is one."""
+    """Formats a record as one JSON object. Omits `cause` and `exception` when empty."""
 
     def __init__(self, daemon_id: str) -> None:
         super().__init__()
@@ -97,7 +94,7 @@ class JsonFormatter(logging.Formatter):
             "logger": record.name,
             "message": record.getMessage(),
         }
-        if cause_id := _cause_of(record):
+        if cause_id := _cause_id(record):
             fields["cause"] = cause_id
         if trace := _trace(self, record):
             fields["exception"] = trace
@@ -109,7 +106,7 @@ def _time(record: logging.LogRecord) -> str:
     return at.strftime("%Y-%m-%dT%H:%M:%S.") + f"{at.microsecond // 1_000:03}Z"
 
 
-def _cause_of(record: logging.LogRecord) -> str:
+def _cause_id(record: logging.LogRecord) -> str:
     return str(getattr(record, "cause", "") or _cause.get())
 
 
@@ -118,7 +115,7 @@ def _message(record: logging.LogRecord) -> str:
 
 
 def _one_line(text: str) -> str:
-    """What people or programs sent must not be able to begin a line of its own in the log."""
+    """Escape control characters so that untrusted input cannot forge a log line."""
     return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
 
 

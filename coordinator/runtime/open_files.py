@@ -1,4 +1,4 @@
-"""How many files and connections a daemon may have open."""
+"""The process limit on open files."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ import sys
 OPEN_FILES_MAX = 65_536
 
 
-def allow_open_files() -> None:
-    """Raises this process's soft limit as far as the hard one allows.
+def raise_open_file_limit() -> None:
+    """Raise the soft limit to OPEN_FILES_MAX, or to the hard limit if that is lower.
 
-    The usual 1,024 is for programs that call select(). A worker has up to six files open per shard, a master a
-    connection per caller, and neither may stop at the thousandth. What a worker runs inherits the limit.
+    The usual 1,024 is too low: a worker opens up to six files per shard, and a master one connection per client. Child
+    processes inherit the new limit.
     """
     if sys.platform == "win32":
         return
@@ -21,5 +21,5 @@ def allow_open_files() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = OPEN_FILES_MAX if hard == resource.RLIM_INFINITY else min(OPEN_FILES_MAX, hard)
     if soft != resource.RLIM_INFINITY and soft < wanted:
-        with contextlib.suppress(ValueError, OSError):  # macOS refuses what its kernel's own limit is below.
+        with contextlib.suppress(ValueError, OSError):  # macOS rejects values above its kernel limit.
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))

@@ -1,7 +1,7 @@
-"""Threads for what blocks in the agent itself.
+"""A dedicated thread pool for the agent's blocking calls.
 
-An application's own calls (`asyncio.to_thread`) share the event loop's few default threads, first come, first served.
-An assignment that is to be written down would wait behind all of them.
+Application code can fill the event loop's default pool. Urgent work, such as persisting an assignment, must not queue
+behind it.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from functools import partial
 from typing import ParamSpec, TypeVar
 
 THREADS = 8
-Given = ParamSpec("Given")
-Result = TypeVar("Result")
+P = ParamSpec("P")
+T = TypeVar("T")
 
 _pool = ThreadPoolExecutor(THREADS, thread_name_prefix="agent")
 
 
-async def in_thread(function: Callable[Given, Result], *arguments: Given.args, **named: Given.kwargs) -> Result:
-    """As `asyncio.to_thread`, among the agent's own calls only."""
-    return await asyncio.get_running_loop().run_in_executor(_pool, partial(function, *arguments, **named))
+async def in_thread(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    """Run `function` like `asyncio.to_thread`, but in the dedicated pool."""
+    return await asyncio.get_running_loop().run_in_executor(_pool, partial(function, *args, **kwargs))

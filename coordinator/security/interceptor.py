@@ -14,7 +14,7 @@ from typing import Any
 import grpc
 from grpc import aio
 
-from coordinator.runtime.grpc_handlers import Behaviour, Context, Continuation, Wrapped
+from coordinator.runtime.grpc_handlers import Context, Continuation, HandlerCache, RpcFunction
 from coordinator.security.authorization import check
 from coordinator.security.certificates import Identity
 from coordinator.security.tls import SUBJECT_NAMES, caller_identity
@@ -27,21 +27,21 @@ class AuthorizationInterceptor(aio.ServerInterceptor):
 
     def __init__(self, cluster: str) -> None:
         self._cluster = cluster
-        self._wrapped = Wrapped()
+        self._wrapped = HandlerCache()
 
     async def intercept_service(
         self, continuation: Continuation, handler_call_details: grpc.HandlerCallDetails
     ) -> grpc.RpcMethodHandler[Any, Any] | None:
         return await self._wrapped.get(continuation, handler_call_details, self._single, self._streaming)
 
-    def _single(self, method: str, behaviour: Behaviour) -> Behaviour:
+    def _single(self, method: str, behaviour: RpcFunction) -> RpcFunction:
         async def call(request: Any, context: Context) -> Any:
             check(caller_of(context), self._cluster, method)
             return await behaviour(request, context)
 
         return call
 
-    def _streaming(self, method: str, behaviour: Behaviour) -> Behaviour:
+    def _streaming(self, method: str, behaviour: RpcFunction) -> RpcFunction:
         async def call(request: Any, context: Context) -> AsyncIterator[Any]:
             check(caller_of(context), self._cluster, method)
             async with aclosing(behaviour(request, context)) as responses:

@@ -32,7 +32,7 @@ from coordinator.model.errors import CoordinatorError
 from coordinator.placement import Planner
 from coordinator.raft.node import RaftNode
 from coordinator.runtime.grpc_errors import ErrorInterceptor
-from coordinator.runtime.grpc_handlers import registering_once
+from coordinator.runtime.grpc_handlers import generic_handlers_only
 from coordinator.runtime.http import HttpServer, split_address
 from coordinator.runtime.lock import DirectoryLock
 from coordinator.security.certificates import Role
@@ -165,7 +165,7 @@ class Master:
             planner=Planner(self._config.placement),
         )
         sessions = SessionServicer(self._hub, self._config.name, self._driver.redirect_unless_leading)
-        generic = registering_once(server)
+        generic = generic_handlers_only(server)
         cluster_pb2_grpc.add_ClusterServiceServicer_to_server(ClusterServicer(parts), generic)
         for part in server_parts():
             for service in part.services:

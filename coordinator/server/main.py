@@ -22,7 +22,7 @@ from coordinator.config.loader import load, master_settings
 from coordinator.config.settings import ClusterConfig
 from coordinator.model.errors import CoordinatorError
 from coordinator.runtime import logs
-from coordinator.runtime.open_files import allow_open_files
+from coordinator.runtime.open_files import raise_open_file_limit
 
 if TYPE_CHECKING:
     from coordinator.server.daemon import Master
@@ -61,7 +61,7 @@ def main(config_path: Path, master_id: str) -> None:
         config = load(config_path)
         master_settings(config, master_id)
         logs.configure(config.logging, master_id)
-        allow_open_files()
+        raise_open_file_limit()
         with asyncio.Runner(loop_factory=_loop_factory()) as runner:
             runner.run(_run(config, master_id))
             _end_process()

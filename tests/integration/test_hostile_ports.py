@@ -69,7 +69,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         assert all(running.process(master_id).process_id for master_id in running.master_ids)
         for master_id in running.master_ids:
             said = running.process(master_id).log.read_text()
-            assert " bug " not in said, [line for line in said.splitlines() if " bug " in line]
+            assert not [line for line in said.splitlines() if " bug " in line or "internal error" in line]
             assert "Traceback" not in said, said[said.index("Traceback") :][:2_000]
 
 

@@ -23,6 +23,7 @@ from grpc import aio
 from coordinator.api.v1 import replication_pb2, replication_pb2_grpc
 from coordinator.client.channels import channel_options
 from coordinator.model.errors import Forbidden, InvalidRequest
+from coordinator.runtime.backoff import backoff_s
 from coordinator.security.certificates import Role
 from coordinator.security.credentials import Credentials, open_channel
 from coordinator.security.interceptor import caller_of
@@ -72,7 +73,7 @@ class _Outgoing:
         await asyncio.gather(self._task, return_exceptions=True)
 
     async def _run(self) -> None:
-        pause_s, told = REDIAL_S_MIN, ""
+        failures, told = 0, ""
         while True:
             try:
                 problem = await self._dial()
@@ -91,9 +92,9 @@ class _Outgoing:
                 problem = "a bug"
             if problem and problem != told:
                 _log.info("no replication to worker %s at %s: %s", self._node_id, self.address, problem)
-            pause_s = REDIAL_S_MIN if not problem else min(pause_s * 2, REDIAL_S_MAX)
+            failures = failures + 1 if problem else 0
             told = problem
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(backoff_s(failures + 1, REDIAL_S_MIN, REDIAL_S_MAX))
 
     async def _dial(self) -> str:
         options = [*channel_options(), ("grpc.use_local_subchannel_pool", 1)]

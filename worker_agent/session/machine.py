@@ -43,6 +43,7 @@ from typing import assert_never
 
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.model import Monotonic
+from coordinator.runtime.backoff import backoff_s
 from worker_agent.session.interface import (
     Action,
     Apply,
@@ -275,7 +276,7 @@ class WorkerSession:
         if not address:
             if not self._masters:
                 self._last_problem = "discovery knows no master"
-            pause_s = min(self._times.pause_s_max, self._times.pause_s_min * 2.0 ** min(self._pauses, 30))
+            pause_s = backoff_s(self._pauses + 1, self._times.pause_s_min, self._times.pause_s_max)
             self._pauses += 1
             # A hint that was tried in this round leads the next one: an election may end during the pause.
             self._hint = hint

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from coordinator.model.errors import CoordinatorError, Damaged
+from coordinator.runtime.backoff import backoff_s
 from worker_agent.replication.interface import ReplicaRole, ShardView
 from worker_agent.storage.split_merge import merge_stores, split_store
 from worker_agent.storage.store import ShardStore, StoreSettings, create_store, delete_store, open_store
@@ -76,7 +77,7 @@ def find_store(
 
 def open_again_s(attempt: int) -> float:
     """How long to wait after an attempt that failed; the first one is 1."""
-    return float(min(OPEN_AGAIN_S * 2 ** min(attempt - 1, 10), OPEN_AGAIN_S_MAX))
+    return backoff_s(attempt, OPEN_AGAIN_S, OPEN_AGAIN_S_MAX)
 
 
 class Opening:

@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 
 from coordinator.api.v1 import state_pb2
 from coordinator.model.errors import CoordinatorError, InvalidRequest
-from coordinator.runtime.grpc_errors import detail_of
+from coordinator.runtime.grpc_errors import encode_error
 from worker_agent.state.core import StateCore, Submitted
 from worker_agent.state.routing import Known, Scope
 
@@ -117,4 +117,4 @@ def give_up_at_s(left_s: float | None) -> float:
 
 def failed(error: CoordinatorError) -> Outcome:
     """The outcome of an operation that ended with an error."""
-    return Outcome(error=detail_of(error).SerializeToString())
+    return Outcome(error=encode_error(error).SerializeToString())

@@ -15,7 +15,7 @@ from typing import Any
 from coordinator.api.v1 import state_pb2
 from coordinator.client.outbox import Outbox
 from coordinator.model.errors import Expired, NotPrimary, OutcomeUnknown
-from coordinator.runtime.grpc_errors import bug_of
+from coordinator.runtime.grpc_errors import log_internal_error
 from worker_agent.state.core import Submitted
 from worker_agent.state.operations import Operations, Outcome, Started, Turns, failed, give_up_at_s
 from worker_agent.state.routing import Known
@@ -157,4 +157,4 @@ class Pipeline:
 
 def _bug(error: BaseException) -> Outcome:
     """What the client hears of an exception that nobody expected; the others of its operations go on."""
-    return failed(bug_of(error, "a pipeline"))
+    return failed(log_internal_error(error, "a pipeline"))

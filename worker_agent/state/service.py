@@ -17,7 +17,7 @@ from coordinator.api.v1 import state_pb2, state_pb2_grpc
 from coordinator.client.workers import SHARD_METADATA, WorkerLinks
 from coordinator.config.settings import StateSettings
 from coordinator.model.errors import InvalidRequest, Overloaded, TimedOut
-from coordinator.runtime.grpc_handlers import registering_once
+from coordinator.runtime.grpc_handlers import generic_handlers_only
 from coordinator.security.credentials import Credentials
 from worker_agent.state.core import StateCore
 from worker_agent.state.interface import ShardHost
@@ -59,7 +59,7 @@ class StateService(state_pb2_grpc.StateServiceServicer):
 
     def register(self, server: aio.Server) -> None:
         """Adds the service to a server that has not started."""
-        state_pb2_grpc.add_StateServiceServicer_to_server(self, registering_once(server))
+        state_pb2_grpc.add_StateServiceServicer_to_server(self, generic_handlers_only(server))
 
     def expect(self, address: str) -> None:
         """A shard may go to the worker there soon: what is still asked here is passed on to it."""

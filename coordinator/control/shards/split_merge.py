@@ -24,6 +24,7 @@ from coordinator.control.shards.stats import Figures
 from coordinator.control.timers import earliest
 from coordinator.machine.state import MoveChanged, RowChanged, ShardChanged, State
 from coordinator.model import Monotonic, MoveKind, MovePhase, Shard, WallMs
+from coordinator.runtime.backoff import backoff_s
 
 RESHAPE_BYTES_MAX = 256 << 20
 """What is cut or joined by itself. At 100 MB/s its users wait for three seconds; more is for an operator to decide, who
@@ -49,8 +50,8 @@ class ReshapeControl:
         self._large: set[int] = set()
         self._small_since: dict[tuple[int, int], Monotonic] = {}
         """Neighbours that could be one shard, and since when."""
-        self._rests: dict[int, tuple[Monotonic, float]] = {}
-        """Until when a shard is left alone, and how long that was, by id."""
+        self._rests: dict[int, tuple[Monotonic, int]] = {}
+        """End of the backoff and number of failed attempts, by shard id."""
         self._wake_at: Monotonic | None = None
 
     def problems(self) -> tuple[str, ...]:
@@ -114,9 +115,9 @@ class ReshapeControl:
         was_ours = move.kind.is_reshape or move.reason.startswith(ALIGN_REASON)
         if was_ours and move.phase is MovePhase.ABORTED:
             for shard_id in move.shard_ids:
-                _, rested_s = self._rests.get(shard_id, (now, REST_S / 2))
-                rest_s = min(2 * rested_s, REST_S_MAX)
-                self._rests[shard_id] = (Monotonic(now + rest_s), rest_s)
+                failures = self._rests.get(shard_id, (now, 0))[1] + 1
+                rest_s = backoff_s(failures, REST_S, REST_S_MAX)
+                self._rests[shard_id] = (Monotonic(now + rest_s), failures)
 
     def _take_figure(self, now: Monotonic, shard_id: int) -> None:
         shard = self._state.shards.get(shard_id)
@@ -181,7 +182,7 @@ class ReshapeControl:
             and not shard.restoring_from
             and not shard.parents
             and shard.id not in self._state.move_of_shard
-            and now >= self._rests.get(shard.id, (now, 0.0))[0]
+            and now >= self._rests.get(shard.id, (now, 0))[0]
         )
 
     def _cut(self, now: Monotonic) -> Iterator[Action]:

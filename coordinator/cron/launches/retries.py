@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from coordinator.cron.model import CronJob, CronJobSpec, Launch, LaunchState, RetryPolicy
 from coordinator.model import HASH_SPACE, WallMs, key_hash
+from coordinator.runtime.backoff import backoff_s
 
 SPREAD = 0.1
 """A pause is so much longer or shorter at most, as a part of it."""
@@ -45,7 +46,7 @@ def is_last(spec: CronJobSpec, launch: Launch) -> bool:
 
 def pause_ms(spec: CronJobSpec, launch: Launch) -> int:
     """The pause after the launch's present attempt, at least 1."""
-    pause_s = min(spec.retry_backoff_s * 2.0 ** (max(launch.attempts_counted, 1) - 1), spec.retry_backoff_s_max)
+    pause_s = backoff_s(launch.attempts_counted, spec.retry_backoff_s, spec.retry_backoff_s_max)
     token = f"{launch.job_id}/{launch.scheduled_at_ms}/{launch.attempt}"
     share = key_hash(token) / HASH_SPACE
     return max(1, round(pause_s * 1_000 * (1 - SPREAD + 2 * SPREAD * share)))

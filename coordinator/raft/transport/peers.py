@@ -43,6 +43,7 @@ from coordinator.raft.transport.address import PeerAddress, parse_address
 from coordinator.raft.transport.frames import KEEP_ALIVE, PROTOCOL_VERSION, Message, ProtocolViolation, pack, to_frame
 from coordinator.raft.transport.link import HELLO_S_MAX, NO_HELLO, SEND_BYTES_MAX, Link
 from coordinator.raft.transport.listener import listen
+from coordinator.runtime.backoff import Backoff
 from coordinator.security.certificates import Identity
 from coordinator.security.credentials import Credentials
 from coordinator.security.tls import reason_of
@@ -208,10 +209,10 @@ class PeerTransport(Transport):  # type: ignore[misc]
         self.socket_closed(link)
 
     async def _dial(self, peer: PeerAddress) -> None:
-        pause_s = REDIAL_S_MIN
+        backoff = Backoff(REDIAL_S_MIN, REDIAL_S_MAX)
         last_problem = ""
         while True:
-            problem, pause_s_max = "", REDIAL_S_MAX
+            problem, backoff.delay_s_max = "", REDIAL_S_MAX
             place = self._moved.get(peer.id, peer)
             link = Link(self, peer.id)
             try:
@@ -228,24 +229,24 @@ class PeerTransport(Transport):  # type: ignore[misc]
                 # A ValueError is for a host that cannot be a name, as "10.0.0..7"; `move` may bring a better one.
                 problem = reason_of(error)
                 if isinstance(error, ssl.SSLError):
-                    pause_s_max = REFUSED_S_MAX
+                    backoff.delay_s_max = REFUSED_S_MAX
                 self._abandon(link)
             else:
                 await link.closed
                 if link.peer is not None:
-                    pause_s, last_problem = REDIAL_S_MIN, ""
+                    backoff.reset()
+                    last_problem = ""
                 elif link.hello_timed_out:
                     # Its machine took the connection and the process stands still; it may go on at any moment.
                     problem = NO_HELLO
                 else:
                     problem = "it closed the connection without a hello; its log says why"
-                    pause_s_max = REFUSED_S_MAX
+                    backoff.delay_s_max = REFUSED_S_MAX
             if problem and problem != last_problem:
                 where = f"master {peer.id} at {place.host}:{place.port}"
                 log.warning("%s: no connection to %s: %s", self.self_id, where, problem)
                 last_problem = problem
-            await asyncio.sleep(pause_s)
-            pause_s = min(pause_s * 2, pause_s_max)
+            await asyncio.sleep(backoff.next_s())
 
     def check(self, now: float) -> None:
         """Closes silent links and keeps the others alive; to be called several times per `idle_s`."""

@@ -11,7 +11,7 @@ import pytest
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.client import STALE, AsyncClusterClient, ClusterClient
-from coordinator.client.retry import BUDGET_TOKENS, WAIT_S_FIRST, WAIT_S_MAX, Backoff, RetryBudget, may_retry
+from coordinator.client.retry import BUDGET_TOKENS, WAIT_S_FIRST, WAIT_S_MAX, RetryBudget, may_retry
 from coordinator.dev.ports import free_ports
 from coordinator.model import errors
 from coordinator.model.errors import (
@@ -25,6 +25,7 @@ from coordinator.model.errors import (
     TimedOut,
     Unreachable,
 )
+from coordinator.runtime.backoff import Backoff
 from tests.support.scripted_masters import always, in_turn, masters
 
 STATUS = cluster_pb2.GetStatusResponse(cluster_name="test", leader_id="m1")
@@ -264,7 +265,7 @@ def test_a_client_needs_an_address() -> None:
 
 def test_waits_grow_and_stay_below_their_bounds() -> None:
     """Full jitter: each wait is between 0 and a bound that doubles up to WAIT_S_MAX."""
-    backoff = Backoff(random.Random(7))
+    backoff = Backoff(WAIT_S_FIRST, WAIT_S_MAX, random.Random(7))
     bound_s = WAIT_S_FIRST
     for _ in range(20):
         assert 0.0 <= backoff.next_s() <= bound_s

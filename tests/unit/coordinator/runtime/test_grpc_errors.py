@@ -15,8 +15,7 @@ from coordinator.client.channels import MESSAGE_BYTES_MAX, channel_options, serv
 from coordinator.client.errors import detail_of, error_of, error_of_detail
 from coordinator.model import errors
 from coordinator.model.errors import CoordinatorError, NotLeader, RefusalReason, Refused
-from coordinator.runtime.grpc_errors import ErrorInterceptor
-from coordinator.runtime.grpc_errors import detail_of as server_detail_of
+from coordinator.runtime.grpc_errors import ErrorInterceptor, encode_error
 
 SECRET = "password=hunter2"
 Ended = list[tuple[str, str]]
@@ -140,7 +139,7 @@ async def test_the_way_to_the_primary_and_the_version_found_travel_along() -> No
         async with faulty_server(error) as (channel, _):
             rebuilt = error_of(await failure_of_single(channel), "there")
         assert vars(rebuilt) == vars(error)
-        assert vars(error_of_detail(server_detail_of(error))) == vars(error)
+        assert vars(error_of_detail(encode_error(error))) == vars(error)
 
 
 @pytest.mark.parametrize("kind", ["generator", "writer"])

@@ -9,7 +9,7 @@ import grpc
 import pytest
 from grpc import aio
 
-from coordinator.runtime.grpc_handlers import Behaviour, Context, Continuation, Wrapped, registering_once
+from coordinator.runtime.grpc_handlers import Context, Continuation, HandlerCache, RpcFunction, generic_handlers_only
 
 
 class Counting(aio.ServerInterceptor):
@@ -18,14 +18,14 @@ class Counting(aio.ServerInterceptor):
     def __init__(self) -> None:
         self.wraps: list[str] = []
         self.runs = 0
-        self._wrapped = Wrapped()
+        self._wrapped = HandlerCache()
 
     async def intercept_service(
         self, continuation: Continuation, handler_call_details: grpc.HandlerCallDetails
     ) -> grpc.RpcMethodHandler[Any, Any] | None:
         return await self._wrapped.get(continuation, handler_call_details, self._single, self._streaming)
 
-    def _single(self, method: str, behaviour: Behaviour) -> Behaviour:
+    def _single(self, method: str, behaviour: RpcFunction) -> RpcFunction:
         self.wraps.append(method)
 
         async def call(request: Any, context: Context) -> Any:
@@ -34,7 +34,7 @@ class Counting(aio.ServerInterceptor):
 
         return call
 
-    def _streaming(self, method: str, behaviour: Behaviour) -> Behaviour:
+    def _streaming(self, method: str, behaviour: RpcFunction) -> RpcFunction:
         self.wraps.append(method)
 
         async def call(request: Any, context: Context) -> AsyncIterator[Any]:
@@ -70,7 +70,7 @@ async def test_a_method_is_wrapped_once_and_every_call_runs_through_the_wrapping
     """Shows that calls and streams are answered as before, wrapped once, and that an unknown method stays unknown."""
     counting = Counting()
     server = aio.server(interceptors=(counting,))
-    add_to_server(registering_once(server))
+    add_to_server(generic_handlers_only(server))
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     try:
@@ -95,5 +95,5 @@ async def test_each_method_is_registered_with_grpc_once(monkeypatch: pytest.Monk
     registrations: list[str] = []
     monkeypatch.setattr(server, "add_generic_rpc_handlers", lambda handlers: registrations.append("generic"))
     monkeypatch.setattr(server, "add_registered_method_handlers", lambda *_: registrations.append("registered"))
-    add_to_server(registering_once(server))
+    add_to_server(generic_handlers_only(server))
     assert registrations == ["generic"]

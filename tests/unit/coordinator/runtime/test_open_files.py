@@ -13,9 +13,9 @@ def test_the_soft_limit_is_raised_to_the_hard_one() -> None:
     """Shows it in a process of its own, whose hard limit is lower than what is wanted."""
     source = (
         "import resource\n"
-        "from coordinator.runtime.open_files import allow_open_files\n"
+        "from coordinator.runtime.open_files import raise_open_file_limit\n"
         "resource.setrlimit(resource.RLIMIT_NOFILE, (256, 4000))\n"
-        "allow_open_files()\n"
+        "raise_open_file_limit()\n"
         "print(resource.getrlimit(resource.RLIMIT_NOFILE))\n"
     )
     ran = subprocess.run([sys.executable, "-c", source], capture_output=True, text=True, check=True)
