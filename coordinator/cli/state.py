@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import base64
 import sys
+from contextlib import closing
+from itertools import islice
 from pathlib import Path
 
 import click
@@ -173,6 +175,40 @@ def delete_key(session: Session, user: str, key: str, expected_version: int | No
     written = session.client().state.delete(user, key, expected_version=expected_version)
     answer: dict[str, Plain] = {"key": key, "version": written.version}
     session.show(answer, lambda: f"deleted key {key!r} of {user} (version {written.version})")
+
+
+@state.command("delete-user")
+@click.argument("user")
+@pass_session
+def delete_user(session: Session, user: str) -> None:
+    """Delete all keys of USER atomically. Existing backups keep their copy.
+
+    \b
+    Example:
+      clusterctl state delete-user ann
+    """
+    written = session.client().state.delete_user(user)
+    answer: dict[str, Plain] = {"user": user, "version": written.version}
+    session.show(answer, lambda: f"user {line_text(user)} has no keys now (version {written.version})")
+
+
+@state.command("users")
+@click.option("--limit", type=click.IntRange(min=1), help="List at most this many users.")
+@pass_session
+def list_users(session: Session, limit: int | None) -> None:
+    """List the users that have at least one key, one per line, in hash order.
+
+    \b
+    Examples:
+      clusterctl state users --limit 20
+      clusterctl state users -o json | jq -r '.users[]'
+    """
+    with closing(session.client().state.users()) as users:
+        if session.output != "table":
+            session.show({"users": list(islice(users, limit))}, str)
+            return
+        for user in islice(users, limit):
+            session.say(line_text(user))
 
 
 @state.command("scan")

@@ -143,6 +143,11 @@ class AsyncShardsClient:
         request = cluster_pb2.SplitShardRequest(shard_id=shard_id, at=at, request_id=request_id or new_request_id())
         return await self._masters.call(lambda link: link.cluster.SplitShard, request)
 
+    async def finish_restore(self, shard_id: int, backup_id: str) -> cluster_pb2.FinishRestoreResponse:
+        """Open a shard to clients after the backup has been loaded into it."""
+        request = cluster_pb2.FinishRestoreRequest(shard_id=shard_id, backup_id=backup_id)
+        return await self._masters.call(lambda link: link.cluster.FinishRestore, request)
+
     async def merge(
         self, lower_shard_id: int, upper_shard_id: int, *, request_id: str = ""
     ) -> cluster_pb2.MergeShardsResponse:
@@ -168,6 +173,7 @@ class ShardsClient(Blocking[AsyncShardsClient]):
 
     list = blocking(AsyncShardsClient.list)
     locate = blocking(AsyncShardsClient.locate)
+    finish_restore = blocking(AsyncShardsClient.finish_restore)
     split = blocking(AsyncShardsClient.split)
     merge = blocking(AsyncShardsClient.merge)
     release = blocking(AsyncShardsClient.release)

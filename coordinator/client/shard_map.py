@@ -77,6 +77,10 @@ class ShardTable:
         except InvalidRequest:
             check_key(user, "user")  # Says it in the words of whoever asks.
             raise
+        return self.locate_hash(place)
+
+    def locate_hash(self, place: int) -> Target:
+        """Find the shard that contains a key hash. Raises NotPrimary if the cluster has no shards yet."""
         position = bisect_right(self._lows, place) - 1
         if position < 0:
             raise NotPrimary("the cluster has no shards yet; wait until it has workers")

@@ -11,11 +11,15 @@ the exceptions of coordinator/model/errors.py; those whose `DEFINITE` is true ch
 
 from __future__ import annotations
 
+import asyncio
 import uuid
 from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
+from typing import Any
 
-from coordinator.api.v1 import state_pb2
+from coordinator.api.v1 import state_pb2, types_pb2
 from coordinator.client.blocking import Blocking, blocking, blocking_iterator
+from coordinator.client.errors import told_as_ours
+from coordinator.client.retry import may_retry
 from coordinator.client.state_batch import Batch
 from coordinator.client.state_calls import StateCalls
 from coordinator.client.state_types import (
@@ -41,7 +45,8 @@ from coordinator.client.state_types import (
     write_message,
     written_of,
 )
-from coordinator.model.errors import CoordinatorError, InvalidRequest
+from coordinator.client.workers import WorkerLink
+from coordinator.model.errors import CoordinatorError, InvalidRequest, OutcomeUnknown, TimedOut
 
 
 class AsyncStateClient:
@@ -179,7 +184,35 @@ class AsyncStateClient:
         request = write_message(Write(user, mutations), request_id or uuid.uuid4().hex)
         return written_of(await self._calls.call(request, self._time(timeout_s)))
 
+    async def delete_user(self, user: str, *, request_id: str = "", timeout_s: float | None = None) -> Written:
+        """Delete all keys of a user atomically. Deleting an unknown user succeeds.
+
+        Raises:
+            Refused: The user has more than 16,384 keys.
+        """
+        request = write_message(Write(user, ()), request_id or uuid.uuid4().hex)
+        request.delete_user = True
+        return written_of(await self._calls.call(request, self._time(timeout_s)))
+
     # Many users
+
+    async def users(self, *, page_size: int = 0, timeout_s: float | None = None) -> AsyncGenerator[str, None]:
+        """Yield every user that has a key, in hash order. `timeout_s` applies to each page.
+
+        A user that exists throughout the listing appears exactly once, even if shards move, split or merge.
+        """
+        request = state_pb2.ListUsersRequest(limit=page_size)
+
+        async def fetch(link: WorkerLink, attempt_s: float) -> state_pb2.ListUsersResponse:
+            return await link.state.ListUsers(request, timeout=attempt_s)
+
+        while True:
+            page = await self._calls.call_primary(request.from_hash, fetch, self._time(timeout_s))
+            for user in page.users:
+                yield user
+            if not page.HasField("next"):
+                return
+            request = page.next
 
     async def execute(
         self, operations: Iterable[Request], *, timeout_s: float | None = None
@@ -201,6 +234,44 @@ class AsyncStateClient:
             results = iter(await Batch(self._calls, messages, clock).run(await self._calls.map.table(time_s)))
         return [one if isinstance(one, CoordinatorError) else next(results) for one in made]
 
+    # Backups (operator role); `coordinator.backup` builds on these
+
+    async def export_shard(
+        self, from_hash: int, *, timeout_s: float | None = None
+    ) -> AsyncGenerator[state_pb2.ExportUsersResponse, None]:
+        """Yield a snapshot of the users from a key hash to the end of its shard. `timeout_s` applies to each batch.
+
+        Raises:
+            OutcomeUnknown: The export was interrupted. Discard its batches and start it again.
+        """
+
+        async def start(link: WorkerLink, attempt_s: float) -> tuple[str, Any, state_pb2.ExportUsersResponse]:
+            stream = link.state.ExportUsers(state_pb2.ExportUsersRequest(from_hash=from_hash))
+            return link.address, stream, await _read_export(link.address, stream, attempt_s)
+
+        address, stream, batch = await self._calls.call_primary(from_hash, start, self._time(timeout_s))
+        try:
+            while batch:
+                yield batch
+                batch = await _read_export(address, stream, self._time(timeout_s))
+        except CoordinatorError as error:
+            if may_retry(error):
+                raise OutcomeUnknown(f"export interrupted: {error}") from None
+            raise
+        finally:
+            stream.cancel()
+
+    async def import_users(
+        self, shard: types_pb2.Shard, users: Sequence[state_pb2.UserItems], *, timeout_s: float | None = None
+    ) -> None:
+        """Load one exported batch into a shard. Raises Refused unless the shard is still being restored."""
+        request = state_pb2.ImportUsersRequest(
+            shard_id=shard.id, from_hash=shard.lo, backup_id=shard.restoring_from, users=users
+        )
+        await self._calls.call_primary(
+            shard.lo, lambda link, attempt_s: link.state.ImportUsers(request, timeout=attempt_s), self._time(timeout_s)
+        )
+
     def _time(self, timeout_s: float | None) -> float:
         return self.timeout_s if timeout_s is None else timeout_s
 
@@ -218,6 +289,20 @@ class StateClient(Blocking[AsyncStateClient]):
     delete = blocking(AsyncStateClient.delete)
     write = blocking(AsyncStateClient.write)
     execute = blocking(AsyncStateClient.execute)
+    delete_user = blocking(AsyncStateClient.delete_user)
+    users = blocking_iterator(AsyncStateClient.users)
+    export_shard = blocking_iterator(AsyncStateClient.export_shard)
+    import_users = blocking(AsyncStateClient.import_users)
+
+
+async def _read_export(address: str, stream: Any, timeout_s: float) -> Any:
+    """Return the next batch, or gRPC's falsy EOF at the end. A timeout cancels the stream."""
+    try:
+        with told_as_ours(address):
+            async with asyncio.timeout(timeout_s):
+                return await stream.read()
+    except TimeoutError:
+        raise TimedOut(f"worker at {address} sent nothing for {timeout_s:.1f} s") from None
 
 
 def _made(operation: Request) -> state_pb2.Operation | CoordinatorError:

@@ -16,9 +16,9 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
 
 from coordinator.api.v1 import state_pb2
 from coordinator.client.errors import told_as_ours
@@ -40,6 +40,8 @@ from coordinator.model.errors import (
     VersionConflict,
 )
 from coordinator.runtime.backoff import Backoff
+
+Response = TypeVar("Response")
 
 WATCH_S = 0.5
 ATTEMPT_S_MIN = 1.0
@@ -202,6 +204,26 @@ class StateCalls:
                 response = await self.watched(call, link, [(message.user, target)])
                 self.follow(table, target.shard_id, response.answered_by)
                 return response
+            except CoordinatorError as error:
+                if not tries.failed(error, address):
+                    raise tries.final() from None
+            table = await self.next_table(clock, tries, table)
+
+    async def call_primary(
+        self, key_hash: int, attempt: Callable[[WorkerLink, float], Awaitable[Response]], timeout_s: float
+    ) -> Response:
+        """Run the idempotent `attempt(link, timeout_s)` on the primary for a key hash, with retries."""
+        clock, tries = self.clock(timeout_s), Tries(None)
+        table = await self.map.table(timeout_s)
+        while True:
+            address = ""
+            try:
+                target = table.locate_hash(key_hash)
+                address = tries.hint or target.address
+                if not address:
+                    raise NotPrimary(f"shard {target.shard_id} has no primary at the moment", shard_id=target.shard_id)
+                with told_as_ours(address):
+                    return await attempt(await self.connect(address, clock), clock.attempt_s())
             except CoordinatorError as error:
                 if not tries.failed(error, address):
                     raise tries.final() from None

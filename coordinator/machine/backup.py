@@ -1,23 +1,21 @@
-"""A backup of the whole state as one file, and the state that a new cluster begins with. Pure.
+"""Encode the masters' state as a backup, and derive a new cluster's initial state from one. No I/O.
 
-File: "FCBKUP" | version u16 | header length u32 | body length u64 | crc32 u32 | header | body, where the header is a
-`BackupHeader`, the body a `Snapshot` message (snapshot.py), and the checksum covers both. All numbers are big-endian.
+Format: "FCBKUP" | version u16 | header length u32 | body length u64 | crc32 u32 | header | body. The header is a
+`BackupHeader`, the body is a `Snapshot`, and the checksum covers both. All numbers are big-endian.
 
-A restored cluster is a new one, and it must never be taken for the old one, nor for another restore of the same file:
+A restored cluster must never be mistaken for the original, or for another restore of the same file:
 
-1. It has a new identity: 16 random hex digits, then 16 digits that follow from the file. All its masters must have the
-   same, so whoever restores the second master is given the first one's; the second half shows whether it is of the same
-   file, and with schedules paused or not, because two states under one identity would never agree again.
-2. Whatever counts upwards leaps ahead, beyond anything that the old cluster can have reached after the backup (etcd's
-   `--bump-revision` is for the same): the index, so that workers take new assignments for newer than those that they
-   had; the epochs of shards, so that what was fenced stays fenced; the ids of shards and moves, which are never used
-   twice; the term, so that no log of the old cluster counts for more than the restored one. Shards that no worker was
-   ever assigned to stay at epoch 0.
+1. It has a new cluster ID: 16 random hex digits, then 16 derived from the backup and the restore options. All its
+   masters need the same ID. The second half proves that they also start from the same state; otherwise they would
+   diverge permanently.
+2. Every counter jumps past any value the old cluster can have reached, like etcd's `--bump-revision`. Workers then
+   accept new assignments (index), fenced replicas stay fenced (epochs), shard and move IDs are not reused, and no old
+   log wins an election (term). Shards that were never assigned stay at epoch 0.
+3. A shard that will be loaded from a backup gets a new ID. A surviving worker therefore sets its newer copy aside
+   instead of having it overwritten.
 
-Which disks the old masters had is forgotten. Everything else is as it was at the backup's index. A launch that the
-old cluster committed after the backup is unknown to the new one, so by its catch-up policy it may be launched again;
-one that was open in the backup goes on, with an order or another attempt. A cluster that begins with cron paused does
-neither: there what was open has ended, and what was due until the resume is skipped.
+The old masters' disk IDs are dropped. Launches committed after the backup are unknown, so catch-up may repeat them,
+and unfinished launches continue. With `pause_cron`, unfinished launches end and times before the resume are skipped.
 """
 
 from __future__ import annotations
@@ -27,6 +25,7 @@ import struct
 import zlib
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from itertools import product
 
 from google.protobuf.message import DecodeError
 from immutables import Map
@@ -36,19 +35,20 @@ from coordinator.machine.draft import Draft
 from coordinator.machine.feature import machine_parts
 from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.machine.state import State
+from coordinator.model import Shard
 from coordinator.model.errors import Damaged, InvalidRequest
 
 INDEX_LEAP = 10**12
-"""Log entries: at 5,000 per second more than six years after the backup; and 9,000 restores fit a JSON number."""
+"""Over six years of log entries at 5,000 per second. The index still fits a JSON number after 9,000 restores."""
 TERM_LEAP = 10**6
-"""Elections: at one in the shortest election timeout for three days after the backup."""
+"""Three days of continuous elections at the shortest election timeout."""
 EPOCH_LEAP = 10**6
-"""Changes of one shard's replicas after the backup."""
+"""Upper bound on one shard's replica changes after the backup."""
 ID_LEAP = 10**6
-"""Shards or moves made after the backup."""
+"""Upper bound on the shards or moves created after the backup."""
 NONCE_DIGITS = 16
-"""Hex digits of the random half of a restored cluster's identity."""
-_MAGIC = b"FCBKUP"
+"""Number of random hex digits in a restored cluster's ID."""
+MAGIC = b"FCBKUP"
 _VERSION = 1
 _HEADER = struct.Struct(">6sHIQI")
 _DIGEST_DIGITS = 16
@@ -56,38 +56,55 @@ _DIGEST_DIGITS = 16
 
 @dataclass(frozen=True, slots=True)
 class Backup:
-    """What a backup file holds."""
+    """The masters' part of a backup."""
 
     header: snapshot_pb2.BackupHeader
     state: State
     digest: str
-    """Hex digits that follow from every byte of the file."""
+    """Truncated SHA-256 of the encoded form, in hex. It serves as the backup ID."""
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreOptions:
+    """Choices that affect the restored state, so they must be the same for every master."""
+
+    pause_cron: bool = False
+    user_state: bool = False
+    """Forget the old workers and wait for the backup's user state to be loaded."""
+
+    @property
+    def flags(self) -> list[str]:
+        """The equivalent flags of `clusterctl restore`."""
+        return ["--pause-cron"] * self.pause_cron + ["--user-state"] * self.user_state
+
+
+DEFAULT_OPTIONS = RestoreOptions()
 
 
 def encode_backup(
     header: snapshot_pb2.BackupHeader, state: State, encode: Callable[[State], bytes] = encode_snapshot
 ) -> bytes:
-    """The whole file; index and cluster id of the header are the state's."""
+    """Serialize a backup. The header's index and cluster ID are taken from `state`."""
     head = snapshot_pb2.BackupHeader()
     head.CopyFrom(header)
     head.index, head.cluster_id = state.index, state.cluster_id
     first, body = head.SerializeToString(deterministic=True), encode(state)
     checksum = zlib.crc32(body, zlib.crc32(first))
-    return b"".join((_HEADER.pack(_MAGIC, _VERSION, len(first), len(body), checksum), first, body))
+    return b"".join((_HEADER.pack(MAGIC, _VERSION, len(first), len(body), checksum), first, body))
 
 
 def decode_backup(data: bytes, name: str) -> Backup:
-    """Reads what `encode_backup` made. Raises Damaged, naming the file, for anything else."""
-    if data[: len(_MAGIC)] != _MAGIC:
-        raise Damaged(f"{name}: it does not begin as a backup; name a file that `clusterctl backup` wrote")
+    """Parse the output of `encode_backup`. Raises Damaged, with the file name `name`, for any other input."""
+    if data[: len(MAGIC)] != MAGIC:
+        raise Damaged(f"{name}: not a backup; use a file written by `clusterctl backup`")
     if len(data) < _HEADER.size:
-        raise Damaged(f"{name}: cut off after {len(data)} bytes; use another backup")
+        raise Damaged(f"{name}: truncated after {len(data)} bytes; use another backup")
     _, version, header_bytes, body_bytes, checksum = _HEADER.unpack_from(data)
     if version != _VERSION:
         raise Damaged(f"{name}: version {version} of the format, this clusterctl reads {_VERSION}; use a newer one")
     found, wanted = len(data) - _HEADER.size, header_bytes + body_bytes
     if found != wanted:
-        raise Damaged(f"{name}: {found} bytes where its header says {wanted}; use another backup")
+        raise Damaged(f"{name}: found {found} bytes, expected {wanted}; use another backup")
     if zlib.crc32(memoryview(data)[_HEADER.size :]) != checksum:
         raise Damaged(f"{name}: the checksum does not match; use another backup")
     body_at = _HEADER.size + header_bytes
@@ -99,37 +116,32 @@ def decode_backup(data: bytes, name: str) -> Backup:
     except Damaged as error:
         raise Damaged(f"{name}: {error}") from None
     if (header.index, header.cluster_id) != (state.index, state.cluster_id) or not state.cluster_id:
-        raise Damaged(f"{name}: its header does not fit its state; use another backup")
+        raise Damaged(f"{name}: the header does not match the state; use another backup")
     return Backup(header, state, hashlib.sha256(data).hexdigest()[:_DIGEST_DIGITS])
 
 
-def restored_id(backup: Backup, nonce: str, *, pause_cron: bool = False) -> str:
-    """The identity of the cluster that is made of a backup; `nonce` is NONCE_DIGITS random hex digits."""
-    return nonce + _origin(backup, pause_cron)
+def restored_id(backup: Backup, nonce: str, options: RestoreOptions = DEFAULT_OPTIONS) -> str:
+    """Return the ID of a restored cluster. `nonce` is NONCE_DIGITS random hex digits."""
+    return nonce + hashlib.sha256(" ".join([backup.digest, *options.flags]).encode()).hexdigest()[:_DIGEST_DIGITS]
 
 
-def check_restored_id(backup: Backup, cluster_id: str, *, pause_cron: bool = False) -> None:
-    """Raises InvalidRequest when an identity cannot have come from restoring this backup in this way."""
-    nonce, origin = cluster_id[:NONCE_DIGITS], cluster_id[NONCE_DIGITS:]
-    if set(nonce) - set("0123456789abcdef") or origin not in (_origin(backup, False), _origin(backup, True)):
+def check_restored_id(backup: Backup, cluster_id: str, options: RestoreOptions = DEFAULT_OPTIONS) -> None:
+    """Raise InvalidRequest unless `cluster_id` came from restoring this backup with these options."""
+    nonce = cluster_id[:NONCE_DIGITS]
+    candidates = (RestoreOptions(*values) for values in product((False, True), repeat=2))
+    used = next((candidate for candidate in candidates if restored_id(backup, nonce, candidate) == cluster_id), None)
+    if used is None or set(nonce) - set("0123456789abcdef"):
         raise InvalidRequest(
-            f"cluster id {cluster_id!r} is not of this backup; give every master the same file, and the id that the "
-            "first restore printed"
+            f"cluster id {cluster_id!r} does not match this backup; give every master the same file, and the id that "
+            "the first restore printed"
         )
-    if origin != _origin(backup, pause_cron):
-        how = "without" if pause_cron else "with"
-        raise InvalidRequest(f"cluster id {cluster_id} was made {how} --pause-cron; restore every master {how} it")
+    if used != options:
+        flags = " ".join(used.flags) or "neither --pause-cron nor --user-state"
+        raise InvalidRequest(f"cluster id {cluster_id} was created with {flags}; restore every master the same way")
 
 
-def _origin(backup: Backup, pause_cron: bool) -> str:
-    """Hex digits that follow from all that a restored state is made of."""
-    if not pause_cron:
-        return backup.digest
-    return hashlib.sha256(f"{backup.digest}, cron paused".encode()).hexdigest()[:_DIGEST_DIGITS]
-
-
-def restored_state(backup: Backup, cluster_id: str, *, pause_cron: bool = False) -> State:
-    """The state that the new cluster begins with."""
+def restored_state(backup: Backup, cluster_id: str, options: RestoreOptions = DEFAULT_OPTIONS) -> State:
+    """Return the initial state of the new cluster."""
     state = backup.state
     shards = {
         shard.id: replace(shard, epoch=shard.epoch + EPOCH_LEAP if shard.epoch else 0)
@@ -144,17 +156,38 @@ def restored_state(backup: Backup, cluster_id: str, *, pause_cron: bool = False)
         next_shard_id=state.next_shard_id + ID_LEAP,
         next_move_id=state.next_move_id + ID_LEAP,
     )
-    return _pause_features(restored) if pause_cron else restored
-
-
-def _pause_features(state: State) -> State:
-    """Return the state with scheduled work paused and nothing pending."""
-    draft = Draft(state, state.index, state.time_ms, "restore")
+    draft = Draft(restored, restored.index, restored.time_ms, "restore")
     for part in machine_parts():
-        part.pause_after_restore(draft)
-    return draft.finish()
+        if options.pause_cron:
+            part.pause_after_restore(draft)
+        if options.user_state:
+            part.forget_workers(draft)
+    restored = draft.finish()
+    if not options.user_state:
+        # A load that was in progress may have finished and been followed by writes, so it must not resume in place.
+        return _replace_shards(restored, {id: one.restoring_from for id, one in shards.items() if one.restoring_from})
+    return _replace_shards(replace(restored, nodes=Map()), dict.fromkeys(shards, backup.digest))
+
+
+def _replace_shards(state: State, backup_ids: dict[int, str]) -> State:
+    """Replace each shard in `backup_ids` with a new, unassigned shard that waits for the given backup."""
+    if not backup_ids:
+        return state
+    # Workers may hold shards from an earlier restore of the same file, so the IDs depend on the random cluster ID.
+    first_id = state.next_shard_id + zlib.crc32(state.cluster_id.encode())
+    shards = dict(state.shards)
+    for new_id, old_id in enumerate(sorted(backup_ids), first_id):
+        old = shards.pop(old_id)
+        shards[new_id] = Shard(new_id, old.lo, old.hi, restoring_from=backup_ids[old_id])
+    return replace(
+        state,
+        shards=Map(shards),
+        next_shard_id=first_id + len(backup_ids),
+        moves=Map({move.id: move for move in state.moves.values() if move.shard_id in shards}),
+        move_of_shard=Map({id: move_id for id, move_id in state.move_of_shard.items() if id in shards}),
+    )
 
 
 def restored_term(backup: Backup) -> int:
-    """The term of the new cluster's first log entries."""
+    """Return the term of the new cluster's first log entries."""
     return backup.header.term + TERM_LEAP

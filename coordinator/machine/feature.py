@@ -29,6 +29,8 @@ class MachinePart:
     """Runs in the command that sets `draft.settings`. May raise Refused."""
     pause_after_restore: Callable[[Draft], None] = lambda draft: None
     """Stops work that a backup shows as pending, when the operator asks for a paused restore."""
+    forget_workers: Callable[[Draft], None] = lambda draft: None
+    """Drops all live references to workers, when a backup is restored onto new ones."""
     validate: Callable[[State], None] = lambda state: None
     """Asserts the invariants of one state."""
     validate_step: Callable[[State, State], None] = lambda before, after: None

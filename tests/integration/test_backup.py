@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from coordinator.api.v1 import types_pb2
+from coordinator.backup.file import read_backup
 from coordinator.cli import main as cli_main
-from coordinator.cli.backup import read_backup
 from coordinator.client import ClusterClient
 from coordinator.config.settings import ClusterConfig, PlacementSettings
 from coordinator.cron.machine.tables import JOBS
@@ -112,7 +112,7 @@ def check_disks_have_everything(cluster: LocalCluster, directory: Path, splits: 
     for master_id in cluster.master_ids:
         file = directory / f"{master_id}.backup"
         assert cli_main.run(["backup", str(file), "--from", str(cluster.directory / "data" / master_id)]) == 0
-        found.append(read_backup(file))
+        found.append(read_backup(file).masters)
     furthest = max(found, key=lambda backup: (backup.header.term, backup.header.index))
     assert len(furthest.state.shards) - SHARDS >= splits
 
@@ -150,7 +150,7 @@ def test_backup_while_writes_run_and_restore_into_a_new_cluster(cluster: LocalCl
     assert cli_main.run(["--config", config, "backup", str(file)]) == 0
     after = splitter.acknowledged + 1
     splitter.finish()
-    backup = read_backup(file)
+    backup = read_backup(file).masters
     assert before <= len(backup.state.shards) - SHARDS <= after
     old_id = cluster.client().status().cluster_id
     assert backup.header.cluster_id == old_id

@@ -299,7 +299,7 @@ class ClusterServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Backup(self, request, context):
-        """The whole state as the bytes of a backup file.
+        """Streams the masters' state as a masters-only backup file. User state comes from StateService.ExportUsers.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

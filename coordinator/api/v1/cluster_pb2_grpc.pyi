@@ -80,7 +80,7 @@ class ClusterServiceStub:
     ReplaceMaster: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ReplaceMasterRequest, _cluster_pb2.ReplaceMasterResponse]
     """Let a master with a new, empty disk take its place. Waits until it has caught up."""
     Backup: _grpc.UnaryStreamMultiCallable[_cluster_pb2.BackupRequest, _cluster_pb2.BackupResponse]
-    """The whole state as the bytes of a backup file."""
+    """Streams the masters' state as a masters-only backup file. User state comes from StateService.ExportUsers."""
 
 @_typing.type_check_only
 class ClusterServiceAsyncStub(ClusterServiceStub):
@@ -130,7 +130,7 @@ class ClusterServiceAsyncStub(ClusterServiceStub):
     ReplaceMaster: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ReplaceMasterRequest, _cluster_pb2.ReplaceMasterResponse]  # type: ignore[assignment]
     """Let a master with a new, empty disk take its place. Waits until it has caught up."""
     Backup: _aio.UnaryStreamMultiCallable[_cluster_pb2.BackupRequest, _cluster_pb2.BackupResponse]  # type: ignore[assignment]
-    """The whole state as the bytes of a backup file."""
+    """Streams the masters' state as a masters-only backup file. User state comes from StateService.ExportUsers."""
 
 class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
     """The cluster, its workers, its shards."""
@@ -309,6 +309,6 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.BackupRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_cluster_pb2.BackupResponse], _abc.AsyncIterator[_cluster_pb2.BackupResponse]]:
-        """The whole state as the bytes of a backup file."""
+        """Streams the masters' state as a masters-only backup file. User state comes from StateService.ExportUsers."""
 
 def add_ClusterServiceServicer_to_server(servicer: ClusterServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

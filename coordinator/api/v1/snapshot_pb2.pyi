@@ -206,7 +206,7 @@ Global___Snapshot: _TypeAlias = Snapshot  # noqa: Y015
 
 @_typing.final
 class BackupHeader(_message.Message):
-    """What a backup file says of itself, before the state. coordinator/machine/backup.py has the file's format."""
+    """Metadata of a backup. See coordinator/machine/backup.py for the file format."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -27,6 +27,7 @@ PART = MachinePart(
     indexes=(LAUNCH_TIMES, LAUNCH_COUNTS),
     on_settings_changed=pause.on_settings_changed,
     pause_after_restore=pause.pause_after_restore,
+    forget_workers=pause.forget_workers,
     validate=invariants.validate,
     validate_step=invariants.validate_step,
 )

@@ -40,14 +40,25 @@ def on_settings_changed(draft: Draft, before: ClusterSettings) -> None:
 
 def pause_after_restore(draft: Draft) -> None:
     """Pause all schedules and end open launches: CANCELLED if waiting, otherwise LOST."""
-    launches = LAUNCHES.of(draft)
     draft.put_settings(replace(draft.settings, cron_paused=True))
+    _end_launches(draft, cancel_waiting=True)
+
+
+def forget_workers(draft: Draft) -> None:
+    """Mark dispatched launches as lost and unassign all jobs."""
+    _end_launches(draft, cancel_waiting=False)
+    for _, job in sorted(JOBS.of(draft).items()):
+        put_job(draft, replace(job, owner="", backups=()))
+
+
+def _end_launches(draft: Draft, *, cancel_waiting: bool) -> None:
+    launches = LAUNCHES.of(draft)
     for job_id, at_ms in sorted(key for key, launch in launches.items() if not launch.state.has_ended):
         launch = launches[job_id, at_ms]
-        if launch.state is LaunchState.WAITING:
-            cancel_launch(draft, command_pb2.CancelLaunch(job_id=job_id, scheduled_at_unix_ms=at_ms, reason=OPEN))
-        else:
+        if launch.state is not LaunchState.WAITING:
             lost = command_pb2.LoseLaunch(
                 job_id=job_id, scheduled_at_unix_ms=at_ms, attempt=launch.attempt, reason=OPEN
             )
             lose_launch(draft, lost)
+        elif cancel_waiting:
+            cancel_launch(draft, command_pb2.CancelLaunch(job_id=job_id, scheduled_at_unix_ms=at_ms, reason=OPEN))

@@ -20,6 +20,7 @@ from coordinator.machine.backup import (
     INDEX_LEAP,
     TERM_LEAP,
     Backup,
+    RestoreOptions,
     check_restored_id,
     decode_backup,
     encode_backup,
@@ -141,7 +142,7 @@ def test_the_restored_state_is_ahead_of_everything_and_otherwise_the_same() -> N
     assert after.result.WhichOneof("outcome") == "applied"
     validate(after.state)
     validate_step(restored, after.state)
-    assert restored_state(backup, "x", pause_cron=True).settings.cron_paused
+    assert restored_state(backup, "x", RestoreOptions(pause_cron=True)).settings.cron_paused
 
 
 def test_a_cluster_that_begins_with_cron_paused_runs_nothing_again() -> None:
@@ -155,12 +156,27 @@ def test_a_cluster_that_begins_with_cron_paused_runs_nothing_again() -> None:
     driver.accept(start_launch=command_pb2.StartLaunch(job_id="j", scheduled_at_unix_ms=running, attempt=1))
     backup = some_backup(driver.state)
     assert LAUNCHES.of(restored_state(backup, "x")) == LAUNCHES.of(driver.state)
-    paused = restored_state(backup, "x", pause_cron=True)
+    paused = restored_state(backup, "x", RestoreOptions(pause_cron=True))
     validate(paused)
     assert paused.settings.cron_paused
     ends = [LAUNCHES.of(paused)["j", WallMs(time)] for time in times]
     assert [end.state.name for end in ends] == ["CANCELLED", "CANCELLED", "LOST", "LOST"]
     assert [end.reason for end in ends] == [OPEN, f"exit status 1; {OPEN}", OPEN, OPEN]
+
+
+def test_restore_with_user_state_forgets_workers_and_never_reuses_a_shard_id() -> None:
+    """No store on a surviving worker, even from an earlier restore of the same file, can receive the load."""
+    driver, at = cluster()
+    commit(driver, at, "a")
+    for backup in (some_backup(), some_backup(driver.state)):
+        first, second = (restored_state(backup, id, RestoreOptions(user_state=True)) for id in ("x", "y"))
+        during_load = restored_state(some_backup(first), "z")
+        for state in (first, second, during_load):
+            validate(state)
+            assert not state.nodes
+            assert {shard.restoring_from for shard in state.shards.values()} == {backup.digest}
+        ids = [*backup.state.shards, *first.shards, *second.shards, *during_load.shards]
+        assert len(set(ids)) == len(ids)
 
 
 def test_an_identity_belongs_to_one_backup() -> None:
@@ -170,7 +186,7 @@ def test_an_identity_belongs_to_one_backup() -> None:
     assert len(made) == 32
     check_restored_id(backup, made)
     for wrong in (restored_id(other, NONCE), made[:-1], made.upper(), "c1"):
-        with pytest.raises(InvalidRequest, match="is not of this backup"):
+        with pytest.raises(InvalidRequest, match="does not match this backup"):
             check_restored_id(backup, wrong)
 
 
@@ -198,7 +214,7 @@ def test_a_stopped_masters_disk_gives_a_backup(tmp_path: Path, capsys: pytest.Ca
     directory, file = tmp_path / "m1", tmp_path / "state.backup"
     arguments = ["backup", str(file), "--from", str(directory)]
     assert cli_main.run(arguments) == 1
-    assert "no data directory of a master" in capsys.readouterr().err
+    assert "not a master's data directory" in capsys.readouterr().err
     state = some_state()
     restore_data_directory(directory, "local/m1", ["m1", "m2", "m3"], state, 7)
     before = {path.name: path.read_bytes() for path in directory.iterdir()}
@@ -221,7 +237,7 @@ def test_a_stopped_masters_disk_gives_a_backup(tmp_path: Path, capsys: pytest.Ca
     assert cli_main.run(arguments) == 1
     told = capsys.readouterr().err
     assert f"error: {directory}/snapshot, offset" in told
-    assert "take another master's disk" in told
+    assert "use another master's disk" in told
     assert "start it empty" not in told
 
 
@@ -392,7 +408,7 @@ class TestCommands:
         line = next(line for line in capsys.readouterr().out.splitlines() if "clusterctl restore" in line)
         following = line.split()[1:]
         assert cli_main.run([word for word in following if word != "--pause-cron"]) == 1
-        assert "was made with --pause-cron; restore every master with it" in " ".join(capsys.readouterr().err.split())
+        assert "was created with --pause-cron; restore every master" in " ".join(capsys.readouterr().err.split())
         assert cli_main.run(following) == 0
         assert len({(tmp_path / "data" / f"m{n}" / "snapshot").read_bytes() for n in (1, 2, 3)}) == 1
 
@@ -413,7 +429,7 @@ class TestCommands:
         ("arguments", "status", "said"),
         [
             (["--id", "m9"], 1, "'m9' is not a master of this configuration"),
-            (["--id", "m1", "--cluster-id", "c1"], 1, "is not of this backup"),
+            (["--id", "m1", "--cluster-id", "c1"], 1, "does not match this backup"),
             ([], 2, "name the masters with --id ID, or use --all"),
             (["--all", "--id", "m1"], 2, "name the masters with --id ID, or use --all"),
         ],

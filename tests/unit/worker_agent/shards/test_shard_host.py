@@ -155,6 +155,25 @@ async def test_serving_is_told_in_order(hosting: Hosting) -> None:
     assert hosting.serving == [True, False, True, False]
 
 
+async def test_application_does_not_own_a_restoring_shard(hosting: Hosting) -> None:
+    """The application acquires a shard only when its backup is fully loaded."""
+    hosting.shard.assign(replace(ALONE, is_formed=True, restoring_from="backup"))
+    assert hosting.serving == [True, False]
+    hosting.shard.assign(replace(ALONE, is_formed=True, epoch=2))
+    await hosting.until_serving(True)
+    assert hosting.serving == [True, False, True]
+
+
+async def test_snapshot_does_not_see_later_writes(hosting: Hosting) -> None:
+    """Writes and ordinary reads continue while an export holds its snapshot."""
+    await hosting.put("a")
+    reader = hosting.shard.reader
+    assert reader is not None
+    with reader.snapshot() as snapshot:
+        await hosting.put("b")
+        assert (snapshot.keys("ann", 10), reader.keys("ann", 10)) == (["a"], ["a", "b"])
+
+
 async def test_a_last_copy_takes_writes_again_after_a_failed_sync(
     hosting: Hosting, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -303,3 +303,15 @@ def test_a_page_of_large_values_is_one_moment(tmp_path: Path, monkeypatch: pytes
     rest = scan(state_pb2.ScanRequest(user=ANN, from_key=page.next_key), reader)
     assert [item.version for item in rest.items] == [1 + steps] * 2
     store.close()
+
+
+def test_deleting_a_user_includes_pending_writes() -> None:
+    """The deletion waits for earlier writes, so it also removes the keys they add."""
+    shard, request = Shard(), state_pb2.WriteRequest(user=ANN, delete_user=True)
+    pending = shard.submit(put("a"), put("b"))
+    assert shard.judge(request) == WaitFor((pending,))
+    shard.apply_all()
+    verdict = shard.judge(request)
+    assert isinstance(verdict, Accept)
+    shard.rows.apply(verdict.payload)
+    assert shard.rows.users("", 10) == []

@@ -1,0 +1,1 @@
+"""Backup files, and the transfer of user state between a file and a running cluster."""

@@ -1,0 +1,60 @@
+"""The file format of backups with user state."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from coordinator.api.v1.state_pb2 import ExportUsersResponse, Item, UserItems
+from coordinator.backup.file import FullBackupWriter, read_backup
+from coordinator.machine.backup import encode_backup
+from coordinator.machine.state import State
+from coordinator.model import HASH_SPACE, key_hash
+from coordinator.model.errors import Damaged, OutcomeUnknown
+from tests.unit.coordinator.cli.test_backup import HEADER
+
+USERS = sorted("abcd", key=key_hash)
+
+
+def export(users: list[str], hi: int | None) -> Iterator[ExportUsersResponse]:
+    """Yield an export that ends before `hi`, or an incomplete one."""
+    for user in users:
+        yield ExportUsersResponse(users=[UserItems(user=user, items=[Item(key="k", value=b"v")])])
+    if hi is not None:
+        yield ExportUsersResponse(through_hash=hi - 1)
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    """Write two sections, with an interrupted export between them."""
+    with (tmp_path / "backup").open("wb") as file:
+        writer = FullBackupWriter(file, encode_backup(HEADER, State(cluster_id="c1")))
+        writer.add_section(export(USERS[:2], key_hash(USERS[2])))
+        with pytest.raises(OutcomeUnknown):
+            writer.add_section(export(USERS[2:] * 3, None))
+        writer.add_section(export(USERS[2:], HASH_SPACE))
+    return tmp_path / "backup"
+
+
+def test_any_key_range_can_be_read(path: Path) -> None:
+    """A range need not match the shards at backup time, and the interrupted export leaves nothing behind."""
+    backup = read_backup(path)
+    assert (backup.users, backup.keys) == (4, 4)
+    batches = backup.batches(key_hash(USERS[1]), key_hash(USERS[3]))
+    assert [page.user for batch in batches for page in batch] == USERS[1:3]
+
+
+def test_every_truncation_and_corrupt_byte_is_detected(path: Path) -> None:
+    """Verification fails for each prefix of the file, each changed byte, a missing section and trailing data."""
+    data = path.read_bytes()
+    first, second = read_backup(path).sections
+    variants = [data + b"x", data[: first.offset] + data[second.offset :]]
+    for at in range(len(data)):
+        variants += [data[:at], data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]]
+    for number, variant in enumerate(variants):
+        copy = path.with_name(f"copy{number}")
+        copy.write_bytes(variant)
+        with pytest.raises(Damaged, match=copy.name):
+            read_backup(copy)
