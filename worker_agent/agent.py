@@ -185,6 +185,7 @@ class WorkerAgent:
             version=__version__,
             incarnation=secrets.token_hex(8),
             labels=dict(self._settings.labels),
+            min_in_sync=self._config.state.min_in_sync,
         )
         self._session = WorkerSession(
             node,
@@ -303,9 +304,7 @@ class WorkerAgent:
         """Tells the leader how much is in the shards that this worker answers for."""
         while True:
             await asyncio.sleep(COUNT_EVERY_S)
-            figures = await self._shards.figures()
-            if figures.shards:
-                self._driver.report_figures(figures)
+            self._driver.report_figures(await self._shards.figures())
 
     def _node_metrics(self) -> session_pb2.NodeMetrics:
         metrics = session_pb2.NodeMetrics()

@@ -10,6 +10,7 @@ from coordinator.api.v1 import cluster_pb2, session_pb2, types_pb2
 from coordinator.cli.completion import NODE, IntegerType
 from coordinator.cli.drain import ask_node
 from coordinator.cli.formatting import NOTHING, age, hash_text, local_time, names, percent, range_text, share, size
+from coordinator.cli.recovery import describe_copy, discard, recover
 from coordinator.cli.session import Group, Session, now_unix_ms, pass_session
 from coordinator.cli.structure import to_plain
 from coordinator.cli.table import Column, facts, table
@@ -73,7 +74,7 @@ def shards_table(shards: Iterable[types_pb2.Shard], figures: Iterable[session_pb
     return table(COLUMNS, rows) if rows else "no shards"
 
 
-def shard_text(shard: types_pb2.Shard, figure: session_pb2.ShardFigure | None = None) -> str:
+def shard_text(shard: types_pb2.Shard, figure: session_pb2.ShardFigure | None, health: cluster_pb2.ShardHealth) -> str:
     """Format the details of a shard."""
     lost = [f"{lost.node_id} {age(lost.at_unix_ms, now_unix_ms())} ago" for lost in shard.lost_primaries]
     moved = f"{local_time(shard.moved_unix_ms)} ({age(shard.moved_unix_ms, now_unix_ms())} ago)"
@@ -90,7 +91,11 @@ def shard_text(shard: types_pb2.Shard, figure: session_pb2.ShardFigure | None = 
             ("joining", names(shard.joining)),
             ("absent", names(shard.absent)),
             ("last moved", moved if shard.moved_unix_ms else "never"),
-            ("initialized", "yes" if shard.formed else "no, waiting for every replica to create its store"),
+            ("served", f"no: {health.unavailable_reason}" if health.unavailable_reason else "yes"),
+            *(
+                ("set-aside copy" if copy.is_set_aside else "surviving copy", describe_copy(copy))
+                for copy in health.copies
+            ),
             ("lost primaries", names(lost)),
             ("quarantine", shard.quarantine or "no"),
             ("corruption", (figure.damage if figure is not None else "") or "none detected"),
@@ -154,8 +159,9 @@ def show_shard(session: Session, shard: int) -> None:
     if found is None:
         raise Refused(RefusalReason.NOT_FOUND, f"unknown shard {shard}; IDs change after a split or merge")
     figure = next(iter(answer.figures), None)
-    plain = {**to_plain(found), "figure": to_plain(figure) if figure is not None else None}
-    session.show(plain, lambda: shard_text(found, figure))
+    health = next(iter(answer.health), cluster_pb2.ShardHealth(unavailable_reason="the leader is changing"))
+    plain = {**to_plain(found), "figure": to_plain(figure) if figure is not None else None, "health": to_plain(health)}
+    session.show(plain, lambda: shard_text(found, figure, health))
 
 
 @shards.command("locate")
@@ -229,3 +235,7 @@ def release(session: Session, shard: int) -> None:
     """
     answer = session.client().shards.release(shard)
     session.show(answer, lambda: f"shard {shard} is released from quarantine")
+
+
+shards.add_command(recover)
+shards.add_command(discard)

@@ -162,6 +162,38 @@ class AsyncShardsClient:
         request = cluster_pb2.ReleaseShardRequest(shard_id=shard_id, request_id=request_id or new_request_id())
         return await self._masters.call(lambda link: link.cluster.ReleaseShard, request)
 
+    async def recover(
+        self,
+        shard_id: int,
+        *,
+        node_id: str = "",
+        empty: bool = False,
+        dry_run: bool = False,
+        accept_data_loss: bool = False,
+    ) -> cluster_pb2.RecoverShardResponse:
+        """Restart a shard from the newest copy on worker `node_id`, or `empty`, and wait until its store is ready.
+
+        Raises Refused if acknowledged writes could be lost and `accept_data_loss` is not set.
+        """
+        request = cluster_pb2.RecoverShardRequest(
+            shard_id=shard_id,
+            node_id=node_id,
+            empty=empty,
+            dry_run=dry_run,
+            accept_data_loss=accept_data_loss,
+            request_id=new_request_id(),
+        )
+        return await self._masters.call(lambda link: link.cluster.RecoverShard, request)
+
+    async def discard(
+        self, shard_id: int, node_id: str, *, accept_data_loss: bool
+    ) -> cluster_pb2.DiscardCopiesResponse:
+        """Delete a worker's set-aside copies of a shard. Raises Refused unless `accept_data_loss` is set."""
+        request = cluster_pb2.DiscardCopiesRequest(
+            shard_id=shard_id, node_id=node_id, accept_data_loss=accept_data_loss
+        )
+        return await self._masters.call(lambda link: link.cluster.DiscardCopies, request)
+
     async def plan_rebalance(self, *, consistency: Consistency = LINEARIZABLE) -> cluster_pb2.PlanRebalanceResponse:
         """Return the moves the planner would start now and their effect on the balance."""
         request = cluster_pb2.PlanRebalanceRequest(consistency=consistency)
@@ -177,6 +209,8 @@ class ShardsClient(Blocking[AsyncShardsClient]):
     split = blocking(AsyncShardsClient.split)
     merge = blocking(AsyncShardsClient.merge)
     release = blocking(AsyncShardsClient.release)
+    recover = blocking(AsyncShardsClient.recover)
+    discard = blocking(AsyncShardsClient.discard)
     plan_rebalance = blocking(AsyncShardsClient.plan_rebalance)
 
 

@@ -144,7 +144,8 @@ def _adapter(option: Option) -> TypeAdapter[Any]:
         hint = Annotated[Literal[tuple(option.choices)], AfterValidator(lambda name: option.choices[name])]
     for bounds in option.find(Range):
         hint = Annotated[hint, Field(ge=bounds.minimum, le=bounds.maximum)]
-    return TypeAdapter(hint, config=ConfigDict(allow_inf_nan=False))
+    is_unbounded = any(bounds.maximum == math.inf for bounds in option.find(Range))
+    return TypeAdapter(hint, config=ConfigDict(allow_inf_nan=is_unbounded))
 
 
 def _explain(option: Option, error: ValidationError) -> str:

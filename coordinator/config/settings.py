@@ -4,6 +4,7 @@ A feature declares its section in its own `settings.py` and adds one field to `C
 environment overrides follow from that field. Run `python -m tools.dev.generate` to update cluster.toml.
 """
 
+import math
 from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
@@ -169,7 +170,10 @@ class PlacementSettings:
     """Fraction of the key space that rebalancing may move at once."""
     repair_delay_s: Annotated[float, Range(0, 7 * DAY_S)] = 30.0
     """How long to wait for a lost worker before copying its shards elsewhere. A shard with one copy left is repaired
-    immediately. If all replicas stopped together, the first to return waits this long (30 s at most) for a second."""
+    immediately."""
+    replica_wait_s: Annotated[float, Range(0, math.inf)] = 30.0
+    """If all replicas of a shard stopped, how long the first to return waits for a second before it serves. Its disk
+    could be out of date. With inf it waits until one returns or you run `clusterctl shards recover`."""
     move_cooldown_s: Annotated[float, Range(0, 7 * DAY_S)] = 60.0
     """Time before rebalancing may move the same shard again."""
     users_max: Annotated[int, Range(2, 1_000_000_000)] = 1_200
@@ -232,7 +236,8 @@ class StateSettings:
     log_records_kept: Annotated[int, Range(1, 10_000_000)] = 10_000
     """Log records kept per shard, up to 16 MiB, so that a returning replica can catch up without a full copy."""
     delete_delay_s: Annotated[float, Range(0, 30 * DAY_S)] = 300.0
-    """How long a worker keeps the files of a shard it no longer hosts."""
+    """Minimum time for which a worker keeps a copy it no longer hosts. It deletes the copy only after the masters
+    confirm that the key range is fully replicated elsewhere."""
     scrub_interval_s: Annotated[float, Range(0, 366 * DAY_S)] = 86_400.0
     """Time for one background pass over all checksums; 0 disables scrubbing. Corrupt replicas are copied again."""
 

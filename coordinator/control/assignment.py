@@ -139,6 +139,7 @@ def _seen_by_workers(shard: Shard) -> tuple[object, ...]:
         shard.joining,
         shard.is_formed,
         shard.parents,
+        shard.forks,
     )
 
 
@@ -179,5 +180,5 @@ def _shard_assignment(shard: Shard, move: Move | None, node_id: str) -> session_
         move_id=move.id if move is not None else 0,
         seal=seals,
         parents=shard.parents,
-        formed=shard.is_formed,
+        formed=shard.is_formed and shard.recovery is None,
     )

@@ -14,7 +14,7 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Protocol
 
-from coordinator.api.v1 import command_pb2, session_pb2
+from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.machine.state import Change, State
 from coordinator.model import Monotonic, WallMs
 from coordinator.model.errors import CoordinatorError
@@ -81,6 +81,7 @@ class FiguresReported:
     session: int
     node_id: str
     figures: tuple[session_pb2.ShardFigure, ...]
+    copies: tuple[types_pb2.ShardCopy, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

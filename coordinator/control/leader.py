@@ -42,9 +42,10 @@ from coordinator.control.interface import (
 from coordinator.control.liveness import NodeLive
 from coordinator.control.membership import Membership
 from coordinator.control.shards.balance import BalanceControl
+from coordinator.control.shards.copies import CopyControl
 from coordinator.control.shards.memory_pressure import ReliefControl
 from coordinator.control.shards.moves import MoveControl
-from coordinator.control.shards.replicas import LostCopy, ReplicaControl
+from coordinator.control.shards.replicas import ReplicaControl
 from coordinator.control.shards.reports import LossWishes, Reports
 from coordinator.control.shards.split_merge import ReshapeControl
 from coordinator.control.shards.stalls import Stalls
@@ -112,13 +113,15 @@ class LeaderControl:
             now,
             config.raft.command_bytes_max,
             self._membership.heard,
-            config.placement.repair_delay_s,
+            config.placement.replica_wait_s,
         )
+        self.copies = CopyControl(state, self._reports, tokens, self._membership.heard, config.placement.replica_wait_s)
         self._reshape = ReshapeControl(state, config.placement, self._figures, tokens)
         context = LeaderContext(state, config, tokens, now, wall, rng)
         self._subscriptions = (
             Subscription(BootstrapControl(state, config, tokens, rng), (Applied, ProposalEnded)),
             Subscription(self._replicas, _SHARD_EVENTS, self._replicas.problems),
+            Subscription(self.copies, (Applied, ProposalEnded, SessionOpened, ReplicasReported, FiguresReported)),
             Subscription(MoveControl(state, config.moves, self._reports, tokens, now, stalls), _SHARD_EVENTS),
             Subscription(self._balance, _SHARD_EVENTS, lambda: self._pace.problems(self._now)),
             Subscription(self._reshape, _SHARD_EVENTS, self._reshape.problems),
@@ -169,10 +172,6 @@ class LeaderControl:
     def progress(self, move: Move) -> CopyProgress | None:
         """How far the copy of a move is; None where nothing is copied, or nothing is known."""
         return self._figures.progress(self._state, move)
-
-    def lost_copies(self) -> tuple[LostCopy, ...]:
-        """Shards whose last replica says that its data is lost."""
-        return self._replicas.lost_copies()
 
     def damaged_copies(self) -> tuple[DamagedCopy, ...]:
         """Shards whose last replica serves what is sound of its data."""

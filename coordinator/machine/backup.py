@@ -144,7 +144,7 @@ def restored_state(backup: Backup, cluster_id: str, options: RestoreOptions = DE
     """Return the initial state of the new cluster."""
     state = backup.state
     shards = {
-        shard.id: replace(shard, epoch=shard.epoch + EPOCH_LEAP if shard.epoch else 0)
+        shard.id: replace(shard, epoch=shard.epoch + EPOCH_LEAP if shard.epoch else 0, eligible=(), recovery=None)
         for shard in state.shards.values()
     }
     restored = replace(

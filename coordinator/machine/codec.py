@@ -21,6 +21,7 @@ from coordinator.model import (
     Shard,
     WallMs,
 )
+from coordinator.model.shard import Fork, Recovery
 
 
 def sorted_pairs(table: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
@@ -46,6 +47,7 @@ def node_to_proto(node: Node) -> types_pb2.Node:
         labels=dict(node.labels),
         registered_unix_ms=node.registered_ms,
         configured_weight=node.configured_weight,
+        min_in_sync=node.min_in_sync,
     )
 
 
@@ -66,6 +68,7 @@ def node_from_proto(message: types_pb2.Node) -> Node:
         registered_ms=WallMs(message.registered_unix_ms),
         labels=sorted_pairs(message.labels),
         configured_weight=message.configured_weight,
+        min_in_sync=message.min_in_sync,
     )
 
 
@@ -90,6 +93,9 @@ def shard_to_proto(shard: Shard) -> types_pb2.Shard:
             types_pb2.LostPrimary(node_id=lost.node_id, at_unix_ms=lost.at_ms) for lost in shard.lost_primaries
         ],
         quarantine=shard.quarantine,
+        eligible=shard.eligible,
+        forks=map(fork_to_proto, shard.forks),
+        recovery=types_pb2.Recovery(epoch=shard.recovery.epoch, paths=shard.recovery.paths) if shard.recovery else None,
     )
 
 
@@ -112,7 +118,27 @@ def shard_from_proto(message: types_pb2.Shard) -> Shard:
         parents=tuple(message.parents),
         lost_primaries=tuple(LostPrimary(lost.node_id, WallMs(lost.at_unix_ms)) for lost in message.lost_primaries),
         quarantine=message.quarantine,
+        eligible=tuple(message.eligible),
+        forks=tuple(map(fork_from_proto, message.forks)),
+        recovery=recovery_from_proto(message.recovery),
     )
+
+
+def fork_to_proto(fork: Fork) -> types_pb2.Fork:
+    """Encode a fork."""
+    return types_pb2.Fork(
+        shard_id=fork.shard_id, epoch=fork.epoch, last_sequence=fork.last_sequence, last_epoch=fork.last_epoch
+    )
+
+
+def fork_from_proto(message: types_pb2.Fork) -> Fork:
+    """Decode a fork."""
+    return Fork(message.shard_id, message.epoch, message.last_sequence, message.last_epoch)
+
+
+def recovery_from_proto(message: types_pb2.Recovery) -> Recovery | None:
+    """Decode a recovery; an unset message means none."""
+    return Recovery(message.epoch, tuple(message.paths)) if message.epoch else None
 
 
 def move_to_proto(move: Move) -> types_pb2.Move:

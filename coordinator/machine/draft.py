@@ -98,6 +98,11 @@ class Draft:
 
     def put_shard(self, shard: Shard) -> Shard:
         """Makes or replaces a shard; stamps its generation. Returns it as stored."""
+        if shard.eligible:
+            # Eligibility ends as soon as any possible primary could acknowledge a write.
+            is_writable = any(len(shard.in_sync) >= self.nodes[name].min_in_sync for name in shard.in_sync)
+            eligible = () if is_writable else tuple(name for name in shard.eligible if name not in shard.in_sync)
+            shard = replace(shard, eligible=eligible)
         before = self.shards.get(shard.id)
         if shard == before:
             return shard

@@ -52,6 +52,7 @@ class Loss:
     """True when this process will never serve again, also where nobody takes over."""
     is_known: bool = False
     """True when the process was suspected already: its loss is counted once."""
+    is_data_lost: bool = False
 
 
 def lose_replicas(draft: Draft, loss: Loss) -> None:
@@ -89,7 +90,7 @@ def drop_replica(draft: Draft, command: command_pb2.DropReplica) -> None:
     if shard.quarantine and node_id == shard.primary:
         raise precondition(f"shard {shard.id} is in quarantine and gets no other primary: {shard.quarantine}")
     rules = command_pb2.LossRules(heirs={shard.id: command.heir} if command.heir else {})
-    _lose_in_sync(draft, shard, Loss(node_id, command.reason or "taken out", rules))
+    _lose_in_sync(draft, shard, Loss(node_id, command.reason or "taken out", rules, is_data_lost=command.is_lost))
 
 
 def release_shard(draft: Draft, command: command_pb2.ReleaseShard) -> None:
@@ -130,6 +131,7 @@ def _lose_in_sync(draft: Draft, shard: Shard, loss: Loss) -> None:
             primary=primary,
             in_sync=without_name(shard.in_sync, node_id),
             absent=shard.absent if is_leaving else with_name(shard.absent, node_id),
+            eligible=shard.eligible if loss.is_data_lost else with_name(shard.eligible, node_id),
         )
     )
     draft.record("shard", shard.id, f"lost {node_id} ({loss.why}); primary is {primary}, epoch {shard.epoch}")

@@ -28,7 +28,7 @@ from google.protobuf.message import DecodeError
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from coordinator.api.v1 import command_pb2
-from coordinator.machine import losses, masters, moves, nodes, ranges, restoring, split_merge
+from coordinator.machine import losses, masters, moves, nodes, ranges, recovery, restoring, split_merge
 from coordinator.machine.draft import Draft
 from coordinator.machine.feature import Handler, MachinePart, machine_parts
 from coordinator.machine.state import Change, RememberedResult, State, Transition
@@ -90,6 +90,8 @@ _VERSION_1: dict[str, Handler] = {
     "form_shards": moves.form_shards,
     "drop_replica": losses.drop_replica,
     "release_shard": losses.release_shard,
+    "recover_shard": recovery.recover_shard,
+    "record_forks": recovery.record_forks,
     "admit_master": masters.admit_master,
 }
 _CORE = MachinePart(handlers={1: _VERSION_1})

@@ -94,7 +94,7 @@ def _check_move(draft: Draft, shard: Shard, kind: MoveKind, source: str, target:
     """Refuses a move that does not fit its kind, the shard or the workers."""
     if not shard.in_sync:
         raise precondition(f"shard {shard.id} has never been assigned, so there is nothing to move")
-    if not shard.is_formed:
+    if not shard.is_formed or shard.recovery is not None:
         raise precondition(f"shard {shard.id} is still being made by {', '.join(shard.in_sync)}; wait for that")
     # Who had a copy may have it again: else a restart would cost one for as long as the quarantine lasts.
     if shard.quarantine and not (kind is MoveKind.REPAIR and target in shard.absent):
@@ -279,6 +279,8 @@ def form_shards(draft: Draft, command: command_pb2.FormShards) -> None:
         if shard is None or shard.epoch != report.epoch or not shard.in_sync:
             continue
         formed += not shard.is_formed
-        draft.put_shard(replace(shard, is_formed=True, parents=()))
+        # A recovered store may have seen the recovery's epoch before it was reopened, and would not serve in it.
+        epoch = shard.epoch + (shard.recovery is not None)
+        draft.put_shard(replace(shard, epoch=epoch, is_formed=True, parents=(), recovery=None))
     if formed:
         draft.record("shard", "all", f"{formed} {'shard is' if formed == 1 else 'shards are'} formed and served")

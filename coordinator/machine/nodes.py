@@ -13,6 +13,7 @@ from coordinator.api.v1 import command_pb2
 from coordinator.machine.codec import node_from_proto
 from coordinator.machine.draft import Draft
 from coordinator.machine.losses import Loss, end_kept_epochs, lose_replicas
+from coordinator.machine.moves import without_name
 from coordinator.machine.quarantine import forgive
 from coordinator.model import NEVER_MS, LostPrimary, Node, NodeState
 from coordinator.model.errors import RefusalReason, Refused
@@ -87,6 +88,9 @@ def register_node(draft: Draft, command: command_pb2.RegisterNode) -> None:
             registered_ms=before.registered_ms,
         )
     )
+    if said.min_in_sync < before.min_in_sync:
+        for shard in sorted(draft.shards.values(), key=lambda shard: shard.id):
+            draft.put_shard(shard)  # Ends eligibility where the shard is writable now.
     if not keeps_state:
         draft.record("node", said.id, "registered again" + (" after a restart" if restarted else ""))
 
@@ -198,7 +202,7 @@ def remove_node(draft: Draft, command: command_pb2.RemoveNode) -> None:
         raise Refused(
             RefusalReason.PRECONDITION,
             f"worker {node.id} has the last copy of {len(held)} shards (shard {held[0]} is one); "
-            f"start it again, or its data is lost",
+            f"start it again, or if its disk is lost run `clusterctl shards recover {held[0]}` first",
         )
     _forget_places(draft, node.id)
     draft.drop_node(node)
@@ -207,5 +211,5 @@ def remove_node(draft: Draft, command: command_pb2.RemoveNode) -> None:
 
 def _forget_places(draft: Draft, node_id: str) -> None:
     for shard in sorted(draft.shards.values(), key=lambda shard: shard.id):
-        if node_id in shard.absent:
-            draft.put_shard(replace(shard, absent=tuple(name for name in shard.absent if name != node_id)))
+        absent, eligible = without_name(shard.absent, node_id), without_name(shard.eligible, node_id)
+        draft.put_shard(replace(shard, absent=absent, eligible=eligible))

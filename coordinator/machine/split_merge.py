@@ -20,6 +20,7 @@ from coordinator.machine.moves import precondition, require_epoch
 from coordinator.machine.quarantine import losses_of_both
 from coordinator.model import Move, MoveKind, MovePhase, Shard
 from coordinator.model.errors import RefusalReason, Refused
+from coordinator.model.shard import FORKS_MAX
 
 
 def split_shard(draft: Draft, command: command_pb2.SplitShard) -> None:
@@ -96,7 +97,7 @@ def reshape(draft: Draft, command: command_pb2.Reshape) -> None:
 def _start(draft: Draft, move: Move, reason: str) -> None:
     for shard_id in move.shard_ids:
         shard = draft.shard(shard_id)
-        if shard.parents:
+        if shard.parents or shard.recovery is not None:
             raise precondition(f"shard {shard.id} has only just been made; wait a moment")
         if not draft.node(shard.primary).is_serving:
             raise precondition(f"the primary {shard.primary} of shard {shard.id} does not answer")
@@ -131,6 +132,8 @@ def _join(draft: Draft, lower: Shard, upper: Shard, parents: tuple[int, ...]) ->
         moved_ms=max(lower.moved_ms, upper.moved_ms),
         parents=parents,
         lost_primaries=losses_of_both(lower, upper),
+        eligible=(),
+        forks=tuple(sorted(dict.fromkeys(lower.forks + upper.forks), key=lambda fork: fork.epoch))[-FORKS_MAX:],
     )
     draft.next_shard_id += 1
     draft.drop_shard(lower)

@@ -38,6 +38,8 @@ class Node:
     """Sorted pairs of name and value."""
     configured_weight: float = 1.0
     """What the worker's own configuration said last: `weight` follows it when it changes, or an operator's word."""
+    min_in_sync: int = 0
+    """The worker acknowledges no write of a shard with fewer in-sync replicas; 0 if unknown."""
 
     @property
     def is_suspect(self) -> bool:

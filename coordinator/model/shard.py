@@ -6,6 +6,46 @@ from dataclasses import dataclass
 
 from coordinator.model.clock import NEVER_MS, WallMs
 
+FORKS_MAX = 16
+"""Forks remembered per shard. A restart of all replicas adds one if the shard was written since the last restart."""
+
+
+@dataclass(frozen=True, slots=True)
+class Fork:
+    """The log position at which a shard resumed, in `epoch`, from a store that may have been out of date.
+
+    A restarted worker cannot tell whether its disk was rolled back. Records of earlier epochs beyond this position are
+    not part of the shard's history, although they may have been acknowledged. Compare PostgreSQL's timeline history.
+    """
+
+    shard_id: int
+    epoch: int
+    last_sequence: int
+    last_epoch: int
+
+    def excludes(self, shard_id: int, last_sequence: int, last_epoch: int) -> bool:
+        """Return True if a log that ends with this record has records that the fork left behind."""
+        is_beyond = (last_epoch, last_sequence) > (self.last_epoch, self.last_sequence)
+        return shard_id == self.shard_id and last_epoch < self.epoch and is_beyond
+
+    def is_recorded_in(self, forks: tuple[Fork, ...]) -> bool:
+        """Return True if `forks` has this fork or a later one of the same shard."""
+        return any(fork.shard_id == self.shard_id and fork.epoch >= self.epoch for fork in forks)
+
+
+def add_fork(forks: tuple[Fork, ...], new: Fork) -> tuple[Fork, ...]:
+    """Append a fork, dropping those of the same shard under which none of its records were written."""
+    kept = [fork for fork in forks if fork.shard_id != new.shard_id or fork.epoch <= new.last_epoch]
+    return (*kept, new)[-FORKS_MAX:]
+
+
+@dataclass(frozen=True, slots=True)
+class Recovery:
+    """A recovery that started in `epoch`, from these files of the primary; no files mean an empty store."""
+
+    epoch: int
+    paths: tuple[str, ...]
+
 
 @dataclass(frozen=True, slots=True)
 class LostPrimary:
@@ -43,6 +83,12 @@ class Shard:
     """Losses of workers while they were its primary, the latest last; bounded."""
     quarantine: str = ""
     """Why it is neither moved nor given to further workers; empty when it is not in quarantine."""
+    eligible: tuple[str, ...] = ()
+    """Workers that left `in_sync` and still have every acknowledged write, because too few replicas have been in sync
+    since then to acknowledge any. These are Kafka's eligible leader replicas (KIP-966)."""
+    forks: tuple[Fork, ...] = ()
+    """Oldest first, including those of the shards that this one was split or merged from."""
+    recovery: Recovery | None = None
     restoring_from: str = ""
     """ID of the backup that is being loaded. While it is set, workers refuse ordinary reads and writes."""
     base_sequence: int = 0
@@ -55,8 +101,8 @@ class Shard:
 
     @property
     def may_change(self) -> bool:
-        """True when its replicas may be moved: it is formed, and not in quarantine."""
-        return self.is_formed and not self.quarantine
+        """True when its replicas may be moved: it is initialized, and neither in recovery nor in quarantine."""
+        return self.is_formed and self.recovery is None and not self.quarantine
 
     @property
     def key_share(self) -> float:

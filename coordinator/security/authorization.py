@@ -40,6 +40,8 @@ _CORE_ROLES: dict[str, frozenset[Role]] = {
     _CLUSTER + "SplitShard": OPERATORS,
     _CLUSTER + "MergeShards": OPERATORS,
     _CLUSTER + "ReleaseShard": OPERATORS,
+    _CLUSTER + "RecoverShard": OPERATORS,
+    _CLUSTER + "DiscardCopies": OPERATORS,
     _CLUSTER + "PlanRebalance": READERS,
     _CLUSTER + "ChangeSettings": OPERATORS,
     _CLUSTER + "ListMoves": READERS,

@@ -73,6 +73,25 @@ def test_cluster_campaign(capsys: pytest.CaptureFixture[str]) -> None:
     play_campaign(run_seed, 2_000, capsys)
 
 
+def run_with_disk_loss(seed: int) -> Counter[str]:
+    """Run a seed in which a worker loses its disk, and return its event counts."""
+    world = run_seed(seed, Plan.with_disk_loss(seed))
+    return world.counts + world.workers.checks.counts
+
+
+def test_losing_a_disk_loses_no_acknowledged_write() -> None:
+    """With `min_in_sync = 2` every shard returns by itself, even if the disk held its only in-sync replica."""
+    counts = sum(map(run_with_disk_loss, range(8)), Counter[str]())
+    assert all(counts[name] for name in ("disks lost", "recovered", "copies deleted")), counts
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(0)
+def test_disk_loss_campaign(capsys: pytest.CaptureFixture[str]) -> None:
+    """Run as many disk-loss seeds as SIM_SEEDS says."""
+    play_campaign(run_with_disk_loss, 1_000, capsys)
+
+
 def fingerprint(seed: int) -> str:
     """Everything that a run did, in one line."""
     world = run_seed(seed)

@@ -20,7 +20,9 @@ from tests.sim.control.world import Faults, World
 CONFIG = ClusterConfig(
     name="sim",
     session=SessionSettings(heartbeat_s=0.5, session_lease_s=4.0, suspect_s=1.5),
-    placement=PlacementSettings(shards=24, replicas=2, tokens_per_weight=32, repair_delay_s=3.0, move_cooldown_s=1.0),
+    placement=PlacementSettings(
+        shards=24, replicas=2, tokens_per_weight=32, repair_delay_s=3.0, replica_wait_s=3.0, move_cooldown_s=1.0
+    ),
     moves=MoveSettings(copy_deadline_s=10.0, handoff_deadline_s=2.0),
     cron=CronSettings(
         jobs=(

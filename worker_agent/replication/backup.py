@@ -194,6 +194,8 @@ class Backup:
         self._take_records(append)
         self._matched = max(self._matched, previous + len(append.records))
         self._core.is_unconfirmed &= self._matched < append.last_sequence
+        if append.heard_at_us:  # Only a serving primary sends this.
+            self._core.is_restarted &= self._matched < append.last_sequence
         limit = max(append.last_sequence, self._matched, disk.applying)
         if self._end > limit and self._core.protections.truncates_conflicts:
             self._cut(limit)
@@ -285,6 +287,8 @@ class Backup:
         disk.do(MergeChunk(chunk))
 
     def _may_begin(self, proto: replication_pb2.CopyChunk) -> bool:
+        if proto.diverged_sequence == self._disk.last:
+            return True
         # A copy from an older place than what is applied here would take committed records back.
         return proto.start_sequence >= self._disk.applying or not self._disk.position.is_complete
 

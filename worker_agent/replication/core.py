@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from coordinator.api.v1 import replication_pb2
 from coordinator.model import Monotonic
 from coordinator.model.errors import Damaged
+from coordinator.model.shard import Fork
 from worker_agent.replication.handoff import Cession
 from worker_agent.replication.interface import (
     AppendRecords,
@@ -251,6 +252,10 @@ class Core:
         """The last word of a primary that ceded to this worker."""
         self.is_unconfirmed = False
         """The store is an earlier process's, and only another replica's log can show that it is not an older one."""
+        self.is_restarted = False
+        """The store is an earlier process's, and has neither served nor caught up with a serving primary since."""
+        self.fork: Fork | None = None
+        """Where this replica resumed as primary from such a store, until the masters have recorded it."""
         self.blocked_until = LONG_AGO
         """The store is not written before; it failed."""
         self.block_reason = ""
@@ -311,7 +316,27 @@ class Core:
         is_whole = disk.position.last == disk.last == disk.position.applied == cession.last
         return cession.view_of_successor(view) if is_next and is_whole and not disk.pending(TruncateLog) else None
 
+    # Forks
+
+    def resume(self, epoch: int) -> None:
+        """Note that this replica starts serving as primary."""
+        if self.is_restarted:
+            self.is_restarted = False
+            self.fork = Fork(self.shard_id, epoch, self.disk.last, self.disk.last_epoch)
+
+    def has_diverged(self, last_sequence: int, last_epoch: int) -> bool:
+        """Return True if another replica's log may end with acknowledged records that this primary lacks."""
+        if self.is_restarted and (last_epoch, last_sequence) > (self.disk.last_epoch, self.disk.last):
+            return True
+        forks = (*(self.view.forks if self.view else ()), self.fork)
+        return any(fork and fork.excludes(self.shard_id, last_sequence, last_epoch) for fork in forks)
+
     # Leases
+
+    def may_be_replaced(self, now: Monotonic) -> bool:
+        """Return True if the masters may have promoted an eligible replica, which grants this primary no lease."""
+        is_short = self.view is not None and len(self.view.in_sync) < self.times.min_in_sync
+        return is_short and not self.has_session_lease(now)
 
     def promise(self, now: Monotonic, lease_s: float) -> float:
         """Grants a lease; returns its length by the holder's clock."""

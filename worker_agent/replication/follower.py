@@ -171,6 +171,8 @@ class Follower:
     compared_until: int = 0
     wants_copy: bool = False
     """It joins, and its rows differ or the log here is damaged: it is copied anew, however far its log reaches."""
+    diverged_sequence: int = 0
+    """The end of a joining replica's log if that extends past a fork, else 0. Such a log is replaced, not continued."""
     has_acknowledged: bool = False
     """It has answered an Append since it said where it stands, so its log has no end of its own."""
     next: int = 1

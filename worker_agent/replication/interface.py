@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from coordinator.api.v1 import replication_pb2
 from coordinator.model import NEVER_MS, Monotonic, WallMs
 from coordinator.model.errors import CoordinatorError
+from coordinator.model.shard import Fork, Recovery
 from worker_agent.storage.interface import CopyChunk, Digest, LogRecord, StorePosition
 
 # What a store keeps and answers, for those who know it from here.
@@ -61,6 +62,8 @@ class ShardView:
     parents: tuple[int, ...] = ()
     """Shards that this one was cut or joined from; their stores are what it is made of where it has none yet."""
     move_id: int = 0
+    forks: tuple[Fork, ...] = ()
+    recovery: Recovery | None = None
     restoring_from: str = ""
     """ID of the backup that is being loaded; empty for a shard that is open to clients."""
     base_sequence: int = 0
@@ -286,6 +289,8 @@ class ReportReplica:
     reason: str = ""
     is_unconfirmed: bool = False
     """Its store may be older than it was: no other replica has been heard on that since this process began."""
+    fork: Fork | None = None
+    """Where it resumed as primary after a restart, until the masters have recorded that."""
 
 
 ReplicaAction = StoreOperation | SendToPeer | Settle | ReportReplica
@@ -317,3 +322,5 @@ class ReplicaTimes:
     """How often an unanswered probe is repeated."""
     cede_wait_s: float = 0.5
     """How long a primary waits for the word that its target knows of its ceding."""
+    min_in_sync: int = 1
+    """With fewer in-sync replicas the primary also needs its session lease: an eligible replica may replace it."""

@@ -205,7 +205,7 @@ class Primary:
         while self._barriers:
             since_us, token = self._barriers[0]
             is_sure = self.may_read(now) or (self.streams.needed and self.streams.all_answered(since_us))
-            if not is_sure:
+            if not is_sure or self._core.may_be_replaced(now):
                 return
             self._barriers.popleft()
             self._writes.settle(token, sequence=self._disk.position.applied)
@@ -305,6 +305,7 @@ class Primary:
         if disk.position.applied < disk.last or disk.digest is None:
             self._apply()
             return
+        self._core.resume(self.view.epoch)
         self.state = State.SERVING
         self.streams.is_serving = True
         self._stop_if_asked(now)

@@ -226,8 +226,11 @@ class Replica:
             self._lost_reason = ""
             core.disk.load(event.position)
             core.seen = core.used_epoch = max(core.seen, event.position.epoch_seen)
-            core.is_unconfirmed = view.is_formed and not view.parents
+            core.is_unconfirmed = core.is_restarted = view.is_formed and not view.parents
             is_first = True
+        core.is_restarted &= view.role is not ReplicaRole.JOINING
+        if core.fork is not None and core.fork.is_recorded_in(view.forks):
+            core.fork = None
         if view.role is ReplicaRole.JOINING or len(view.in_sync) < 2:
             core.is_unconfirmed = False  # Nobody relies on it, or nobody could tell.
         if not self._lost_reason and (reason := core.lack_reason(view)):
@@ -390,8 +393,8 @@ class Replica:
             return
         else:
             report = role.report(now, view)
-            if core.is_unconfirmed:
-                report = replace(report, is_unconfirmed=True)
+            if core.is_unconfirmed or core.fork is not None:
+                report = replace(report, is_unconfirmed=core.is_unconfirmed, fork=core.fork)
         if report != self._reported:
             self._reported = report
             core.actions.append(report)

@@ -102,7 +102,7 @@ class Streams:
         """True while all needed replicas hold off for this primary; the masters do, where none is needed."""
         if not self.needed:
             return self._core.has_session_lease(now)
-        return all(follower.lease_until > now for follower in self.needed)
+        return all(follower.lease_until > now for follower in self.needed) and not self._core.may_be_replaced(now)
 
     def holders(self) -> set[str]:
         """Needed replicas that follow, and whose log has no end of its own."""
@@ -187,7 +187,9 @@ class Streams:
         reaches = disk.position.first <= common + 1 <= self._tail.last + 1
         # A new store gets rows, which the throttle and the figures count, instead of a log that happens to reach back.
         is_new = follower.is_joining and not follower.is_counted and not standing.last_sequence and common < disk.last
-        reaches = reaches and not (follower.wants_copy or (standing.is_complete and is_new))
+        has_diverged = follower.is_joining and self._core.has_diverged(standing.last_sequence, standing.last_epoch)
+        follower.diverged_sequence = standing.last_sequence if has_diverged else 0
+        reaches = reaches and not (follower.wants_copy or has_diverged or (standing.is_complete and is_new))
         has_copy = standing.is_complete or standing.copy_start_sequence > 0
         if common >= disk.last:
             follower.behind_since = None
@@ -286,6 +288,7 @@ class Streams:
             return
         message = self._core.message(self.epoch)
         fill_chunk(message.copy_chunk, chunk, copy.start, copy.start_epoch)
+        message.copy_chunk.diverged_sequence = follower.diverged_sequence
         follower.note_chunk(now, copy, chunk)
         self._core.send(follower.node_id, message, is_answer=False)
 

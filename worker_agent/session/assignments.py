@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from google.protobuf.message import DecodeError
 
 from coordinator.api.v1 import session_pb2
+from coordinator.machine.codec import fork_from_proto, recovery_from_proto
 from coordinator.model.errors import Damaged
 from worker_agent.replication.interface import ReplicaRole, ShardView
 
@@ -197,6 +198,8 @@ class Hosting:
                 is_sealed=entry.seal,
                 parents=tuple(entry.parents),
                 move_id=entry.move_id,
+                forks=tuple(map(fork_from_proto, shard.forks)),
+                recovery=recovery_from_proto(shard.recovery),
                 restoring_from=shard.restoring_from,
                 base_sequence=shard.base_sequence,
             )

@@ -76,6 +76,10 @@ class LaunchRunner(Protocol):
 class ReplicaHost(Protocol):
     """What the driver asks of the host of the shards."""
 
+    def apply_copy_decisions(self, decisions: session_pb2.CopyDecisions) -> None:
+        """Delete or set aside retained copies, as the leader has decided."""
+        ...
+
     def foresee(self, epochs: Mapping[int, int]) -> None:
         """An assignment has come, and is not in force yet: it has these new epochs, by shard."""
         ...
@@ -276,6 +280,8 @@ class SessionDriver:
                 self._end_runs(reason)
             case interface.Receipt(receipt):
                 self._launcher_calls.put_nowait(self._launcher.on_receipt(receipt))
+            case interface.ApplyCopyDecisions(decisions):
+                self._shards.apply_copy_decisions(decisions)
             case interface.End():
                 if not self.ended.done():
                     self.ended.set_result(action)

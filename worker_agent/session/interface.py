@@ -199,6 +199,13 @@ class Receipt:
 
 
 @dataclass(frozen=True, slots=True)
+class ApplyCopyDecisions:
+    """Delete or set aside retained copies of shards."""
+
+    decisions: session_pb2.CopyDecisions
+
+
+@dataclass(frozen=True, slots=True)
 class End:
     """The session is over for good: end the process with this exit status and say why."""
 
@@ -217,6 +224,7 @@ Action = (
     | Launch
     | StopLaunch
     | EndRuns
+    | ApplyCopyDecisions
     | Receipt
     | End
 )

@@ -47,6 +47,7 @@ from coordinator.runtime.backoff import backoff_s
 from worker_agent.session.interface import (
     Action,
     Apply,
+    ApplyCopyDecisions,
     AssignmentApplied,
     Dial,
     End,
@@ -331,6 +332,8 @@ class WorkerSession:
             self._actions.append(Receipt(response.launch_report_receipt))
         elif self._phase is Phase.OPEN and kind == "launch_stop":
             self._actions.append(StopLaunch(response.launch_stop))
+        elif self._phase is Phase.OPEN and kind == "copy_decisions":
+            self._actions.append(ApplyCopyDecisions(response.copy_decisions))
         elif self._phase is Phase.LEAVING:
             return
         elif kind == "redirect":

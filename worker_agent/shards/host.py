@@ -11,13 +11,11 @@ operation that failed nothing of its batch and its queue is done; the replica is
 Order rules:
 
 1. Shards that an assignment no longer names are closed before new ones are opened: a child's store is made of its
-   parents' files, one child after the other: who reads a store has it for itself. Once every child that is held here
-   is there, the parents' files go.
-2. A copy that was given up is deleted only `delete_delay_s` later: a worker that comes back to a shard catches up from
-it,
-   unless it was damaged. At the start, what no assignment names counts as given up from then on. Not in a cluster that
-   was just restored: its masters know nothing of cuts and moves after their backup, so what they do not name may be
-   the only copy of users' state. That is set aside, in a directory where nothing is ever deleted.
+   parents' files, one child after the other: who reads a store has it for itself. A parent's files are deleted once
+   children made from them here cover its whole range.
+2. Any other copy is deleted only when the leader allows it (retained.py), at least `delete_delay_s` after it was
+   given up, so that a returning replica can catch up from it. Restored masters know nothing of splits and moves after
+   their backup, so the copies that they do not assign are set aside for an operator.
 3. A store that is missing, or damaged, is made anew only for a replica that is joining, or for a shard that was never
    formed. An in-sync one reports itself LOST instead; it holds no data, and may not count as if it did. One that
    cannot be opened or made for another reason, as on a full disk, is tried again until it can.
@@ -28,7 +26,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from bisect import bisect_right
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -50,13 +48,14 @@ from worker_agent.shards.context import ShardContext
 from worker_agent.shards.handoff_times import HandoverTimes
 from worker_agent.shards.integrity import ScrubTally
 from worker_agent.shards.redirects import GoneShards
+from worker_agent.shards.retained import RetainedCopies
 from worker_agent.shards.scrub import Scrub
 from worker_agent.shards.shard import Shard
 from worker_agent.shards.shutdown import HandOver
 from worker_agent.state.interface import Elsewhere, HostedShard, Place
 from worker_agent.storage.files import find_aside, set_all_aside
 from worker_agent.storage.queue import make_copies_pool
-from worker_agent.storage.store import StoreSettings, delete_store
+from worker_agent.storage.store import StoreSettings
 
 STORE_THREADS = 8
 PROBES_MAX = 65_536
@@ -101,7 +100,8 @@ class Shards:
         self._closing: dict[int, asyncio.Task[None]] = {}
         self._turns: dict[int, asyncio.Lock] = {}
         """Of parents, held by a child while it is made of one."""
-        self._forgetting: dict[int, asyncio.TimerHandle] = {}
+        self._retained = RetainedCopies(node_id, directory, clock, settings.delete_delay_s, self._is_in_use)
+        self._sweeping: asyncio.Task[None] | None = None
         self._gone = GoneShards()
         self._addresses: dict[str, str] = {}
         self._damaged: set[int] = set()
@@ -111,7 +111,6 @@ class Shards:
         self._openings_pool = ThreadPoolExecutor(STORE_THREADS, thread_name_prefix="openings")
         self._copies_pool = make_copies_pool()
         self._change: asyncio.Future[None] | None = None
-        self._has_swept = False
         self._aside = find_aside(directory, restored_cluster_id)
         self._probes: dict[int, PeerSaid] = {}
         """The latest question of a primary about each shard that is not open here; answered as soon as it is."""
@@ -158,8 +157,11 @@ class Shards:
             if address := self._addresses.get(heir):
                 self._on_heir(address)
         for shard_id, view in wanted.items():
-            if (timer := self._forgetting.pop(shard_id, None)) is not None:
-                timer.cancel()
+            held = self._shards.get(shard_id)
+            if view.recovery is not None and (held is None or held.view.recovery != view.recovery):
+                if held is not None:
+                    self._give_up(self._shards.pop(shard_id))
+                self._note_dropped(shard_id)  # Wait one lease, so that the replaced primary has stopped.
             self._gone.remove(shard_id)
             shard = self._shards.get(shard_id)
             if shard is None:
@@ -170,9 +172,8 @@ class Shards:
                 shard.assign(view)
         self._by_range = sorted(self._shards.values(), key=lambda shard: shard.view.lo)
         self._lows = [shard.view.lo for shard in self._by_range]
-        if not self._has_swept:
-            self._has_swept = True
-            self._spawn(self._sweep(), "look for old stores")
+        if self._sweeping is None:
+            self._sweeping = self._spawn(self._sweep(), "look for old stores")
             if self._settings.scrub_interval_s:
                 cares = Scrub(
                     lambda: [shard.care for shard in self.shards],
@@ -202,6 +203,7 @@ class Shards:
         for other in (shard.view.shard_id, *shard.view.parents):
             if (closing := self._closing.get(other)) is not None:
                 await asyncio.wait([closing])
+        await self._retained.release(self._path(shard.shard_id))
         is_anew = shard.shard_id in self._damaged
         parents = shard.view.parents
         turns = [self._turns.setdefault(parent, asyncio.Lock()) for parent in parents]
@@ -213,9 +215,11 @@ class Shards:
             shard.feed(probe)
         for parent in shard.view.parents:
             children = [held for held in self._shards.values() if parent in held.view.parents]
-            if all(child.is_open for child in children) and parent not in self._shards:
+            made = [child for child in children if child.is_open and child.view.role is not ReplicaRole.JOINING]
+            if all(child.is_open for child in children):
                 self._turns.pop(parent, None)
-                await self._forget(parent)
+            if len(made) == (2 if len(shard.view.parents) == 1 else 1) and parent not in self._shards:
+                await self._retained.delete_redundant(self._path(parent))
 
     def _give_up(self, shard: Shard) -> None:
         shard_id, view = shard.view.shard_id, shard.view
@@ -227,7 +231,6 @@ class Shards:
         closing = asyncio.create_task(shard.close(checkpoints=view.is_sealed), name=f"close shard {shard_id}")
         self._closing[shard_id] = closing
         closing.add_done_callback(lambda _: self._closing.pop(shard_id, None))
-        self._forget_later(shard_id)
 
     def _note_dropped(self, shard_id: int) -> None:
         now, times = self._clock.monotonic(), self._context.times
@@ -235,42 +238,39 @@ class Shards:
         over_at = now - times.replica_lease_s * times.lease_margin
         self._dropped_at = {id: at for id, at in self._dropped_at.items() if at > over_at} | {shard_id: now}
 
-    def _forget_later(self, shard_id: int) -> None:
-        loop = asyncio.get_running_loop()
-        self._forgetting[shard_id] = loop.call_later(
-            self._settings.delete_delay_s, lambda: self._spawn(self._forget(shard_id), f"forget shard {shard_id}")
-        )
+    def _is_in_use(self, path: Path) -> bool:
+        """Return True if a shard has this store open, or is about to build its own from it."""
+        shard_id = int(path.stem)
+        if path.parent == self._directory and (shard_id in self._shards or shard_id in self._closing):
+            return True
+        name = path.relative_to(self._directory).as_posix()
+        opening = (shard.view for shard in self._shards.values() if shard.is_opening)
+        return any(shard_id in view.parents or (view.recovery and name in view.recovery.paths) for view in opening)
 
-    async def _forget(self, shard_id: int) -> None:
-        if (timer := self._forgetting.pop(shard_id, None)) is not None:
-            timer.cancel()
-        if (closing := self._closing.get(shard_id)) is not None:
-            await asyncio.wait([closing])
-        if any(shard_id in held.view.parents and not held.is_open for held in self._shards.values()):
-            # What was cut or joined from it is not made yet, and may have no other copy.
-            self._forget_later(shard_id)
-        elif shard_id not in self._shards:
-            await asyncio.get_running_loop().run_in_executor(self._pool, delete_store, self._path(shard_id))
+    def apply_copy_decisions(self, decisions: session_pb2.CopyDecisions) -> None:
+        """Delete or set aside retained copies in the background, as the leader has decided."""
+        self._spawn(self._retained.apply(decisions), "delete or set aside retained copies")
 
     async def _sweep(self) -> None:
+        """Set aside the stores that restored masters do not know, and remove temporary files left by a crash."""
         names = await in_thread(lambda: {path.name for path in self._directory.glob(f"*{SUFFIX}*")})
-        # Some were being made or removed when a crash came; a log alone may belong to what was set aside.
+        # A write-ahead log without its database may belong to a store that was being set aside.
         endings = (SUFFIX, f"{SUFFIX}-new", f"{SUFFIX}-old")
         stems = {name.partition(".")[0] for name in names if name.endswith(endings)}
-        found = {int(stem) for stem in stems if stem.isdecimal()}
-        unnamed = sorted(found - self._shards.keys() - self._forgetting.keys())
+        unnamed = sorted({int(stem) for stem in stems if stem.isdecimal()} - self._shards.keys() - self._closing.keys())
         parents = {parent for held in self._shards.values() for parent in held.view.parents}
         if self._aside is not None:
             unknown = [id for id in unnamed if id not in parents and self._path(id).name in names]
-            unnamed = [shard_id for shard_id in unnamed if shard_id not in unknown]
             work = in_thread(set_all_aside, [self._path(id) for id in unknown], self._aside)
             moving = asyncio.create_task(work, name="set aside")
             # Whoever opens one of them waits for that, as for one that is being closed.
             self._closing |= dict.fromkeys(unknown, moving)
             moving.add_done_callback(self._on_task_done)
             moving.add_done_callback(lambda _: [self._closing.pop(shard_id, None) for shard_id in unknown])
-        for shard_id in unnamed:
-            self._forget_later(shard_id)
+            await asyncio.wait([moving])
+        for path in map(self._path, unnamed):
+            if not await in_thread(path.exists) and path.name not in names:
+                await self._retained.delete_redundant(path)
 
     def _path(self, shard_id: int) -> Path:
         return self._directory / f"{shard_id}{SUFFIX}"
@@ -356,18 +356,19 @@ class Shards:
         return self._clock.monotonic() - (self._started_at if ended_at is None else ended_at)
 
     async def figures(self) -> session_pb2.ShardFigures:
-        """How much is in the shards that this worker is primary of."""
+        """Return the sizes of the shards that this worker is primary of, and its copies that follow no primary."""
         figures = [await shard.figures() for shard in self.shards if shard.is_primary]
-        return session_pb2.ShardFigures(shards=[figure for figure in figures if figure is not None])
+        copies = await self._retained.scan() if self._sweeping is not None and self._sweeping.done() else []
+        copies += filter(None, (shard.idle_copy() for shard in self.shards))
+        return session_pb2.ShardFigures(shards=[figure for figure in figures if figure is not None], copies=copies)
 
     # Life
 
-    def _spawn(self, coroutine: Awaitable[None], name: str) -> None:
-        task = asyncio.ensure_future(coroutine)
-        if isinstance(task, asyncio.Task):
-            task.set_name(name)
-            self._tasks.add(task)
-            task.add_done_callback(self._on_task_done)
+    def _spawn(self, coroutine: Coroutine[object, object, None], name: str) -> asyncio.Task[None]:
+        task = asyncio.create_task(coroutine, name=name)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_done)
+        return task
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
@@ -380,8 +381,6 @@ class Shards:
 
     async def close(self) -> None:
         """Closes every store; what was not acknowledged stays unknown to its callers."""
-        for timer in self._forgetting.values():
-            timer.cancel()
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

@@ -21,8 +21,9 @@ from pathlib import Path
 from coordinator.model.errors import CoordinatorError, Damaged
 from coordinator.runtime.backoff import backoff_s
 from worker_agent.replication.interface import ReplicaRole, ShardView
+from worker_agent.storage.retention import REPLACED, move_store
 from worker_agent.storage.split_merge import merge_stores, split_store
-from worker_agent.storage.store import ShardStore, StoreSettings, create_store, delete_store, open_store
+from worker_agent.storage.store import ShardStore, StoreSettings, create_store, open_store
 
 OPEN_AGAIN_S = 1.0
 OPEN_AGAIN_S_MAX = 10.0
@@ -49,10 +50,12 @@ def find_store(
 ) -> FoundStore | None:
     """The store, or None where there is none and none may be made. Raises Damaged, CoordinatorError, OSError.
 
-    With `is_anew` what is there is not used, but deleted.
+    With `is_anew` what is there is not used, but retained until the masters allow its deletion.
     """
+    if view.recovery is not None:
+        return _recover_store(path, view, [path.parent / name for name in view.recovery.paths], settings)
     if is_anew:
-        delete_store(path)
+        move_store(path, path.parent, REPLACED)
     place = (path, view.shard_id, view.lo, view.hi)
     may_begin = view.role is ReplicaRole.JOINING
     if path.exists():
@@ -62,17 +65,43 @@ def find_store(
             if not may_begin:
                 raise
             _log.warning("shard %d is copied anew: %s", view.shard_id, error)
-            delete_store(path)
+            move_store(path, path.parent, REPLACED)
     if not may_begin and parents and all(parent.exists() for parent in parents):
-        if len(parents) == 1:
-            split_store(parents[0], [place], settings)
-        else:
-            merge_stores(parents, place, settings)
+        _build_store(path, view, parents, settings)
         return FoundStore(open_store(*place, settings), is_new=True)
     if may_begin or not view.is_formed:
         base_sequence = 0 if may_begin else view.base_sequence
-        return FoundStore(create_store(*place, settings, base_sequence=base_sequence), is_new=True)
+        store = create_store(*place, settings, base_sequence=base_sequence, is_complete=not may_begin)
+        return FoundStore(store, is_new=True)
     return None
+
+
+def _recover_store(path: Path, view: ShardView, sources: Sequence[Path], settings: StoreSettings) -> FoundStore | None:
+    """Open a store built from surviving copies, or an empty one. Safe to repeat, and deletes nothing."""
+    if not all(source.exists() for source in sources):
+        return None
+    if path not in sources:
+        move_store(path, path.parent, REPLACED)
+        if sources:
+            _build_store(path, view, sources, settings)
+        else:
+            create_store(path, view.shard_id, view.lo, view.hi, base_sequence=view.base_sequence).close()
+    store = open_store(path, view.shard_id, view.lo, view.hi, settings)
+    if not store.position().is_complete:
+        store.close()
+        raise Damaged(f"{path} is an unfinished copy")
+    return FoundStore(store, is_new=False)
+
+
+def _build_store(path: Path, view: ShardView, sources: Sequence[Path], settings: StoreSettings) -> None:
+    place = (path, view.shard_id, view.lo, view.hi)
+    try:
+        if len(sources) == 1:
+            split_store(sources[0], [place], settings)
+        else:
+            merge_stores(sources, place, settings)
+    except ValueError as error:  # A source is incomplete, or has another key range.
+        raise Damaged(str(error)) from None
 
 
 def open_again_s(attempt: int) -> float:

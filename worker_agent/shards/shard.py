@@ -15,7 +15,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from coordinator.api.v1 import replication_pb2, session_pb2
+from coordinator.api.v1 import replication_pb2, session_pb2, types_pb2
+from coordinator.machine.codec import fork_to_proto
 from coordinator.model import Monotonic
 from coordinator.model.errors import CoordinatorError, Damaged, NotPrimary, OutcomeUnknown
 from worker_agent.replication import interface
@@ -29,6 +30,7 @@ from worker_agent.state.interface import Place
 from worker_agent.storage.database import has_room_for_another
 from worker_agent.storage.interface import Reader
 from worker_agent.storage.queue import CHUNK_BYTES, HANG_PATIENCE, StoreQueue
+from worker_agent.storage.retention import describe_store
 
 NEVER_PROMISED = Monotonic(-math.inf)
 
@@ -246,6 +248,7 @@ class Shard:
             last_sequence=self.last_sequence,
             reason=action.reason,
             is_unconfirmed=action.is_unconfirmed,
+            fork=fork_to_proto(action.fork) if action.fork else None,
         )
         self._context.report(report)
 
@@ -401,6 +404,19 @@ class Shard:
         if self._is_lost:
             return "lost"
         return self._replica.state if self._replica is not None else "opening"
+
+    def idle_copy(self) -> types_pb2.ShardCopy | None:
+        """Describe the store if it has had no serving primary for two lease periods, so that recovery can use it."""
+        queue, age_s = self._used_queue(), self.stale_age_s()
+        if (
+            queue is None
+            or not self.view.is_formed
+            or (age_s is not None and age_s < 2 * self._context.times.replica_lease_s)
+        ):
+            return None
+        copy = describe_store(queue.store)
+        copy.node_id, copy.path, copy.is_open = self._context.node_id, self._path.name, True
+        return copy
 
     async def figures(self) -> session_pb2.ShardFigure | None:
         """How much is in it; None while it has no store."""

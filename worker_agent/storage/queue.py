@@ -35,6 +35,7 @@ from worker_agent.replication.interface import StoreDone, StoreFailed
 from worker_agent.storage.database import SyncFailed
 from worker_agent.storage.interface import Reader
 from worker_agent.storage.reopen import open_again, write_log_anew
+from worker_agent.storage.retention import preserve_store
 from worker_agent.storage.store import ShardStore
 
 CHUNK_BYTES = 512 << 10
@@ -309,6 +310,7 @@ def _perform(store: ShardStore, operation: interface.StoreOperation) -> StoreDon
         case interface.ReadChunk(_, cursor):
             return replace(done, chunk=store.read_chunk(cursor, bytes_max=CHUNK_BYTES))
         case interface.BeginCopy(start, start_epoch):
+            preserve_store(store)
             store.begin_copy(start, start_epoch)
         case interface.MergeChunk(chunk):
             store.merge_chunk(chunk)

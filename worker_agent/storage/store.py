@@ -75,14 +75,25 @@ REQUESTS_FORGOTTEN_MAX = 1_000
 
 
 def create_store(
-    path: Path, shard_id: int, lo: int, hi: int, settings: StoreSettings = DEFAULT_SETTINGS, *, base_sequence: int = 0
+    path: Path,
+    shard_id: int,
+    lo: int,
+    hi: int,
+    settings: StoreSettings = DEFAULT_SETTINGS,
+    *,
+    base_sequence: int = 0,
+    is_complete: bool = True,
 ) -> ShardStore:
-    """Create and open an empty store, complete as of `base_sequence`. Raises FileExistsError, StoreFull, OSError."""
+    """Create and open an empty store at `base_sequence`. Raises FileExistsError, StoreFull, OSError.
+
+    A store that is to receive a copy must start incomplete, or an aborted copy would pass for an empty shard.
+    """
     if path.exists():
         raise FileExistsError(f"{path} is there already; open it, or delete it first")
     new_path = beside(path, "new")
     with told(path):
-        close_made(make_database(new_path, replace(new_meta(shard_id, lo, hi), applied=base_sequence)))
+        meta = replace(new_meta(shard_id, lo, hi), applied=base_sequence, is_complete=int(is_complete))
+        close_made(make_database(new_path, meta))
         publish(new_path, path)
     return open_store(path, shard_id, lo, hi, settings)
 

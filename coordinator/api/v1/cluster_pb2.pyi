@@ -797,6 +797,7 @@ class ListShardsResponse(_message.Message):
     SHARDS_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     FIGURES_FIELD_NUMBER: _builtins.int
+    HEALTH_FIELD_NUMBER: _builtins.int
     generation: _builtins.int
     """Raft index that the answer shows."""
     @_builtins.property
@@ -807,16 +808,21 @@ class ListShardsResponse(_message.Message):
     def figures(self) -> _containers.RepeatedCompositeFieldContainer[_session_pb2.ShardFigure]:
         """How much is in those of the shards whose primary has said so, when that was asked for."""
 
+    @_builtins.property
+    def health(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardHealth]:
+        """Availability and spare copies of each shard; sent together with the statistics."""
+
     def __init__(
         self,
         *,
         shards: _abc.Iterable[_types_pb2.Shard] | None = ...,
         generation: _builtins.int = ...,
         figures: _abc.Iterable[_session_pb2.ShardFigure] | None = ...,
+        health: _abc.Iterable[Global___ShardHealth] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["figures", b"figures", "generation", b"generation", "shards", b"shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["figures", b"figures", "generation", b"generation", "health", b"health", "shards", b"shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1738,3 +1744,167 @@ class FinishRestoreResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FinishRestoreResponse: _TypeAlias = FinishRestoreResponse  # noqa: Y015
+
+@_typing.final
+class ShardHealth(_message.Message):
+    """What the leader knows about a shard's availability."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_ID_FIELD_NUMBER: _builtins.int
+    UNAVAILABLE_REASON_FIELD_NUMBER: _builtins.int
+    IS_LOST_FIELD_NUMBER: _builtins.int
+    COPIES_FIELD_NUMBER: _builtins.int
+    shard_id: _builtins.int
+    """The shard."""
+    unavailable_reason: _builtins.str
+    """Why it is not served; empty if it is."""
+    is_lost: _builtins.bool
+    """True if every in-sync replica reports that its data is missing or corrupt."""
+    @_builtins.property
+    def copies(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.ShardCopy]:
+        """Complete or set-aside copies that overlap its key range and do not follow a serving primary, newest first."""
+
+    def __init__(
+        self,
+        *,
+        shard_id: _builtins.int = ...,
+        unavailable_reason: _builtins.str = ...,
+        is_lost: _builtins.bool = ...,
+        copies: _abc.Iterable[_types_pb2.ShardCopy] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "is_lost", b"is_lost", "shard_id", b"shard_id", "unavailable_reason", b"unavailable_reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ShardHealth: _TypeAlias = ShardHealth  # noqa: Y015
+
+@_typing.final
+class RecoverShardRequest(_message.Message):
+    """Which shard to recover, and from what."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_ID_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    EMPTY_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    ACCEPT_DATA_LOSS_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    shard_id: _builtins.int
+    """The shard."""
+    node_id: _builtins.str
+    """Recover from this worker's newest copy."""
+    empty: _builtins.bool
+    """Start with no data instead."""
+    dry_run: _builtins.bool
+    """Return the plan and change nothing."""
+    accept_data_loss: _builtins.bool
+    """Required unless the copy provably has every acknowledged write."""
+    request_id: _builtins.str
+    """Name of the request, for safe retries."""
+    def __init__(
+        self,
+        *,
+        shard_id: _builtins.int = ...,
+        node_id: _builtins.str = ...,
+        empty: _builtins.bool = ...,
+        dry_run: _builtins.bool = ...,
+        accept_data_loss: _builtins.bool = ...,
+        request_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept_data_loss", b"accept_data_loss", "dry_run", b"dry_run", "empty", b"empty", "node_id", b"node_id", "request_id", b"request_id", "shard_id", b"shard_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecoverShardRequest: _TypeAlias = RecoverShardRequest  # noqa: Y015
+
+@_typing.final
+class RecoverShardResponse(_message.Message):
+    """The recovery that was made, or would be made. The answer to a retry has only `node_id`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    COPIES_FIELD_NUMBER: _builtins.int
+    IS_LOSSLESS_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    """The new primary."""
+    is_lossless: _builtins.bool
+    """True if no acknowledged write is lost."""
+    @_builtins.property
+    def copies(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.ShardCopy]:
+        """The copies that it starts from."""
+
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        copies: _abc.Iterable[_types_pb2.ShardCopy] | None = ...,
+        is_lossless: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "is_lossless", b"is_lossless", "node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecoverShardResponse: _TypeAlias = RecoverShardResponse  # noqa: Y015
+
+@_typing.final
+class DiscardCopiesRequest(_message.Message):
+    """Which set-aside copies to delete."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_ID_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    ACCEPT_DATA_LOSS_FIELD_NUMBER: _builtins.int
+    shard_id: _builtins.int
+    """The shard."""
+    node_id: _builtins.str
+    """The worker that has them."""
+    accept_data_loss: _builtins.bool
+    """Must be true."""
+    def __init__(
+        self,
+        *,
+        shard_id: _builtins.int = ...,
+        node_id: _builtins.str = ...,
+        accept_data_loss: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept_data_loss", b"accept_data_loss", "node_id", b"node_id", "shard_id", b"shard_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DiscardCopiesRequest: _TypeAlias = DiscardCopiesRequest  # noqa: Y015
+
+@_typing.final
+class DiscardCopiesResponse(_message.Message):
+    """What was deleted."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COPIES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def copies(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.ShardCopy]:
+        """The copies."""
+
+    def __init__(
+        self,
+        *,
+        copies: _abc.Iterable[_types_pb2.ShardCopy] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DiscardCopiesResponse: _TypeAlias = DiscardCopiesResponse  # noqa: Y015

@@ -100,6 +100,16 @@ class ClusterServiceStub:
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.ReleaseShardRequest.SerializeToString,
                 response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.ReleaseShardResponse.FromString,
                 _registered_method=True)
+        self.RecoverShard = channel.unary_unary(
+                '/coordinator.api.v1.ClusterService/RecoverShard',
+                request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.RecoverShardRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.RecoverShardResponse.FromString,
+                _registered_method=True)
+        self.DiscardCopies = channel.unary_unary(
+                '/coordinator.api.v1.ClusterService/DiscardCopies',
+                request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.DiscardCopiesRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.DiscardCopiesResponse.FromString,
+                _registered_method=True)
         self.PlanRebalance = channel.unary_unary(
                 '/coordinator.api.v1.ClusterService/PlanRebalance',
                 request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.PlanRebalanceRequest.SerializeToString,
@@ -242,6 +252,20 @@ class ClusterServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RecoverShard(self, request, context):
+        """Restarts a shard from a worker's surviving copy, or empty, and waits until its store is ready.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DiscardCopies(self, request, context):
+        """Deletes a worker's set-aside copies of a shard.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def PlanRebalance(self, request, context):
         """What the planner would do now, and what it would do to the balance.
         """
@@ -372,6 +396,16 @@ def add_ClusterServiceServicer_to_server(servicer, server):
                     servicer.ReleaseShard,
                     request_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.ReleaseShardRequest.FromString,
                     response_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.ReleaseShardResponse.SerializeToString,
+            ),
+            'RecoverShard': grpc.unary_unary_rpc_method_handler(
+                    servicer.RecoverShard,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.RecoverShardRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.RecoverShardResponse.SerializeToString,
+            ),
+            'DiscardCopies': grpc.unary_unary_rpc_method_handler(
+                    servicer.DiscardCopies,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.DiscardCopiesRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.DiscardCopiesResponse.SerializeToString,
             ),
             'PlanRebalance': grpc.unary_unary_rpc_method_handler(
                     servicer.PlanRebalance,
@@ -771,6 +805,60 @@ class ClusterService:
             '/coordinator.api.v1.ClusterService/ReleaseShard',
             coordinator_dot_api_dot_v1_dot_cluster__pb2.ReleaseShardRequest.SerializeToString,
             coordinator_dot_api_dot_v1_dot_cluster__pb2.ReleaseShardResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RecoverShard(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.ClusterService/RecoverShard',
+            coordinator_dot_api_dot_v1_dot_cluster__pb2.RecoverShardRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_cluster__pb2.RecoverShardResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DiscardCopies(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.ClusterService/DiscardCopies',
+            coordinator_dot_api_dot_v1_dot_cluster__pb2.DiscardCopiesRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_cluster__pb2.DiscardCopiesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -63,6 +63,10 @@ class ClusterServiceStub:
     """Join two neighbours."""
     ReleaseShard: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ReleaseShardRequest, _cluster_pb2.ReleaseShardResponse]
     """End the quarantine of a shard."""
+    RecoverShard: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.RecoverShardRequest, _cluster_pb2.RecoverShardResponse]
+    """Restarts a shard from a worker's surviving copy, or empty, and waits until its store is ready."""
+    DiscardCopies: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.DiscardCopiesRequest, _cluster_pb2.DiscardCopiesResponse]
+    """Deletes a worker's set-aside copies of a shard."""
     PlanRebalance: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.PlanRebalanceRequest, _cluster_pb2.PlanRebalanceResponse]
     """What the planner would do now, and what it would do to the balance."""
     FinishRestore: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.FinishRestoreRequest, _cluster_pb2.FinishRestoreResponse]
@@ -113,6 +117,10 @@ class ClusterServiceAsyncStub(ClusterServiceStub):
     """Join two neighbours."""
     ReleaseShard: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ReleaseShardRequest, _cluster_pb2.ReleaseShardResponse]  # type: ignore[assignment]
     """End the quarantine of a shard."""
+    RecoverShard: _aio.UnaryUnaryMultiCallable[_cluster_pb2.RecoverShardRequest, _cluster_pb2.RecoverShardResponse]  # type: ignore[assignment]
+    """Restarts a shard from a worker's surviving copy, or empty, and waits until its store is ready."""
+    DiscardCopies: _aio.UnaryUnaryMultiCallable[_cluster_pb2.DiscardCopiesRequest, _cluster_pb2.DiscardCopiesResponse]  # type: ignore[assignment]
+    """Deletes a worker's set-aside copies of a shard."""
     PlanRebalance: _aio.UnaryUnaryMultiCallable[_cluster_pb2.PlanRebalanceRequest, _cluster_pb2.PlanRebalanceResponse]  # type: ignore[assignment]
     """What the planner would do now, and what it would do to the balance."""
     FinishRestore: _aio.UnaryUnaryMultiCallable[_cluster_pb2.FinishRestoreRequest, _cluster_pb2.FinishRestoreResponse]  # type: ignore[assignment]
@@ -238,6 +246,22 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.ReleaseShardResponse, _abc.Awaitable[_cluster_pb2.ReleaseShardResponse]]:
         """End the quarantine of a shard."""
+
+    @_abc_1.abstractmethod
+    def RecoverShard(
+        self,
+        request: _cluster_pb2.RecoverShardRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.RecoverShardResponse, _abc.Awaitable[_cluster_pb2.RecoverShardResponse]]:
+        """Restarts a shard from a worker's surviving copy, or empty, and waits until its store is ready."""
+
+    @_abc_1.abstractmethod
+    def DiscardCopies(
+        self,
+        request: _cluster_pb2.DiscardCopiesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.DiscardCopiesResponse, _abc.Awaitable[_cluster_pb2.DiscardCopiesResponse]]:
+        """Deletes a worker's set-aside copies of a shard."""
 
     @_abc_1.abstractmethod
     def PlanRebalance(

@@ -433,6 +433,7 @@ class CopyChunk(_message.Message):
     CHECKSUM_FIELD_NUMBER: _builtins.int
     START_EPOCH_FIELD_NUMBER: _builtins.int
     ROW_COUNT_FIELD_NUMBER: _builtins.int
+    DIVERGED_SEQUENCE_FIELD_NUMBER: _builtins.int
     start_sequence: _builtins.int
     """Applied sequence of the primary when the copy began; the log goes on behind it."""
     cursor: _builtins.bytes
@@ -451,6 +452,8 @@ class CopyChunk(_message.Message):
     """Epoch of the record at `start_sequence`."""
     row_count: _builtins.int
     """How many rows they are."""
+    diverged_sequence: _builtins.int
+    """If the receiver's log extends past a fork: its last sequence number. The copy then replaces that log even if it is longer."""
     def __init__(
         self,
         *,
@@ -463,10 +466,11 @@ class CopyChunk(_message.Message):
         checksum: _builtins.int = ...,
         start_epoch: _builtins.int = ...,
         row_count: _builtins.int = ...,
+        diverged_sequence: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "cursor", b"cursor", "is_last", b"is_last", "next_cursor", b"next_cursor", "read_at_sequence", b"read_at_sequence", "row_count", b"row_count", "rows", b"rows", "start_epoch", b"start_epoch", "start_sequence", b"start_sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "cursor", b"cursor", "diverged_sequence", b"diverged_sequence", "is_last", b"is_last", "next_cursor", b"next_cursor", "read_at_sequence", b"read_at_sequence", "row_count", b"row_count", "rows", b"rows", "start_epoch", b"start_epoch", "start_sequence", b"start_sequence"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

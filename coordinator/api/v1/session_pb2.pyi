@@ -174,6 +174,7 @@ class OpenResponse(_message.Message):
     LAUNCH_REPORT_RECEIPT_FIELD_NUMBER: _builtins.int
     FAREWELL_FIELD_NUMBER: _builtins.int
     LAUNCH_STOP_FIELD_NUMBER: _builtins.int
+    COPY_DECISIONS_FIELD_NUMBER: _builtins.int
     LEADER_CLOCK_US_FIELD_NUMBER: _builtins.int
     leader_clock_us: _builtins.int
     """The leader's monotonic clock when it decided this, in microseconds; 0 when it does not say. Only differences between two
@@ -211,6 +212,10 @@ class OpenResponse(_message.Message):
     def launch_stop(self) -> Global___LaunchStop:
         """Stop a launch, or never start it."""
 
+    @_builtins.property
+    def copy_decisions(self) -> Global___CopyDecisions:
+        """What to do with retained copies of shards."""
+
     def __init__(
         self,
         *,
@@ -222,13 +227,14 @@ class OpenResponse(_message.Message):
         launch_report_receipt: Global___LaunchReportReceipt | None = ...,
         farewell: Global___Farewell | None = ...,
         launch_stop: Global___LaunchStop | None = ...,
+        copy_decisions: Global___CopyDecisions | None = ...,
         leader_clock_us: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["assignment", b"assignment", "farewell", b"farewell", "launch_order", b"launch_order", "launch_report_receipt", b"launch_report_receipt", "launch_stop", b"launch_stop", "lease_grant", b"lease_grant", "message", b"message", "redirect", b"redirect", "welcome", b"welcome"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["assignment", b"assignment", "copy_decisions", b"copy_decisions", "farewell", b"farewell", "launch_order", b"launch_order", "launch_report_receipt", b"launch_report_receipt", "launch_stop", b"launch_stop", "lease_grant", b"lease_grant", "message", b"message", "redirect", b"redirect", "welcome", b"welcome"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignment", b"assignment", "farewell", b"farewell", "launch_order", b"launch_order", "launch_report_receipt", b"launch_report_receipt", "launch_stop", b"launch_stop", "leader_clock_us", b"leader_clock_us", "lease_grant", b"lease_grant", "message", b"message", "redirect", b"redirect", "welcome", b"welcome"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignment", b"assignment", "copy_decisions", b"copy_decisions", "farewell", b"farewell", "launch_order", b"launch_order", "launch_report_receipt", b"launch_report_receipt", "launch_stop", b"launch_stop", "leader_clock_us", b"leader_clock_us", "lease_grant", b"lease_grant", "message", b"message", "redirect", b"redirect", "welcome", b"welcome"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["welcome", "redirect", "lease_grant", "assignment", "launch_order", "launch_report_receipt", "farewell", "launch_stop"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["welcome", "redirect", "lease_grant", "assignment", "launch_order", "launch_report_receipt", "farewell", "launch_stop", "copy_decisions"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
@@ -678,6 +684,7 @@ class ReplicaReport(_message.Message):
     LAST_SEQUENCE_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     IS_UNCONFIRMED_FIELD_NUMBER: _builtins.int
+    FORK_FIELD_NUMBER: _builtins.int
     shard_id: _builtins.int
     """The shard."""
     epoch: _builtins.int
@@ -705,6 +712,10 @@ class ReplicaReport(_message.Message):
         they are to be given.
         """
 
+    @_builtins.property
+    def fork(self) -> _types_pb2.Fork:
+        """Where this replica resumed as primary after a restart, until an assignment shows that the masters have recorded it."""
+
     def __init__(
         self,
         *,
@@ -716,10 +727,11 @@ class ReplicaReport(_message.Message):
         last_sequence: _builtins.int = ...,
         reason: _builtins.str = ...,
         is_unconfirmed: _builtins.bool = ...,
+        fork: _types_pb2.Fork | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["fork", b"fork"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "epoch", b"epoch", "is_unconfirmed", b"is_unconfirmed", "lagging", b"lagging", "last_sequence", b"last_sequence", "progress", b"progress", "reason", b"reason", "shard_id", b"shard_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["caught_up", b"caught_up", "epoch", b"epoch", "fork", b"fork", "is_unconfirmed", b"is_unconfirmed", "lagging", b"lagging", "last_sequence", b"last_sequence", "progress", b"progress", "reason", b"reason", "shard_id", b"shard_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -788,18 +800,24 @@ class ShardFigures(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     SHARDS_FIELD_NUMBER: _builtins.int
+    COPIES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardFigure]:
         """The shards."""
+
+    @_builtins.property
+    def copies(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.ShardCopy]:
+        """Every store on the worker's disk that is not following a serving primary."""
 
     def __init__(
         self,
         *,
         shards: _abc.Iterable[Global___ShardFigure] | None = ...,
+        copies: _abc.Iterable[_types_pb2.ShardCopy] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["shards", b"shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "shards", b"shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1036,3 +1054,33 @@ class Farewell(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Farewell: _TypeAlias = Farewell  # noqa: Y015
+
+@_typing.final
+class CopyDecisions(_message.Message):
+    """The leader's answer to a worker's list of copies. Each copy is repeated exactly as it was listed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DELETE_FIELD_NUMBER: _builtins.int
+    SET_ASIDE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def delete(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.ShardCopy]:
+        """Copies whose key range is fully replicated elsewhere, or that an operator has discarded."""
+
+    @_builtins.property
+    def set_aside(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.ShardCopy]:
+        """Copies that may hold acknowledged writes that the primary lacks."""
+
+    def __init__(
+        self,
+        *,
+        delete: _abc.Iterable[_types_pb2.ShardCopy] | None = ...,
+        set_aside: _abc.Iterable[_types_pb2.ShardCopy] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete", b"delete", "set_aside", b"set_aside"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CopyDecisions: _TypeAlias = CopyDecisions  # noqa: Y015

@@ -353,6 +353,7 @@ class Node(_message.Message):
     LABELS_FIELD_NUMBER: _builtins.int
     REGISTERED_UNIX_MS_FIELD_NUMBER: _builtins.int
     CONFIGURED_WEIGHT_FIELD_NUMBER: _builtins.int
+    MIN_IN_SYNC_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique name of the worker, for example "w1"."""
     zone: _builtins.str
@@ -379,6 +380,8 @@ class Node(_message.Message):
     """When it first registered."""
     configured_weight: _builtins.float
     """The weight that the worker's own configuration said last; `weight` follows it when it changes."""
+    min_in_sync: _builtins.int
+    """The worker's `state.min_in_sync`: it acknowledges no write of a shard with fewer in-sync replicas."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Free labels, used by placement constraints."""
@@ -400,10 +403,11 @@ class Node(_message.Message):
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         registered_unix_ms: _builtins.int = ...,
         configured_weight: _builtins.float = ...,
+        min_in_sync: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["configured_weight", b"configured_weight", "drain_requested", b"drain_requested", "grpc_address", b"grpc_address", "http_address", b"http_address", "id", b"id", "incarnation", b"incarnation", "labels", b"labels", "registered_unix_ms", b"registered_unix_ms", "state", b"state", "state_since_unix_ms", b"state_since_unix_ms", "suspect_since_unix_ms", b"suspect_since_unix_ms", "version", b"version", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configured_weight", b"configured_weight", "drain_requested", b"drain_requested", "grpc_address", b"grpc_address", "http_address", b"http_address", "id", b"id", "incarnation", b"incarnation", "labels", b"labels", "min_in_sync", b"min_in_sync", "registered_unix_ms", b"registered_unix_ms", "state", b"state", "state_since_unix_ms", b"state_since_unix_ms", "suspect_since_unix_ms", b"suspect_since_unix_ms", "version", b"version", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -431,6 +435,9 @@ class Shard(_message.Message):
     BASE_SEQUENCE_FIELD_NUMBER: _builtins.int
     LOST_PRIMARIES_FIELD_NUMBER: _builtins.int
     QUARANTINE_FIELD_NUMBER: _builtins.int
+    ELIGIBLE_FIELD_NUMBER: _builtins.int
+    FORKS_FIELD_NUMBER: _builtins.int
+    RECOVERY_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """Never reused."""
     lo: _builtins.int
@@ -475,6 +482,18 @@ class Shard(_message.Message):
     def lost_primaries(self) -> _containers.RepeatedCompositeFieldContainer[Global___LostPrimary]:
         """Workers that were lost while they were primary of this shard, the latest last; bounded."""
 
+    @_builtins.property
+    def eligible(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Former in-sync replicas that still have every acknowledged write, because none has been acknowledged since they left."""
+
+    @_builtins.property
+    def forks(self) -> _containers.RepeatedCompositeFieldContainer[Global___Fork]:
+        """Where the shard's history may have forked, oldest first; bounded."""
+
+    @_builtins.property
+    def recovery(self) -> Global___Recovery:
+        """Set while the primary builds its store from surviving copies. Nothing is served meanwhile."""
+
     def __init__(
         self,
         *,
@@ -494,10 +513,13 @@ class Shard(_message.Message):
         base_sequence: _builtins.int = ...,
         lost_primaries: _abc.Iterable[Global___LostPrimary] | None = ...,
         quarantine: _builtins.str = ...,
+        eligible: _abc.Iterable[_builtins.str] | None = ...,
+        forks: _abc.Iterable[Global___Fork] | None = ...,
+        recovery: Global___Recovery | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["recovery", b"recovery"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "base_sequence", b"base_sequence", "epoch", b"epoch", "formed", b"formed", "generation", b"generation", "hi", b"hi", "id", b"id", "in_sync", b"in_sync", "joining", b"joining", "lo", b"lo", "lost_primaries", b"lost_primaries", "moved_unix_ms", b"moved_unix_ms", "parents", b"parents", "primary", b"primary", "quarantine", b"quarantine", "restoring_from", b"restoring_from"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "base_sequence", b"base_sequence", "eligible", b"eligible", "epoch", b"epoch", "forks", b"forks", "formed", b"formed", "generation", b"generation", "hi", b"hi", "id", b"id", "in_sync", b"in_sync", "joining", b"joining", "lo", b"lo", "lost_primaries", b"lost_primaries", "moved_unix_ms", b"moved_unix_ms", "parents", b"parents", "primary", b"primary", "quarantine", b"quarantine", "recovery", b"recovery", "restoring_from", b"restoring_from"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1153,3 +1175,131 @@ class Event(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Event: _TypeAlias = Event  # noqa: Y015
+
+@_typing.final
+class Fork(_message.Message):
+    """The log position at which a shard resumed from a store that may have been out of date."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_ID_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    LAST_SEQUENCE_FIELD_NUMBER: _builtins.int
+    LAST_EPOCH_FIELD_NUMBER: _builtins.int
+    shard_id: _builtins.int
+    """The shard whose log is meant; an ancestor after a split or a merge."""
+    epoch: _builtins.int
+    """The epoch in which it resumed."""
+    last_sequence: _builtins.int
+    """Sequence number of the store's last record."""
+    last_epoch: _builtins.int
+    """Epoch of that record."""
+    def __init__(
+        self,
+        *,
+        shard_id: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        last_sequence: _builtins.int = ...,
+        last_epoch: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "last_epoch", b"last_epoch", "last_sequence", b"last_sequence", "shard_id", b"shard_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Fork: _TypeAlias = Fork  # noqa: Y015
+
+@_typing.final
+class Recovery(_message.Message):
+    """A shard recovery in progress."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EPOCH_FIELD_NUMBER: _builtins.int
+    PATHS_FIELD_NUMBER: _builtins.int
+    epoch: _builtins.int
+    """The epoch in which it started."""
+    @_builtins.property
+    def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """`ShardCopy.path` of the copies to build the store from, in key order; none for an empty store."""
+
+    def __init__(
+        self,
+        *,
+        epoch: _builtins.int = ...,
+        paths: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "paths", b"paths"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Recovery: _TypeAlias = Recovery  # noqa: Y015
+
+@_typing.final
+class ShardCopy(_message.Message):
+    """A store on a worker's disk that is not following a serving primary."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    SHARD_ID_FIELD_NUMBER: _builtins.int
+    LO_FIELD_NUMBER: _builtins.int
+    HI_FIELD_NUMBER: _builtins.int
+    LAST_SEQUENCE_FIELD_NUMBER: _builtins.int
+    LAST_EPOCH_FIELD_NUMBER: _builtins.int
+    IS_COMPLETE_FIELD_NUMBER: _builtins.int
+    IS_OPEN_FIELD_NUMBER: _builtins.int
+    IS_REPLACED_FIELD_NUMBER: _builtins.int
+    IS_SET_ASIDE_FIELD_NUMBER: _builtins.int
+    IS_EXPIRED_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    """The worker."""
+    path: _builtins.str
+    """The file, relative to the worker's `shards` directory."""
+    shard_id: _builtins.int
+    """The shard, which may have been split or merged since."""
+    lo: _builtins.int
+    """First key hash of the range."""
+    hi: _builtins.int
+    """First key hash after the range; 0 stands for 2^64."""
+    last_sequence: _builtins.int
+    """Sequence number of the last log record."""
+    last_epoch: _builtins.int
+    """Epoch of that record."""
+    is_complete: _builtins.bool
+    """False for an unfinished or corrupt copy, which is never served."""
+    is_open: _builtins.bool
+    """True while a replica has the store open."""
+    is_replaced: _builtins.bool
+    """True if the store was moved out of its place, so it may not be the worker's latest copy of the shard."""
+    is_set_aside: _builtins.bool
+    """True if it may hold acknowledged writes that the primary lacks. It is kept until an operator decides."""
+    is_expired: _builtins.bool
+    """True once the worker's retention time is over."""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        path: _builtins.str = ...,
+        shard_id: _builtins.int = ...,
+        lo: _builtins.int = ...,
+        hi: _builtins.int = ...,
+        last_sequence: _builtins.int = ...,
+        last_epoch: _builtins.int = ...,
+        is_complete: _builtins.bool = ...,
+        is_open: _builtins.bool = ...,
+        is_replaced: _builtins.bool = ...,
+        is_set_aside: _builtins.bool = ...,
+        is_expired: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hi", b"hi", "is_complete", b"is_complete", "is_expired", b"is_expired", "is_open", b"is_open", "is_replaced", b"is_replaced", "is_set_aside", b"is_set_aside", "last_epoch", b"last_epoch", "last_sequence", b"last_sequence", "lo", b"lo", "node_id", b"node_id", "path", b"path", "shard_id", b"shard_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ShardCopy: _TypeAlias = ShardCopy  # noqa: Y015

@@ -122,6 +122,8 @@ class MoveControl:
         self._state = event.state
         concerned: set[int] = set()
         for change in event.changes:
+            if isinstance(change, ShardChanged) and change.after is not None and change.after.recovery is not None:
+                self._stalls.note_recovered(change.after.id)
             match change:
                 case MoveChanged():
                     concerned.add(change.after.id)

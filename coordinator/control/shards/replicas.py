@@ -7,22 +7,21 @@
 
 Only words on the shard's present epoch count (reports.py), and the machine compares that epoch once more. What is ready
 to be formed is gathered for a moment and goes into one command, so the shards of a new cluster need few. The last
-replica that serves is never taken out: its shard waits, and is shown (`lost_copies`).
+replica that serves is never taken out: its shard waits, and can be recovered (copies.py).
 
 A replica that was taken out keeps its place (`absent`); when its worker lives the planner's repair brings it back at
 once, and it catches up from where its log ends.
 
 When the in-sync replicas of a shard stopped at once, the first one back is *unconfirmed*: its machine may have been
 restored from an image, and only a second log can show that. The others are not taken out for it until one of them is
-back, or this leader has kept their places for `repair_delay_s`. DESIGN.md has no such wait: its disks never go back in
-time.
+back, or this leader has kept their places for `replica_wait_s`, which may be infinite.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 
 from coordinator.api.v1 import command_pb2
 from coordinator.control.interface import Action, Applied, Event, ProposalEnded, ReplicasReported, Step, Tokens
@@ -40,19 +39,8 @@ FORMED_PER_COMMAND = 5_000
 """At 15 bytes each 75 kB, far below the limit of a command."""
 HEARD_PAUSE_S = 0.2
 """Until it is looked again whether somebody is heard who could take over."""
-HOLD_S_MAX = 30.0
-"""A long `repair_delay_s` is meant to spare copies, and not to keep users waiting."""
 FORM = "form"
 """Subject of the FormShards on its way; drops have the shard's id."""
-
-
-@dataclass(frozen=True, slots=True)
-class LostCopy:
-    """The last replica of a shard is lost: only its worker can say whether it comes back."""
-
-    shard_id: int
-    node_id: str
-    reason: str
 
 
 class ReplicaControl:
@@ -66,12 +54,12 @@ class ReplicaControl:
         now: Monotonic,
         command_bytes_max: int,
         heard: Callable[[Monotonic], frozenset[str]],
-        repair_delay_s: float,
+        replica_wait_s: float,
     ) -> None:
         self._state = state
         self._reports = reports
         self._heard = heard
-        self._hold_s = min(repair_delay_s, HOLD_S_MAX)
+        self._hold_s = replica_wait_s
         self._hold_ends: dict[tuple[str, str], Monotonic] = {}
         """By worker and incarnation, from when on its unconfirmed copies count."""
         self._held: dict[int, str] = {}
@@ -88,20 +76,11 @@ class ReplicaControl:
         self._look_at: Monotonic | None = now
         """When to look again whether somebody is heard who could take over, or a hold is over."""
 
-    def lost_copies(self) -> tuple[LostCopy, ...]:
-        """Shards whose last replica is lost, by id."""
-        found = []
-        for shard_id in sorted(self._failing):
-            shard = self._state.shards[shard_id]
-            said = self._reports.of(shard.primary, shard)
-            if said is not None and said.progress == LOST:
-                found.append(LostCopy(shard_id, shard.primary, said.reason))
-        return tuple(found)
-
     def problems(self) -> tuple[str, ...]:
         """A sentence for each worker whose copies wait for a second one."""
+        limit = f"up to {self._hold_s:g} s" if self._hold_s < math.inf else "indefinitely"
         return tuple(
-            f"{name} is the first one back for {count} of its shards, which wait up to {self._hold_s:g} s for a second "
+            f"{name} is the first one back for {count} of its shards, which wait {limit} for a second "
             f"replica; if {name} was restored from an image, stop it now, and start it after the others"
             for name, count in sorted(Counter(self._held.values()).items())
         )
@@ -245,6 +224,7 @@ class ReplicaControl:
             expected_epoch=shard.epoch,
             node_id=node_id,
             reason=reason,
+            is_lost=self._reports.has_said(node_id, shard, LOST),
             heir=self._reports.best_heir(self._state, shard, node_id, able),
         )
         command = command_pb2.Command(drop_replica=drop)
@@ -257,7 +237,8 @@ class ReplicaControl:
                 process = (name, self._state.nodes[name].incarnation)
                 end = self._hold_ends.setdefault(process, Monotonic(now + self._hold_s))
                 if now < end:
-                    self._held[shard.id], self._look_at = name, earliest(self._look_at, end)
+                    self._held[shard.id] = name
+                    self._look_at = earliest(self._look_at, end if end < math.inf else None)
                     return True
         return False
 
@@ -294,4 +275,4 @@ class ReplicaControl:
 
 def _is_forming(shard: Shard) -> bool:
     """True while the shard's replicas still have to say that they made their stores."""
-    return bool(shard.in_sync) and (not shard.is_formed or bool(shard.parents))
+    return bool(shard.in_sync) and (not shard.is_formed or bool(shard.parents) or shard.recovery is not None)

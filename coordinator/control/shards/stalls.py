@@ -43,6 +43,10 @@ class Stalls:
         self._until.pop(node_id, None)
         self._shunned_until.pop(node_id, None)
 
+    def note_recovered(self, shard_id: int) -> None:
+        """Allow copies of a shard again, because it has a new store."""
+        self._shards_until.pop(shard_id, None)
+
     def avoided(self, now: Monotonic) -> frozenset[str]:
         """Workers that get no copy now."""
         self._until = {node_id: until for node_id, until in self._until.items() if now < until}

@@ -15,7 +15,6 @@ from immutables import Map
 from coordinator import __version__
 from coordinator.api.v1 import cluster_pb2, session_pb2
 from coordinator.config.loader import shared_digest
-from coordinator.control.shards.replicas import LostCopy
 from coordinator.control.shards.stats import DamagedCopy
 from coordinator.machine.codec import event_to_proto, move_to_proto, node_to_proto, settings_to_proto, shard_to_proto
 from coordinator.machine.machine import supported_version
@@ -61,11 +60,11 @@ class ClusterReads:
         view = self._parts.discovery.healthy(discovery.consul.worker_service)
         refusals: tuple[str, ...] = ()
         connected: frozenset[str] | None = None
-        lost_copies: tuple[LostCopy, ...] = ()
+        shard_health: list[cluster_pb2.ShardHealth] = []
         damaged_copies: tuple[DamagedCopy, ...] = ()
         metrics: dict[str, session_pb2.NodeMetrics] = {}
         if control is not None:
-            lost_copies, damaged_copies = control.lost_copies(), control.damaged_copies()
+            shard_health, damaged_copies = control.copies.health(list(state.shards.values())), control.damaged_copies()
             plan = control.plan()
             refusals = (*control.problems(), *(plan.refusals if plan is not None else ()))
             connected = frozenset(node_id for node_id, live in control.sessions().items() if live.connected)
@@ -86,7 +85,7 @@ class ClusterReads:
             discovery_refusal=view.refusal,
             connected=connected,
             refusals=refusals,
-            lost_copies=lost_copies,
+            shard_health=shard_health,
             damaged_copies=damaged_copies,
             metrics=metrics,
         )
@@ -221,6 +220,7 @@ class ClusterReads:
         if request.with_figures and control is not None:
             found = (control.figure(shard) for shard in in_order)
             response.figures.extend(figure for figure in found if figure is not None)
+            response.health.extend(control.copies.health(in_order))
         return response
 
     async def LocateKeys(self, request: cluster_pb2.LocateKeysRequest, context: Call) -> cluster_pb2.LocateKeysResponse:

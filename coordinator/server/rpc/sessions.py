@@ -311,7 +311,9 @@ def _event_of(session: Session, request: session_pb2.OpenRequest) -> interface.E
         case "replica_reports":
             return interface.ReplicasReported(number, node_id, tuple(request.replica_reports.reports))
         case "shard_figures":
-            return interface.FiguresReported(number, node_id, tuple(request.shard_figures.shards))
+            return interface.FiguresReported(
+                number, node_id, tuple(request.shard_figures.shards), tuple(request.shard_figures.copies)
+            )
         case "launch_report":
             return interface.LaunchReported(number, node_id, request.launch_report)
         case "goodbye":

@@ -10,8 +10,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from coordinator.api.v1 import cluster_pb2, session_pb2
-from coordinator.control.shards.replicas import LostCopy
+from coordinator.api.v1 import cluster_pb2, session_pb2, types_pb2
 from coordinator.control.shards.stats import DamagedCopy
 from coordinator.machine.state import State
 from coordinator.model import Node, NodeState, Shard, WallMs
@@ -40,8 +39,8 @@ class Surroundings:
     """Workers with a session at the leader; None when this master does not lead."""
     refusals: Sequence[str] = field(default_factory=tuple)
     """What the planner would like to do and cannot."""
-    lost_copies: Sequence[LostCopy] = field(default_factory=tuple)
-    """Shards whose last copy is lost."""
+    shard_health: Sequence[cluster_pb2.ShardHealth] = field(default_factory=tuple)
+    """Availability and spare copies of the shards; empty when this master does not lead."""
     damaged_copies: Sequence[DamagedCopy] = field(default_factory=tuple)
     """Shards whose last copy is damaged, and served but for that."""
     metrics: Mapping[str, session_pb2.NodeMetrics] = field(default_factory=dict)
@@ -70,8 +69,10 @@ def fill_status(response: cluster_pb2.GetStatusResponse, state: State, around: S
         response.nodes_by_state[node.state.name.lower()] += 1
     response.shards = len(shards)
     response.shards_short_of_replicas = sum(is_short(shard, state) for shard in shards)
+    unserved = {health.shard_id for health in around.shard_health if health.unavailable_reason}
     response.shards_unavailable = sum(
-        is_unavailable(shard, state) or not shard.is_formed or bool(shard.restoring_from) for shard in shards
+        is_unavailable(shard, state) or not shard.is_formed or bool(shard.restoring_from) or shard.id in unserved
+        for shard in shards
     )
     response.moves = len(state.moves)
     response.cluster_version = state.cluster_version
@@ -88,7 +89,7 @@ def problems(state: State, around: Surroundings) -> list[str]:
     return [
         *_master_problems(around.masters, is_founded=True),
         *_file_problems(around.masters),
-        *_lost_problems(around.lost_copies),
+        *_copy_problems(around.shard_health),
         *_damage_problems(around.damaged_copies),
         *_restore_problems(state),
         *_shard_problems(state),
@@ -170,18 +171,37 @@ def clock_problem(master: cluster_pb2.Master) -> str:
     return f"{what}{follows}: {ADVICE}"
 
 
-def _lost_problems(lost_copies: Sequence[LostCopy]) -> list[str]:
-    found = []
-    for lost in lost_copies[:NAMES_SHOWN]:
-        reason = f" ({lost.reason})" if lost.reason else ""
-        found.append(
-            f"the last copy of shard {lost.shard_id}, on {lost.node_id}, is damaged or gone{reason}; nothing is done "
-            f"about it: stop {lost.node_id}, put its files of the shard back (after a restore they are in "
-            "shards/before-ID of the worker that had it last), and start it again"
+def _copy_problems(shard_health: Sequence[cluster_pb2.ShardHealth]) -> list[str]:
+    """Describe shards that are lost, could be recovered from another copy, or have a set-aside copy."""
+    found = {}
+    for health in sorted(shard_health, key=lambda health: (not health.is_lost, health.shard_id)):
+        shard_id = health.shard_id
+        if health.is_lost or (health.unavailable_reason and health.copies):
+            source = f"--from {health.copies[0].node_id}" if health.copies else "--from-backup PATH"
+            found[shard_id] = (
+                f"shard {shard_id} is {'lost' if health.is_lost else 'unavailable'}: {health.unavailable_reason}; "
+                f"surviving copies: {_positions(health.copies) or 'none'}; if no worker with newer data will return, "
+                f"run `clusterctl shards recover {shard_id} {source} --dry-run`"
+            )
+        elif set_aside := [copy for copy in health.copies if copy.is_set_aside]:
+            arguments = f"{shard_id} --from {set_aside[0].node_id}"
+            found[shard_id] = (
+                f"shard {shard_id} may lack acknowledged writes that are in a set-aside copy: {_positions(set_aside)}; "
+                f"switch to it with `clusterctl shards recover {arguments}`, or delete it with "
+                f"`clusterctl shards discard {arguments}`"
+            )
+    shown = list(found.values())[:NAMES_SHOWN]
+    if more := [str(shard_id) for shard_id in found][NAMES_SHOWN:]:
+        shown.append(
+            f"more shards need recovery or have set-aside copies: {format_names(more)}; see `clusterctl shards show`"
         )
-    if len(lost_copies) > NAMES_SHOWN:
-        found.append(f"the last copies of {len(lost_copies) - NAMES_SHOWN} more shards are damaged or gone")
-    return found
+    return shown
+
+
+def _positions(copies: Iterable[types_pb2.ShardCopy]) -> str:
+    return format_names(
+        [f"{copy.node_id} at sequence {copy.last_sequence} (epoch {copy.last_epoch})" for copy in copies]
+    )
 
 
 def _damage_problems(damaged_copies: Sequence[DamagedCopy]) -> list[str]:
@@ -238,7 +258,7 @@ def _shard_problems(state: State) -> list[str]:
         primaries = sorted({shard.primary for shard in unavailable})
         found.append(
             f"{_count(unavailable, 'shard')} cannot answer: {_ids(unavailable)}; "
-            f"no other worker has a whole copy, so start {format_names(primaries)} again"
+            f"start {format_names(primaries)} again, or see `clusterctl shards recover --help` if the data is gone"
         )
     if short:
         wanted = state.settings.replicas
@@ -250,9 +270,10 @@ def _shard_problems(state: State) -> list[str]:
 
 
 def _node_problems(state: State, around: Surroundings) -> list[str]:
+    holders = {name for shard in state.shards.values() for name in shard.in_sync}
     found = []
     for node in sorted(state.nodes.values(), key=lambda node: node.id):
-        sentence = _node_problem(node, around)
+        sentence = _node_problem(node, around, has_shards=node.id in holders)
         if sentence:
             found.append(sentence)
     if not any(node.state in (NodeState.ACTIVE, NodeState.DRAINING) for node in state.nodes.values()):
@@ -260,7 +281,7 @@ def _node_problems(state: State, around: Surroundings) -> list[str]:
     return found
 
 
-def _node_problem(node: Node, around: Surroundings) -> str:
+def _node_problem(node: Node, around: Surroundings, *, has_shards: bool) -> str:
     since_s = max(0, around.now_ms - node.state_since_ms) / 1_000
     if node.is_suspect:
         silent_s = max(0, around.now_ms - node.suspect_since_ms) / 1_000
@@ -272,6 +293,11 @@ def _node_problem(node: Node, around: Surroundings) -> str:
             "full or hangs, and what its log says; workers that can write take over from it"
         )
     match node.state:
+        case NodeState.DOWN if has_shards:
+            return (
+                f"worker {node.id} has been down for {format_duration(since_s)} and shards depend on it; "
+                f"start it again, or recover the shards in `clusterctl shards list --node {node.id}`"
+            )
         case NodeState.DOWN:
             return (
                 f"worker {node.id} is down since {format_duration(since_s)}; "

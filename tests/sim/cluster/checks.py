@@ -70,6 +70,18 @@ class Checks(replica_world.Checks):
         if known != made:
             raise Violation(f"{name} makes {made} of the parents of shard {shard_id}, another one made {known}")
 
+    def recovered(self, shard_id: int, last_sequence: int) -> None:
+        """Check that an automatic recovery rolls back only unacknowledged writes, and forget those."""
+        self.counts["recovered"] += 1
+        ledger = self._world.ledger
+        for key in [key for key in self.committed if key[0] == shard_id and key[1] > last_sequence]:
+            request_id = request_of(self.committed.pop(key))
+            if request_id in ledger.acknowledged:
+                raise Violation(f"recovering shard {shard_id} loses the acknowledged write {request_id}")
+            # The guarantee covers acknowledged writes only, and a reader may have seen this one.
+            write = ledger.writes[request_id]
+            ledger.reads[:] = [read for read in ledger.reads if (read.key, read.value) != (write.key, write.value)]
+
     def finish(self, store_of: Callable[[str], Any]) -> None:
         """Nothing that was acknowledged is lost, nothing was done twice, nothing that was denied."""
         ledger = self._world.ledger

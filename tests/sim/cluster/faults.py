@@ -2,7 +2,8 @@
 
 Faults of masters are raft/faults.py's, most of those of workers replica/faults.py's; what is between workers and
 masters is here. None goes beyond what the design survives: a disk of a master may be lost, one at a time, and all
-others keep what was synced; clocks differ by less than the lease margin. Planned changes are an operator's commands:
+others keep what was synced (but see `Plan.with_disk_loss`);
+clocks differ by less than the lease margin. Planned changes are an operator's commands:
 they go through the log, and are refused as they may be.
 """
 
@@ -114,6 +115,25 @@ class Plan:
             merge_below_users=2 if is_reshaped_unasked else 0,
         )
 
+    @staticmethod
+    def with_disk_loss(seed: int) -> Plan:
+        """Return a plan with `min_in_sync = 2` in which one worker loses its disk among other faults.
+
+        There are no splits or merges: a copy that predates one is recovered by an operator, not automatically.
+        """
+        plan = Plan.of_seed(seed)
+        return replace(
+            plan,
+            workers=replace(plan.workers, times=replace(TIMES, min_in_sync=2)),
+            worker_kinds=("kill", "power", "alone", "no_master", "slow_disk", "lose_disk", "lose_disk", "lose_disk"),
+            fault_every_s=0.15,
+            master_share=0.1,
+            changes=tuple(kind for kind in CHANGES if kind not in ("split", "merge", "replicas")),
+            users_max=1_200,
+            merge_below_users=0,
+            delete_delay_s=0.3,
+        )
+
 
 def _some(rng: random.Random, kinds: tuple[str, ...], share: float) -> tuple[str, ...]:
     return tuple(kind for kind in kinds if rng.random() < share) or kinds
@@ -167,6 +187,8 @@ class WorkerFaults(replica_faults.Faults):
             case "alone":
                 others = [other for other in world.names if other != name]
                 self._open(_between(name, others + masters), 2 * duration_s, f"{kind} {name}")
+            case "lose_disk":
+                self._lose_disk(name, duration_s)
             case "damage":
                 self._damage()
             case "break_sessions":
@@ -176,6 +198,20 @@ class WorkerFaults(replica_faults.Faults):
                         stream.break_off()
             case _:
                 self._strike(kind)
+
+    def _lose_disk(self, name: str, down_s: float) -> None:
+        """Destroy a worker's disk, whatever else is failing; the worker comes back empty. Once per seed."""
+        world = self._world
+        if world.cluster.counts["disks lost"]:
+            return
+        # Aim at the hardest case: the only in-sync replica of a shard.
+        alone = [shard.primary for _, shard in sorted(world.cluster.newest_state().shards.items()) if shard.eligible]
+        if alone or self._rng.random() < 0.1:
+            name = self._rng.choice(alone or [name])
+            world.note(f"-- {name} loses its disk")
+            world.cluster.counts["disks lost"] += 1
+            world.workers[name].lose_disk()
+            self._later(name, down_s)
 
     def _damage(self) -> None:
         """One store of a shard is gone after a restart, or found to be damaged, while every other one is sound."""

@@ -15,7 +15,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, assert_never, cast
 
 from coordinator.api.v1 import replication_pb2, session_pb2, types_pb2
-from coordinator.model import Monotonic, key_hash
+from coordinator.machine.codec import fork_to_proto
+from coordinator.model import HASH_SPACE, Monotonic, key_hash
 from tests.sim.cluster.leader import ACCEPTED
 from tests.sim.cluster.route import Arrival, Routes
 from tests.sim.cluster.store import cut
@@ -67,6 +68,8 @@ class Hosted(replica_worker.Hosted):
 
 class Slot:
     """One shard that a worker shall hold: plays shard.py. As far as routing asks it is a HostedShard."""
+
+    restoring_from = ""
 
     def __init__(self, worker: Worker, view: ShardView, promised_from: Monotonic) -> None:
         self.worker = worker
@@ -142,7 +145,7 @@ class Slot:
     def _find_store(self) -> SimStore | ModelBacked | None:
         worker, view = self.worker, self.view
         store = worker.stores.get(view.shard_id)
-        if store is not None:
+        if store is not None or view.recovery is not None:
             return store
         may_begin = view.role is ReplicaRole.JOINING
         if worker.is_full:
@@ -202,6 +205,7 @@ class Slot:
             progress=session_pb2.ReplicaProgress.ValueType(said.progress.value),
             caught_up=said.caught_up,
             is_unconfirmed=said.is_unconfirmed,
+            fork=fork_to_proto(said.fork) if said.fork else None,
             lagging=said.lagging,
             last_sequence=self.hosted.machine.last_sequence if self.hosted is not None else 0,
             reason=said.reason,
@@ -251,7 +255,7 @@ class Worker(replica_worker.Worker):
         self._reports: dict[int, session_pb2.ReplicaReport] = {}
         self._dropped_at: dict[int, Monotonic] = {}
         self._gone = GoneShards()
-        self._has_swept = False
+        self._ranges: dict[int, tuple[int, int]] = {}
         self.is_stopping = False
         self._lows: list[int] = []
         self._by_range: list[Slot] = []
@@ -291,6 +295,7 @@ class Worker(replica_worker.Worker):
                 incarnation=f"{self.name}-{self.life + 1}",
                 grpc_address=self.name,
                 http_address=self.name,
+                min_in_sync=self.world.plan.times.min_in_sync,
             ),
             self.cluster.config.name,
             random.Random(f"{self.world.seed} {self.name} session {self.life}"),
@@ -299,7 +304,7 @@ class Worker(replica_worker.Worker):
         )
         self._hosting = Hosting(stored)
         self.slots, self._streams, self._reports, self._dropped_at, self._gone = {}, {}, {}, {}, GoneShards()
-        self._has_swept = self.is_stopping = False
+        self.is_stopping = False
         self._lows, self._by_range = [], []
         self._events.clear()
         self._wake, self._is_busy, self.is_powered = None, False, True
@@ -343,6 +348,12 @@ class Worker(replica_worker.Worker):
                     if peer != self.name:
                         self.send(SendToPeer(peer, message, False))
         self._feed(session_events.StopRequested("it is restarted"))
+
+    def lose_disk(self) -> None:
+        """Crash, and lose everything on disk for good."""
+        self.crash(is_silent=True)
+        self.stores.clear()
+        self._file = b""
 
     def set_full(self, is_full: bool) -> None:
         """Its disk has no room any more, or has some again."""
@@ -409,6 +420,12 @@ class Worker(replica_worker.Worker):
                     if (hosted := self.hosted.get(shard_id)) is not None:
                         hosted.feed(Foresee(epoch))
                 self._persist(self._hosting.on_assignment(assignment, cluster_id))
+            case session_events.ApplyCopyDecisions(decisions):
+                # No operator looks at set-aside copies here, so they are as good as deleted.
+                for copy in self._list_copies():
+                    if copy in decisions.delete or copy in decisions.set_aside:
+                        del self.stores[copy.shard_id]
+                        self.cluster.counts["copies deleted"] += 1
             case session_events.EndRuns():
                 pass
             case session_events.Launch() | session_events.StopLaunch() | session_events.Receipt():
@@ -469,8 +486,9 @@ class Worker(replica_worker.Worker):
 
     def _tell_figures(self) -> None:
         figures = [figure for _, slot in sorted(self.slots.items()) if (figure := slot.figure()) is not None]
-        if figures:
-            self._feed(session_events.ReportsReady(figures=session_pb2.ShardFigures(shards=figures)))
+        self._feed(
+            session_events.ReportsReady(figures=session_pb2.ShardFigures(shards=figures, copies=self._list_copies()))
+        )
         self.later(FIGURES_S, self._tell_figures)
 
     # Shards
@@ -483,6 +501,12 @@ class Worker(replica_worker.Worker):
         peers = {name for view in views for name in (*view.in_sync, *view.joining)} - {self.name}
         self.world.net.follow(self.name, tuple(name for name in sorted(peers) if addresses.get(name)))
         for shard_id, view in wanted.items():
+            if (
+                view.recovery is not None
+                and shard_id in self.slots
+                and self.slots[shard_id].view.recovery != view.recovery
+            ):
+                self._give_up(self.slots.pop(shard_id))
             self._gone.remove(shard_id)
             slot = self.slots.get(shard_id)
             if slot is None:
@@ -492,11 +516,6 @@ class Worker(replica_worker.Worker):
                 slot.assign(view)
         self._by_range = sorted(self.slots.values(), key=lambda slot: slot.view.lo)
         self._lows = [slot.view.lo for slot in self._by_range]
-        if not self._has_swept:
-            self._has_swept = True
-            for shard_id in sorted(self.stores):
-                if shard_id not in self.slots:
-                    self._forget_later(shard_id)
         self.changed()
 
     def _give_up(self, slot: Slot) -> None:
@@ -504,16 +523,32 @@ class Worker(replica_worker.Worker):
         self._dropped_at[view.shard_id] = self.clock()
         self._gone.add(view.lo, view.hi, Elsewhere(view.shard_id, view.epoch, slot.primary))
         slot.close()
-        self._forget_later(view.shard_id)
 
-    def _forget_later(self, shard_id: int) -> None:
-        def forget() -> None:
-            if any(shard_id in slot.view.parents and slot.hosted is None for slot in self.slots.values()):
-                self._forget_later(shard_id)
-            elif shard_id not in self.slots:
-                self.stores.pop(shard_id, None)
-
-        self.later(self.cluster.cluster_plan.delete_delay_s, forget)
+    def _list_copies(self) -> list[types_pb2.ShardCopy]:
+        """List the stores that follow no serving primary, as the real shard host does."""
+        copies, now = [], self.clock()
+        opening = [slot.view for slot in self.slots.values() if slot.hosted is None]
+        needed = {shard_id for view in opening for shard_id in (view.shard_id, *view.parents)}
+        for shard_id, store in sorted(self.stores.items()) if self._hosting.generation else ():
+            hosted = self.hosted.get(shard_id)
+            if shard_id in needed or (hosted and hosted.machine.age_s(now) < 2 * self.world.plan.times.replica_lease_s):
+                continue
+            position, (lo, hi) = store.position(), self._ranges[shard_id]
+            age_s = now - self._dropped_at.get(shard_id, self._started_at)
+            copies.append(
+                types_pb2.ShardCopy(
+                    node_id=self.name,
+                    shard_id=shard_id,
+                    lo=lo,
+                    hi=hi % HASH_SPACE,
+                    last_sequence=position.last,
+                    last_epoch=position.last_epoch,
+                    is_complete=position.is_complete,
+                    is_open=hosted is not None,
+                    is_expired=age_s >= self.cluster.cluster_plan.delete_delay_s,
+                )
+            )
+        return copies
 
     def forget_parents(self, view: ShardView) -> None:
         """A child is open: once all that are held here are, the parents' files go."""
@@ -533,6 +568,7 @@ class Worker(replica_worker.Worker):
         shard_id = view.shard_id
         store.on_apply = lambda record: self.world.checks.applied(self, shard_id, record)
         store.is_full = self.is_full
+        self._ranges[shard_id] = (view.lo, view.hi)
         self.stores[shard_id] = store
         return store
 

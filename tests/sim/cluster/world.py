@@ -45,7 +45,12 @@ from worker_agent.session.interface import SessionTimes
 SESSION = SessionSettings(heartbeat_s=0.25, session_lease_s=2.0, suspect_s=0.8)
 MOVES = MoveSettings(copy_deadline_s=4.0, handoff_deadline_s=1.5, quarantine_workers=4, quarantine_window_s=5.0)
 PLACEMENT = PlacementSettings(
-    tokens_per_weight=32, repair_delay_s=1.0, move_cooldown_s=1.0, merge_after_s=0.5, splits_merges_max=2
+    tokens_per_weight=32,
+    repair_delay_s=1.0,
+    replica_wait_s=1.0,
+    move_cooldown_s=1.0,
+    merge_after_s=0.5,
+    splits_merges_max=2,
 )
 FORMED_S_MAX = 15.0
 RESTORED_S_MAX = sum(
@@ -181,6 +186,9 @@ class World(raft_world.World):
             validate(state)
             if state.index == before.index + 1:
                 validate_step(before, state)
+            for shard in state.shards.values() if state.shards is not before.shards else ():
+                if shard.recovery is not None and shard.recovery != before.shards[shard.id].recovery:
+                    self.workers.checks.recovered(shard.id, shard.forks[-1].last_sequence)
             self._validated = state
 
     def write_ms(self, name: str) -> float:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from coordinator.api.v1 import replication_pb2
 from coordinator.model import Monotonic, WallMs
-from coordinator.model.errors import CoordinatorError, NotPrimary
+from coordinator.model.errors import CoordinatorError, NotPrimary, OutcomeUnknown
 from tests.sim.replica.net import Stream
 from tests.sim.replica.store import ModelBacked, SimStore, payload_of
 from tests.support.replica_driver import perform
@@ -214,7 +214,13 @@ class Hosted:
         else:
             self._write(request, answer)
 
+    def _is_below_min_in_sync(self) -> bool:
+        return len((self.machine.view or self.view).in_sync) < self.worker.world.plan.times.min_in_sync
+
     def _write(self, request: Request, answer: Answer) -> None:
+        if self._is_below_min_in_sync():
+            answer(Reply(error=OutcomeUnknown("too few in-sync replicas")))
+            return
         known = self.store.request(request.register, request.request_id)
         if known is not None:
             answer(Reply(sequence=known))
@@ -239,7 +245,9 @@ class Hosted:
             if self._overlay.get(request.register, (0, ""))[0] == token:
                 del self._overlay[request.register]
             reply = Reply(sequence=end.sequence, error=end.error)
-            if end.error is None:
+            if end.error is None and self._is_below_min_in_sync():
+                reply = Reply(error=OutcomeUnknown("too few in-sync replicas"))
+            elif end.error is None:
                 self.worker.world.checks.acknowledged(self.shard_id, end.sequence, request.request_id)
             for waiting in self._waiting.pop(request.request_id):
                 waiting(reply)

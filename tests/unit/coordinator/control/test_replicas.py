@@ -5,7 +5,7 @@ from __future__ import annotations
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.config.settings import MoveSettings
 from coordinator.control.interface import Applied, Propose, ReplicasReported
-from coordinator.control.shards.replicas import FORM_PAUSE_S, GATHER_S, HEARD_PAUSE_S, HOLD_S_MAX, ReplicaControl
+from coordinator.control.shards.replicas import FORM_PAUSE_S, GATHER_S, HEARD_PAUSE_S, ReplicaControl
 from coordinator.control.shards.reports import LossWishes
 from coordinator.model.errors import NoLeader
 from tests.support.control_driver import ControlDriver, only, operations, report
@@ -13,6 +13,8 @@ from tests.support.machine_driver import MachineDriver
 
 ACCEPTED = session_pb2.REPLICA_PROGRESS_ACCEPTED
 LOST = session_pb2.REPLICA_PROGRESS_LOST
+
+REPLICA_WAIT_S = 30.0
 
 
 class Scene(ControlDriver):
@@ -39,7 +41,7 @@ class Scene(ControlDriver):
             self.now,
             1 << 20,
             lambda now: self.heard,
-            repair_delay_s=600.0,
+            replica_wait_s=REPLICA_WAIT_S,
         )
         self.controller = self.replicas
 
@@ -175,15 +177,13 @@ def test_a_primary_that_lost_its_data_hands_its_role_on() -> None:
     assert scene.machine.shard(1).primary == "w3"
 
 
-def test_the_last_copy_stays_and_is_shown() -> None:
+def test_the_last_copy_stays() -> None:
     """A shard whose other replicas are gone waits for the one that says that it is lost."""
     scene = Scene()
     scene.says("w1", ACCEPTED, lagging="w2")
     scene.says("w1", ACCEPTED, lagging="w3")
     assert scene.says("w1", LOST) == []
-    assert [(lost.shard_id, lost.node_id) for lost in scene.replicas.lost_copies()] == [(1, "w1")]
-    scene.says("w1", ACCEPTED)
-    assert scene.replicas.lost_copies() == ()
+    assert scene.machine.shard(1).in_sync == ("w1",)
 
 
 def test_a_shard_that_was_released_while_nobody_served_gets_a_primary_later() -> None:
@@ -209,7 +209,7 @@ def test_the_first_one_back_waits_once_for_a_second() -> None:
     scene.is_back("w2")
     scene.lose("w1", "w3")
     assert scene.is_back("w2") == []
-    assert scene.advance(HOLD_S_MAX - 1.0) == []
+    assert scene.advance(REPLICA_WAIT_S - 1.0) == []
     assert scene.machine.shard(1).in_sync == ("w1", "w2", "w3")
     assert scene.replicas.problems()[0].startswith("w2 is the first one back for 1 of its shards")
     assert operations(scene.settle(scene.advance(1.1))) == ["drop_replica"]
@@ -240,7 +240,7 @@ def test_the_longer_log_wins_also_where_two_that_are_back_do_not_reach_each_othe
     scene = Scene(shards=1)
     scene.says("w3", LOST)
     assert scene.is_back("w1", last=3, lagging="w2") == scene.is_back("w2", last=900) == []
-    scene.settle(scene.advance(HOLD_S_MAX + 0.1))
+    scene.settle(scene.advance(REPLICA_WAIT_S + 0.1))
     assert scene.machine.shard(1).in_sync == ("w2",)
 
 

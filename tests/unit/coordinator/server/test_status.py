@@ -7,7 +7,6 @@ from dataclasses import replace
 from immutables import Map
 
 from coordinator.api.v1 import cluster_pb2, session_pb2
-from coordinator.control.shards.replicas import LostCopy
 from coordinator.control.shards.stats import DamagedCopy
 from coordinator.cron.machine.tables import JOBS
 from coordinator.cron.model import CronJob, CronJobSpec
@@ -131,7 +130,7 @@ def test_a_suspect_worker_whose_shards_nobody_else_holds() -> None:
     """The shards that cannot answer are named with the worker that has them, and how long it has been silent."""
     state = with_node(whole_cluster(), node("w1", suspect_since_ms=WallMs(NOW - 3_000)))
     assert problems(state, ALL_WELL) == [
-        "1 shard cannot answer: 1; no other worker has a whole copy, so start w1 again",
+        "1 shard cannot answer: 1; start w1 again, or see `clusterctl shards recover --help` if the data is gone",
         "worker w1 is suspect: it has not been heard for 3.0 s",
     ]
 
@@ -154,7 +153,8 @@ def test_too_few_replicas_and_why() -> None:
     state = replace(with_node(state, node("w1", NodeState.DOWN)), shards=state.shards.set(1, alone))
     assert problems(state, ALL_WELL) == [
         "1 shard has fewer than 2 in-sync replicas: 1; that takes 2 workers, and only 1 can receive",
-        "worker w1 is down since 60 s; start it again, or forget it with `clusterctl nodes remove w1`",
+        "worker w1 has been down for 60 s and shards depend on it; start it again, or recover the shards in "
+        "`clusterctl shards list --node w1`",
     ]
 
 
@@ -245,16 +245,17 @@ def test_quarantine_lost_copies_and_unformed_shards_are_said() -> None:
     first = replace(state.shards[1], quarantine="each primary that was lost within 600 s was its own: a, b, c")
     second = replace(state.shards[2], is_formed=False)
     state = replace(state, shards=Map({1: first, 2: second}))
-    lost = replace(ALL_WELL, lost_copies=[LostCopy(2, "w2", "its checksum is wrong")])
+    lost = replace(
+        ALL_WELL, shard_health=[cluster_pb2.ShardHealth(shard_id=2, is_lost=True, unavailable_reason="corrupt")]
+    )
     damaged = replace(ALL_WELL, damaged_copies=[DamagedCopy(1, "w1", "key 'a' does not match its checksum")])
     assert problems(state, damaged)[0] == (
         "the last copy of shard 1, on w1, is damaged (key 'a' does not match its checksum); all but that is served: "
         "start a worker that held the shard before, or write the key again or delete it where one is named"
     )
     assert problems(state, lost) == [
-        "the last copy of shard 2, on w2, is damaged or gone (its checksum is wrong); nothing is done about it: "
-        "stop w2, put its files of the shard back (after a restore they are in shards/before-ID of the worker that had "
-        "it last), and start it again",
+        "shard 2 is lost: corrupt; surviving copies: none; if no worker with newer data will return, "
+        "run `clusterctl shards recover 2 --from-backup PATH --dry-run`",
         "1 shard cannot answer yet: 2; w1, w2 are making the first stores",
         "shard 1 is in quarantine: each primary that was lost within 600 s was its own: a, b, c; when the "
         "reason is found, `clusterctl shards release 1` ends that",

@@ -509,7 +509,7 @@ async def test_damage_that_is_found_at_the_start_is_a_loss(host: tuple[Shards, P
     assert not shard.is_serving
     shards.follow([replace(FOLLOWING, role=ReplicaRole.JOINING, epoch=2, in_sync=("w2",), joining=("w1",))], {}, 0)
     await until_open(shards)
-    assert shard.state == "joining"
+    assert shard.state == "copying"
 
 
 async def test_an_open_store_does_not_wait_for_those_that_open(

@@ -99,7 +99,7 @@ async def test_both_halves_of_a_cut_are_made_at_once(tmp_path: Path, caplog: pyt
         await are_open(2)
         assert not caplog.records, caplog.text
         async with asyncio.timeout(10):
-            while (tmp_path / "1.sqlite").exists():  # noqa: ASYNC110 - nobody tells of it
+            while (tmp_path / "1.sqlite").exists():  # noqa: ASYNC110 - there is no event for this
                 await asyncio.sleep(0.01)
     finally:
         await shards.close()
@@ -185,13 +185,16 @@ async def test_what_a_shard_is_to_be_made_of_is_not_forgotten_before_that(
                 await shards.changed()
             shards.follow([half], {}, 0)
             await tried.wait()
-            await shards._forget(1)
+            assert not (await shards.figures()).copies
             assert (tmp_path / "1.sqlite").exists()
             assert "no space left" in shards.shards[0].problem
             assert not shards.reports()
             has_room.set()
             while not shards.shards[0].is_open:
                 await shards.changed()
+            # Only one half was made here, so the parent stays until the leader allows its deletion.
+            [parent] = [copy for copy in (await shards.figures()).copies if not copy.is_open]
+            shards.apply_copy_decisions(session_pb2.CopyDecisions(delete=[parent]))
             while (tmp_path / "1.sqlite").exists():  # noqa: ASYNC110 - nobody tells of it
                 await asyncio.sleep(0.01)
     finally:
@@ -269,3 +272,17 @@ async def test_a_crash_while_stores_are_set_aside_deletes_none(tmp_path: Path) -
     await shards.close()
     assert {path.name for path in aside.iterdir()} >= {"300.sqlite", "301.sqlite", "301.sqlite-wal"}
     assert find_aside(tmp_path, "") is None
+
+
+async def test_an_aborted_repair_leaves_no_store_that_could_serve(tmp_path: Path) -> None:
+    """Restored masters may believe that the worker is in sync; its empty store must then count as lost."""
+    shards, _ = make(tmp_path)
+    try:
+        async with asyncio.timeout(10):
+            for view in (JOINING, IN_SYNC):
+                shards.follow([view], {"w1": "here:1"}, 0)
+                while [report.epoch for report in shards.reports()] != [view.epoch]:  # noqa: ASYNC110 - no event
+                    await asyncio.sleep(0.01)
+        assert shards.reports()[0].progress == session_pb2.REPLICA_PROGRESS_LOST
+    finally:
+        await shards.close()

@@ -1,0 +1,281 @@
+"""Track the copies of shards that workers retain, authorize their deletion, and recover shards from them.
+
+Invariants
+1. A copy is deleted only while every shard in its key range is fully replicated and serving.
+2. A copy that extends past a fork (`model.shard.Fork`) may hold acknowledged writes that the primary lacks. It is set
+   aside and reported until an operator recovers from it or discards it.
+3. Recovery is automatic only from an eligible replica (`Shard.eligible`). Anything else needs an operator.
+
+Workers list their copies every few seconds. The lists are soft state, and each one triggers the decisions about that
+worker's copies, so a lost message or a new leader only delays them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+
+from coordinator.api.v1 import cluster_pb2, command_pb2, session_pb2
+from coordinator.api.v1.types_pb2 import ShardCopy
+from coordinator.control.interface import (
+    Action,
+    Applied,
+    Event,
+    FiguresReported,
+    ProposalEnded,
+    ReplicasReported,
+    SendToNode,
+    SessionOpened,
+    Step,
+    Tokens,
+)
+from coordinator.control.proposals import Proposals
+from coordinator.control.shards.reports import LOST, SERVING, Reports
+from coordinator.machine.codec import fork_from_proto, fork_to_proto
+from coordinator.machine.moves import precondition
+from coordinator.machine.state import State
+from coordinator.model import HASH_SPACE, Monotonic, NodeState, Shard, WallMs
+from coordinator.model.shard import Fork
+
+FORKS_PER_COMMAND = 500
+"""About 15 kB."""
+
+
+class CopyControl:
+    """The leader's controller of retained copies."""
+
+    def __init__(
+        self,
+        state: State,
+        reports: Reports,
+        tokens: Tokens,
+        heard: Callable[[Monotonic], frozenset[str]],
+        replica_wait_s: float,
+    ) -> None:
+        self._state = state
+        self._reports = reports
+        self._heard = heard
+        self._replica_wait_s = replica_wait_s
+        self._proposals = Proposals("copies", tokens)
+        self._copies: dict[str, tuple[ShardCopy, ...]] = {}
+        """The latest list of each worker. It is kept while the worker is down."""
+        self._pending_forks: dict[int, Fork] = {}
+        self._waiting_since: dict[int, tuple[int, Monotonic]] = {}
+        """By shard: its epoch, and when an eligible replica could first have taken over in that epoch."""
+        self._discarded: list[ShardCopy] = []
+
+    def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
+        """Handle one event."""
+        actions: list[Action] = []
+        match event:
+            case Applied():
+                self._state = event.state
+            case ProposalEnded():
+                self._proposals.end(now, event)
+            case SessionOpened():
+                self._copies.pop(event.hello.node.id, None)
+            case ReplicasReported():
+                for report in event.reports:
+                    if report.HasField("fork"):
+                        self._note_fork(fork_from_proto(report.fork))
+            case FiguresReported():
+                self._copies[event.node_id] = event.copies
+                self._discarded = [copy for copy in self._discarded if copy in self._copies.get(copy.node_id, ())]
+                if event.copies:
+                    actions += (*self._review(now, event), *self._elect_eligible(now, event))
+            case _:
+                pass
+        return Step((*actions, *self._record_forks(now)), None)
+
+    def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
+        """Do nothing: the workers' periodic reports drive this controller."""
+        return Step((), None)
+
+    # Queries and operator requests
+
+    def health(self, shards: Sequence[Shard]) -> list[cluster_pb2.ShardHealth]:
+        """Return the availability and the known spare copies of each shard, newest copy first."""
+        found = {
+            shard.id: cluster_pb2.ShardHealth(
+                shard_id=shard.id, is_lost=self._is_lost(shard), unavailable_reason=self._unavailable_reason(shard)
+            )
+            for shard in shards
+        }
+        copies = [copy for node_id in sorted(self._state.nodes) for copy in self._copies.get(node_id, ())]
+        for copy in sorted(copies, key=lambda copy: (copy.last_epoch, copy.last_sequence), reverse=True):
+            for shard in self._overlapping(copy):
+                if shard.id in found and (copy.is_complete or copy.is_set_aside):
+                    found[shard.id].copies.append(copy)
+        return list(found.values())
+
+    def plan_recovery(self, now: Monotonic, shard: Shard, node_id: str) -> command_pb2.RecoverShard:
+        """Return the command that recovers a shard from a worker's newest copy, or empty if `node_id` is empty.
+
+        Raises:
+            Refused: The shard needs no recovery, a replica may still serve it, or the worker has no usable copy.
+        """
+        heard, nodes = self._heard(now), self._state.nodes
+        [health] = self.health([shard])
+        usable = [copy for copy in health.copies if copy.node_id == node_id and copy.is_complete]
+        if not health.unavailable_reason:
+            usable = [copy for copy in usable if copy.is_set_aside]
+            if not usable:
+                raise precondition(
+                    f"shard {shard.id} is served by {shard.primary}; only a set-aside copy can replace a served shard"
+                )
+        for name in shard.in_sync:
+            if name not in heard and nodes[name].state is not NodeState.DOWN:
+                raise precondition(
+                    f"worker {name} may still serve shard {shard.id}; retry once it is up or marked down"
+                )
+        running = sorted(name for name in heard if name in nodes and nodes[name].is_serving)
+        command = command_pb2.RecoverShard(shard_id=shard.id, expected_epoch=shard.epoch, node_id=node_id)
+        if not node_id:
+            if not running:
+                raise precondition("no worker is running; start one first")
+            command.node_id = running[shard.id % len(running)]
+            return command
+        if node_id not in running:
+            raise precondition(f"worker {node_id!r} is not running; see `clusterctl nodes list`")
+        command.copies.extend(_covering(shard, usable))
+        if not command.copies:
+            raise precondition(
+                f"worker {node_id} has no complete copy of shard {shard.id}; see `clusterctl shards show {shard.id}`"
+            )
+        command.is_lossless = self._is_eligible(shard, command.copies[0])
+        return command
+
+    def discard(self, copies: Sequence[ShardCopy]) -> None:
+        """Allow these set-aside copies to be deleted when their worker next reports them."""
+        self._discarded += copies
+
+    # Deletion
+
+    def _review(self, now: Monotonic, event: FiguresReported) -> Iterator[Action]:
+        heard, decisions = self._heard(now), session_pb2.CopyDecisions()
+        for copy in event.copies:
+            if copy.is_open:
+                continue
+            shards = self._overlapping(copy)
+            if copy in self._discarded:
+                decisions.delete.append(copy)
+            elif not copy.is_set_aside and any(_has_diverged(shard, copy) for shard in shards):
+                decisions.set_aside.append(copy)
+            elif copy.is_set_aside and not all(_continues(shard, copy) for shard in shards):
+                continue
+            elif copy.is_expired and shards and all(self._is_replicated(shard, heard) for shard in shards):
+                decisions.delete.append(copy)
+        if decisions.delete or decisions.set_aside:
+            yield SendToNode(event.session, session_pb2.OpenResponse(copy_decisions=decisions))
+
+    def _overlapping(self, copy: ShardCopy) -> list[Shard]:
+        if (shard := self._state.shards.get(copy.shard_id)) is not None:
+            return [shard]
+        lo, hi = copy.lo, copy.hi or HASH_SPACE
+        return [shard for shard in self._state.shards.values() if shard.lo < hi and lo < shard.hi]
+
+    def _is_replicated(self, shard: Shard, heard: frozenset[str]) -> bool:
+        if len(shard.in_sync) < self._state.settings.replicas:
+            return False
+        if shard.parents or shard.restoring_from or shard.id in self._pending_forks:
+            return False
+        reports = [self._reports.of(name, shard) for name in shard.in_sync]
+        return (
+            heard.issuperset(shard.in_sync)
+            and self._reports.has_said(shard.primary, shard, SERVING)
+            and all(each and each.has_store and not each.is_unconfirmed and not each.lagging for each in reports)
+        )
+
+    # Recovery
+
+    def _elect_eligible(self, now: Monotonic, event: FiguresReported) -> Iterator[Action]:
+        for copy in event.copies:
+            shard = self._state.shards.get(copy.shard_id)
+            if shard is None or shard.quarantine or not self._is_eligible(shard, copy):
+                continue
+            remaining = [name for name in shard.in_sync if not self._reports.has_said(name, shard, LOST)]
+            if any(self._state.nodes[name].state is not NodeState.DOWN for name in remaining):
+                continue
+            # An in-sync replica that is merely down is the better choice: readers may have seen writes on it that
+            # were never acknowledged.
+            if self._waiting_since.get(shard.id, (0, now))[0] != shard.epoch:
+                self._waiting_since[shard.id] = (shard.epoch, now)
+            if remaining and now < self._waiting_since[shard.id][1] + self._replica_wait_s:
+                continue
+            recover = command_pb2.RecoverShard(
+                shard_id=shard.id, expected_epoch=shard.epoch, node_id=event.node_id, copies=[copy], is_lossless=True
+            )
+            command = command_pb2.Command(recover_shard=recover)
+            yield from self._proposals.propose(now, self._state.index, str(shard.id), command)
+
+    def _is_eligible(self, shard: Shard, copy: ShardCopy) -> bool:
+        is_latest = copy.shard_id == shard.id and not copy.is_replaced and copy.is_complete
+        return is_latest and copy.node_id in shard.eligible and not _has_diverged(shard, copy)
+
+    def _is_lost(self, shard: Shard) -> bool:
+        return bool(shard.in_sync) and all(self._reports.has_said(name, shard, LOST) for name in shard.in_sync)
+
+    def _unavailable_reason(self, shard: Shard) -> str:
+        if not shard.is_formed:
+            return "it is not initialized yet"
+        if not self._state.nodes[shard.primary].is_serving:
+            return f"its primary {shard.primary} is not running"
+        report = self._reports.of(shard.primary, shard)
+        if report is not None and report.progress == LOST:
+            return f"the copy on {shard.primary} is missing or corrupt ({report.reason})"
+        if shard.restoring_from:
+            return "it is being restored from a backup"
+        if shard.recovery is not None:
+            return f"{shard.primary} is recovering it"
+        if report is not None and report.is_unconfirmed:
+            return f"{shard.primary} has restarted and is waiting for a second replica"
+        return ""
+
+    # Forks
+
+    def _note_fork(self, fork: Fork) -> None:
+        if self._pending_forks.setdefault(fork.shard_id, fork).epoch < fork.epoch:
+            self._pending_forks[fork.shard_id] = fork
+
+    def _record_forks(self, now: Monotonic) -> Iterator[Action]:
+        if not self._pending_forks or not self._proposals.is_free(now, self._state.index, "forks"):
+            return
+        shards = self._state.shards
+        self._pending_forks = {
+            shard_id: fork
+            for shard_id, fork in self._pending_forks.items()
+            if shard_id in shards and not fork.is_recorded_in(shards[shard_id].forks)
+        }
+        if forks := list(self._pending_forks.values())[:FORKS_PER_COMMAND]:
+            command = command_pb2.Command(record_forks=command_pb2.RecordForks(forks=map(fork_to_proto, forks)))
+            yield from self._proposals.propose(now, self._state.index, "forks", command)
+
+
+def _has_diverged(shard: Shard, copy: ShardCopy) -> bool:
+    position = (copy.shard_id, copy.last_sequence, copy.last_epoch)
+    return copy.is_complete and any(fork.excludes(*position) for fork in shard.forks)
+
+
+def _continues(shard: Shard, copy: ShardCopy) -> bool:
+    """Return True if the shard resumed exactly where the copy ends, and therefore has all of its writes."""
+    position = (copy.shard_id, copy.last_sequence, copy.last_epoch)
+    return copy.is_complete and any(
+        (fork.shard_id, fork.last_sequence, fork.last_epoch) == position for fork in shard.forks
+    )
+
+
+def _covering(shard: Shard, copies: Sequence[ShardCopy]) -> list[ShardCopy]:
+    """Choose copies that cover the shard's range, preferring earlier entries; return none if that is impossible.
+
+    Copies can predate a split or a merge. The result is one copy that contains the range, or several that tile it.
+    """
+    containing = [copy for copy in copies if copy.lo <= shard.lo and shard.hi <= (copy.hi or HASH_SPACE)][:1]
+    if containing and containing[0] is copies[0]:
+        return containing
+    tiles, end = [], shard.lo
+    while end < shard.hi:
+        tile = next((copy for copy in copies if copy.lo == end and (copy.hi or HASH_SPACE) <= shard.hi), None)
+        if tile is None:
+            return containing
+        tiles.append(tile)
+        end = tile.hi or HASH_SPACE
+    return tiles

@@ -1,0 +1,181 @@
+"""Lost and rolled-back worker disks on real processes, handled through clusterctl as an operator would."""
+
+from __future__ import annotations
+
+import math
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from coordinator.api.v1 import types_pb2
+from coordinator.cli import main as cli_main
+from coordinator.config.settings import ClusterConfig
+from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.model.errors import CoordinatorError
+
+
+class Scenario:
+    """A cluster with one shard, whose first primary is `a` and whose first backup is `b`."""
+
+    def __init__(self, cluster: LocalCluster, capsys: pytest.CaptureFixture[str]) -> None:
+        self.cluster, self._capsys = cluster, capsys
+        cluster.start()
+        cluster.wait_ready()
+        self.client = cluster.client(timeout_s=40.0)
+        self.put(b"first")
+        self.a = self.shard().primary
+        [self.b] = set(self.shard().in_sync) - {self.a}
+
+    def shard(self) -> types_pb2.Shard:
+        return self.client.shards.list().shards[0]
+
+    def put(self, value: bytes) -> None:
+        self.client.state.put("ann", "key", value)
+
+    def get(self) -> bytes | None:
+        entry = self.client.state.get("ann", "key")
+        return entry.value if entry else None
+
+    def disk(self, worker: str) -> Path:
+        return self.cluster.directory / "data" / worker
+
+    def wipe(self, worker: str) -> None:
+        self.cluster.kill(worker)
+        shutil.rmtree(self.disk(worker))
+
+    def kill_backup(self) -> None:
+        self.cluster.kill(self.b)
+        wait_until(lambda: self.b not in self.shard().in_sync, 30.0, "the backup leaves the in-sync set")
+
+    def restart_primary_from_old_image(self) -> None:
+        """Kill both replicas, and start the primary from an image that lacks the value "newer"."""
+        image = self.cluster.directory / "image"
+        shutil.copytree(self.disk(self.a), image, ignore=shutil.ignore_patterns("*.new"))
+        for _ in range(5):
+            self.put(b"newer")
+        self.cluster.kill(self.b)
+        self.wipe(self.a)
+        image.rename(self.disk(self.a))
+        self.cluster.start([self.a])
+
+    def ctl(self, command: str, status: int = 0) -> str:
+        """Run clusterctl and return its output on one line."""
+        result = cli_main.run(["--config", str(self.cluster.config_path), *command.split()])
+        output = " ".join("".join(self._capsys.readouterr()).split())
+        assert result == status, output
+        return output
+
+    def wait_for_problem(self, text: str) -> str:
+        return wait_until(
+            lambda: found if text in (found := "\n".join(self.client.status().problems)) else None, 40.0, text
+        )
+
+    def wait_until_healthy(self) -> None:
+        wait_until(lambda: not self.client.status().problems, 40.0, "status reports no problem")
+
+
+Start = Callable[..., Scenario]
+
+
+@pytest.fixture
+def start(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Iterator[Start]:
+    with ExitStack() as stack:
+
+        def start(min_in_sync: int = 1, replica_wait_s: float = 1.0) -> Scenario:
+            def change(config: ClusterConfig) -> ClusterConfig:
+                return replace(
+                    config,
+                    placement=replace(config.placement, shards=1, replica_wait_s=replica_wait_s),
+                    session=replace(config.session, session_lease_s=4.0),
+                    state=replace(config.state, min_in_sync=min_in_sync, delete_delay_s=0.0),
+                )
+
+            return Scenario(stack.enter_context(LocalCluster(tmp_path, masters=1, workers=2, change=change)), capsys)
+
+        yield start
+
+
+def test_an_eligible_replica_keeps_its_copy_and_takes_over(start: Start) -> None:
+    """With min_in_sync = 2 a removed backup has every acknowledged write, so the shard returns by itself."""
+    scenario = start(min_in_sync=2)
+    scenario.kill_backup()
+    scenario.wipe(scenario.a)
+    scenario.cluster.start([scenario.b])
+    assert scenario.get() == b"first"
+    scenario.cluster.start([scenario.a])
+    scenario.wait_until_healthy()
+    scenario.put(b"second")
+
+
+def test_an_operator_recovers_a_shard_from_a_stale_copy(start: Start) -> None:
+    """A copy that lacks a write is kept and listed, and serves only after the loss is accepted."""
+    scenario = start()
+    scenario.kill_backup()
+    scenario.put(b"only on the primary")
+    scenario.wipe(scenario.a)
+    scenario.cluster.start([scenario.b])
+    scenario.wait_for_problem(f"surviving copies: {scenario.b} at sequence 1")
+    assert "nodes remove" not in scenario.wait_for_problem("has been down")
+    scenario.cluster.start([scenario.a])
+    scenario.wait_for_problem("shard 1 is lost")
+    wait_until(lambda: f"{scenario.b} at sequence 1" in scenario.ctl("shards show 1"), 30.0, "the copy is listed")
+    assert "no complete copy" in scenario.ctl(f"shards recover 1 --from {scenario.a} --accept-data-loss", 1)
+    assert "--accept-data-loss" in scenario.ctl(f"shards recover 1 --from {scenario.b}", 1)
+    assert "would recover" in scenario.ctl(f"shards recover 1 --from {scenario.b} --dry-run")
+    assert "served no" in scenario.ctl("shards show 1")
+    scenario.ctl(f"shards recover 1 --from {scenario.b} --accept-data-loss")
+    assert scenario.get() == b"first"
+    scenario.wait_until_healthy()
+    assert "is served" in scenario.ctl("shards recover 1 --empty --accept-data-loss", 1)
+
+
+def test_a_lost_shard_is_served_empty_only_on_request(start: Start) -> None:
+    """With both disks gone the shard is reported as lost until an operator restarts it empty."""
+    scenario = start()
+    scenario.wipe(scenario.a)
+    scenario.wipe(scenario.b)
+    scenario.cluster.start([scenario.a, scenario.b])
+    assert "surviving copies: none" in scenario.wait_for_problem("shard 1 is lost")
+    with pytest.raises(CoordinatorError):
+        scenario.cluster.client(timeout_s=1.0).state.get("ann", "key")
+    scenario.ctl("shards recover 1 --empty --accept-data-loss")
+    assert scenario.get() is None
+    scenario.wait_until_healthy()
+
+
+@pytest.mark.parametrize("replacement", [False, True], ids=["rejoins", "was replaced"])
+def test_a_newer_copy_is_set_aside_and_can_be_restored(start: Start, replacement: bool) -> None:
+    """A copy with writes that a rolled-back primary lacks survives, whether or not its worker gets the shard again."""
+    scenario = start()
+    scenario.restart_primary_from_old_image()
+    assert scenario.get() == b"first"
+    if replacement:
+        scenario.cluster.add_worker("w3")
+        wait_until(lambda: "w3" in scenario.shard().in_sync, 30.0, "the shard is repaired")
+    scenario.cluster.start([scenario.b])
+    scenario.wait_for_problem(f"set-aside copy: {scenario.b} at sequence 6")
+    scenario.ctl(f"shards recover 1 --from {scenario.b} --accept-data-loss")
+    assert scenario.get() == b"newer"
+    scenario.wait_until_healthy()
+
+
+def test_an_unlimited_wait_and_a_set_aside_copy_end_on_request(start: Start) -> None:
+    """The operator lets the old image serve and, after its log has overtaken the newer copy's, discards that copy."""
+    scenario = start(replica_wait_s=math.inf)
+    scenario.restart_primary_from_old_image()
+    for text in ("indefinitely", "has been down", "surviving copies"):
+        scenario.wait_for_problem(text)
+    scenario.ctl(f"shards recover 1 --from {scenario.a} --accept-data-loss")
+    for _ in range(10):
+        scenario.put(b"after the fork")
+    scenario.cluster.start([scenario.b])
+    scenario.wait_for_problem(f"set-aside copy: {scenario.b} at sequence 6")
+    assert "--accept-data-loss" in scenario.ctl(f"shards discard 1 --from {scenario.b}", 1)
+    scenario.ctl(f"shards discard 1 --from {scenario.b} --accept-data-loss")
+    scenario.wait_until_healthy()
+    assert not list(scenario.disk(scenario.b).glob("shards/set-aside-*"))
+    assert scenario.get() == b"after the fork"

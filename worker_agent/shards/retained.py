@@ -1,0 +1,96 @@
+"""List the stores that this worker no longer uses, and carry out the leader's decisions about them.
+
+Invariant: a copy is deleted only if the leader named it exactly as it was last listed, and no shard has used it since.
+The policy is in coordinator/control/shards/copies.py.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import glob
+import logging
+from collections.abc import Callable
+from pathlib import Path
+
+from coordinator.api.v1 import session_pb2
+from coordinator.api.v1.types_pb2 import ShardCopy
+from coordinator.model import Clock, Monotonic
+from coordinator.model.errors import CoordinatorError
+from coordinator.runtime.threads import in_thread
+from worker_agent.storage.retention import REPLACED, SET_ASIDE, delete_retained, inspect_store, move_store
+
+_log = logging.getLogger(__name__)
+
+
+class RetainedCopies:
+    """The unused stores under one directory."""
+
+    def __init__(
+        self, node_id: str, root: Path, clock: Clock, retention_s: float, is_in_use: Callable[[Path], bool]
+    ) -> None:
+        self._node_id = node_id
+        self._root = root
+        self._clock = clock
+        self._retention_s = retention_s
+        self._is_in_use = is_in_use
+        self._known: dict[Path, tuple[ShardCopy, Monotonic]] = {}
+        """Each copy, with the time at which it was first listed."""
+        self._lock = asyncio.Lock()
+
+    async def release(self, path: Path) -> None:
+        """Wait for any file operation in progress, then forget a store that a shard is about to open."""
+        async with self._lock:
+            self._known.pop(path, None)
+
+    async def scan(self) -> list[ShardCopy]:
+        """Return all unused copies. One that cannot be read right now is left out, and therefore kept."""
+        # Unlike Path.rglob, glob ignores directories that vanish or cannot be read.
+        names = await in_thread(lambda: glob.glob("**/*.sqlite", root_dir=self._root, recursive=True))
+        paths = (self._root / name for name in names)
+        unused = {path for path in paths if path.stem.isdecimal() and not self._is_in_use(path)}
+        self._known = {path: entry for path, entry in self._known.items() if path in unused}
+        for path in sorted(unused - self._known.keys()):
+            async with self._lock:
+                if not self._is_in_use(path):
+                    await self._inspect(path)
+        for copy, listed_at in self._known.values():
+            # The retention time lets a returning replica catch up from its latest copy. Others are of no use for that.
+            copy.is_expired = copy.is_replaced or self._clock.monotonic() - listed_at >= self._retention_s
+        return [copy for copy, _ in self._known.values()]
+
+    async def _inspect(self, path: Path) -> None:
+        try:
+            copy = await in_thread(inspect_store, path)
+        except (OSError, CoordinatorError) as error:
+            _log.debug("cannot inspect %s: %s", path, error)
+            return
+        copy.node_id, copy.path = self._node_id, path.relative_to(self._root).as_posix()
+        copy.is_replaced = path.parent != self._root
+        copy.is_set_aside = copy.is_replaced and not copy.path.startswith(REPLACED)
+        self._known[path] = (copy, self._clock.monotonic())
+
+    async def apply(self, decisions: session_pb2.CopyDecisions) -> None:
+        """Delete or set aside the copies that the leader named. Raises OSError; the leader then repeats them."""
+        for copy in decisions.set_aside:
+            async with self._lock:
+                if path := self._take(copy):
+                    await in_thread(move_store, path, self._root, SET_ASIDE)
+                    _log.warning("shard %d: set aside a copy that has writes the primary lacks", copy.shard_id)
+        for copy in decisions.delete:
+            async with self._lock:
+                if path := self._take(copy):
+                    await in_thread(delete_retained, path, self._root)
+                    _log.info("shard %d: deleted %s with the leader's approval", copy.shard_id, copy.path)
+
+    async def delete_redundant(self, path: Path) -> None:
+        """Delete files that need no approval: temporary ones, or a store whose rows are all in other stores here."""
+        async with self._lock:
+            if not self._is_in_use(path):
+                await in_thread(delete_retained, path, self._root)
+
+    def _take(self, copy: ShardCopy) -> Path | None:
+        path = self._root / copy.path
+        if path not in self._known or self._known[path][0] != copy or self._is_in_use(path):
+            return None
+        del self._known[path]
+        return path
