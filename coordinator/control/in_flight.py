@@ -36,6 +36,9 @@ class InFlight(Generic[Subject]):
         self._unseen: dict[Subject, int] = {}
         """Raft index of results that came before the state that shows them."""
 
+    def __len__(self) -> int:
+        return len(self._busy)
+
     def __contains__(self, subject: Subject) -> bool:
         return subject in self._busy
 

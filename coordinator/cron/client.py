@@ -56,9 +56,9 @@ class AsyncCronClient:
         request = cron_pb2.SetJobPausedRequest(job_id=job_id, paused=paused, request_id=request_id or new_request_id())
         return await self._masters.call(lambda link: link.stub(CronServiceStub).SetJobPaused, request)
 
-    async def trigger(self, job_id: str, *, request_id: str = "") -> cron_pb2.TriggerJobResponse:
-        """Launch a job now, in addition to its schedule."""
-        request = cron_pb2.TriggerJobRequest(job_id=job_id, request_id=request_id or new_request_id())
+    async def trigger(self, job_id: str, *, force: bool = False, request_id: str = "") -> cron_pb2.TriggerJobResponse:
+        """Launch a job now. Raises Refused if its overlap policy skips the launch, unless `force` is set."""
+        request = cron_pb2.TriggerJobRequest(job_id=job_id, force=force, request_id=request_id or new_request_id())
         return await self._masters.call(lambda link: link.stub(CronServiceStub).TriggerJob, request)
 
     async def cancel(

@@ -9,6 +9,7 @@ term, a leader never undoes an API edit. All masters need the same file, or each
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import islice
 
 from coordinator.api.v1 import command_pb2
 from coordinator.control.interface import Action, Applied, Event, ProposalEnded, Step, Tokens
@@ -20,6 +21,8 @@ from coordinator.machine.state import State
 from coordinator.model import Monotonic, WallMs
 
 CONFIG_SOURCE = "config"
+PROPOSALS_MAX = 100
+"""Jobs in flight at once. Each event scans them, so this bounds the work for a file with thousands of jobs."""
 
 
 class ConfigJobsControl:
@@ -68,7 +71,9 @@ class ConfigJobsControl:
         return todo
 
     def _apply_jobs(self, now: Monotonic) -> Iterator[Action]:
-        for job_id, spec in (self._todo or {}).items():
+        for job_id, spec in islice((self._todo or {}).items(), PROPOSALS_MAX):
+            if not self._proposals.is_free(now, self._state.index, f"job/{job_id}"):
+                continue
             if spec is None:
                 command = command_pb2.Command(delete_job=command_pb2.DeleteJob(job_id=job_id))
             else:

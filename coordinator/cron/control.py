@@ -28,7 +28,9 @@ def _controllers(leader: LeaderContext) -> Iterator[Subscription]:
     yield Subscription(OwnershipControl(state, config.placement, tokens, leader.now), (Applied, ProposalEnded))
     scheduler = CronControl(state, config.cron, tokens, leader.now, leader.wall)
     yield Subscription(
-        scheduler, (Applied, ProposalEnded, SessionOpened, SessionClosed, HeartbeatReceived, LaunchReported)
+        scheduler,
+        (Applied, ProposalEnded, SessionOpened, SessionClosed, HeartbeatReceived, LaunchReported),
+        scheduler.problems,
     )
 
 

@@ -18,6 +18,8 @@ from coordinator.placement.planner import Planner, placement_inputs
 
 DEBOUNCE_S = 0.02
 """Changes within this time share one placement round."""
+ASSIGNMENTS_MAX = 1_000
+"""Bounds the size and apply time of one command. Applying it triggers the next round."""
 _SUBJECT = "all"
 
 
@@ -60,7 +62,7 @@ class OwnershipControl:
         self._due = None
         assignments = [
             command_pb2.AssignJobs.Assignment(job_id=job_id, owner=owner, backups=backups)
-            for job_id, owner, backups in place_jobs(self._planner, state)
+            for job_id, owner, backups in place_jobs(self._planner, state)[:ASSIGNMENTS_MAX]
         ]
         if not assignments:
             return Step()

@@ -8,8 +8,9 @@ from __future__ import annotations
 import asyncio
 import heapq
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from dataclasses import replace
+from typing import TypeVar
 
 from coordinator.api.v1 import cluster_pb2, command_pb2, cron_pb2, cron_pb2_grpc, types_pb2
 from coordinator.cron.codec import job_spec_from_proto, job_spec_to_proto, job_to_proto, launch_to_proto
@@ -28,12 +29,12 @@ from coordinator.security.authorization import is_allowed
 from coordinator.security.interceptor import caller_of
 from coordinator.serving import Call, Master
 
+Item = TypeVar("Item")
+
 NEXT_MAX = 1_000
 """Most next times that one answer tells per job."""
 LATEST_DEFAULT = 100
 LATEST_MAX = 10_000
-JOBS_MAX = 1_000
-"""Most definitions in one ApplyJobs."""
 JOBS_PER_TURN = 10
 """So many jobs are looked at before the event loop has its turn: with 200 launches each they take some 2 ms."""
 TIMES_PER_TURN = 50
@@ -74,17 +75,16 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
 
     async def ApplyJobs(self, request: cron_pb2.ApplyJobsRequest, context: Call) -> cron_pb2.ApplyJobsResponse:
         """Creates or replaces jobs, in few log entries. All are checked before the first is applied, each by itself."""
-        # One request after the other: the event loop stands still for tens of milliseconds per thousand definitions,
-        # and several such stretches in a row would be taken for a leader's death.
+        # One request at a time, so that each is compared with the result of the previous one.
         async with self._applying:
             return await self._apply_jobs(request, context)
 
     async def _apply_jobs(self, request: cron_pb2.ApplyJobsRequest, context: Call) -> cron_pb2.ApplyJobsResponse:
-        specs = _checked_specs(request)
+        specs = await _checked_specs(request)
         state = await self._master.read(cluster_pb2.CONSISTENCY_LINEARIZABLE, context)
         response = cron_pb2.ApplyJobsResponse()
         changed: list[CronJobSpec] = []
-        for spec in specs:
+        async for spec in _yielding(specs):
             job = JOBS.of(state).get(spec.id)
             spec = restore_redacted(spec, job)
             if job is not None and job.spec == spec:
@@ -103,7 +103,7 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
         if not request.dry_run:
             commands = {
                 spec.id: command_pb2.Command(apply_job=command_pb2.ApplyJob(spec=job_spec_to_proto(spec), source="api"))
-                for spec in changed
+                async for spec in _yielding(changed)
             }
             for job_id in response.deleted:
                 commands[job_id] = command_pb2.Command(delete_job=command_pb2.DeleteJob(job_id=job_id))
@@ -128,7 +128,7 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
         return cron_pb2.SetJobPausedResponse()
 
     async def TriggerJob(self, request: cron_pb2.TriggerJobRequest, context: Call) -> cron_pb2.TriggerJobResponse:
-        """Commits a launch for now, on the first of owner and backups that serves; also for a paused job."""
+        """Commit a manual launch, even of a paused job. The overlap policy applies unless `force` is set."""
         state = await self._master.read(cluster_pb2.CONSISTENCY_LINEARIZABLE, context)
         job = require_job(state, _required(request.job_id))
         workers = serving_workers(state, job)
@@ -136,7 +136,11 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
             raise Refused(
                 RefusalReason.PRECONDITION, f"no worker can run job {job.id!r} now: {why_none_serves(state, job)}"
             )
-        commit = command_pb2.CommitLaunch(job_id=job.id, worker=workers[0], trigger=types_pb2.LAUNCH_TRIGGER_MANUAL)
+        commit = command_pb2.CommitLaunch(job_id=job.id, trigger=types_pb2.LAUNCH_TRIGGER_MANUAL)
+        if request.force:
+            commit.worker = workers[0]
+        else:
+            commit.check_overlap = True  # The leader assigns a worker when the policy allows it.
         applied = await self._master.submit(command_pb2.Command(commit_launch=commit), request.request_id, context)
         return cron_pb2.TriggerJobResponse(scheduled_at_unix_ms=applied.scheduled_at_unix_ms)
 
@@ -226,14 +230,20 @@ def _required(job_id: str) -> str:
     return job_id
 
 
-def _checked_specs(request: cron_pb2.ApplyJobsRequest) -> list[CronJobSpec]:
+async def _yielding(items: Iterable[Item]) -> AsyncIterator[Item]:
+    """Iterate over `items`, yielding to the event loop after every JOBS_PER_TURN of them."""
+    for number, item in enumerate(items, start=1):
+        yield item
+        if number % JOBS_PER_TURN == 0:
+            await asyncio.sleep(0)
+
+
+async def _checked_specs(request: cron_pb2.ApplyJobsRequest) -> list[CronJobSpec]:
     """The definitions. Raises InvalidRequest with every fault of all of them."""
-    if len(request.jobs) > JOBS_MAX:
-        raise InvalidRequest(f"the request has {len(request.jobs)} jobs; at most {JOBS_MAX} are applied at once")
     specs: list[CronJobSpec] = []
     problems: list[str] = []
     seen: set[str] = set()
-    for message in request.jobs:
+    async for message in _yielding(request.jobs):
         if message.id in seen:
             problems.append(f"job {message.id!r}: it is defined twice in this request")
         seen.add(message.id)

@@ -22,7 +22,7 @@ class CronSettings:
     """Cluster-wide rate of catch-up launches after an outage. Launches over 5 s late are spread out at the same rate,
     but still start before their deadline."""
     dispatch_timeout_s: Annotated[float, Range(1, 3600)] = 5.0
-    """Reassign a launch to a backup if its worker has not confirmed the start in this time."""
+    """Resend a launch to the same worker if it has not confirmed it in this time."""
     commit_ahead_s: Annotated[float, Range(0, 0.9)] = 0.5
     """Dispatch a launch this long (plus up to 0.1 s) before it is due, so that it starts on time without a leader.
     Pausing the job withdraws the launch; editing the job does not change it. Single-attempt jobs are not dispatched

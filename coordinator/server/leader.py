@@ -45,6 +45,8 @@ BARRIER_TIMEOUT_S = 5.0
 ELECTION_WAIT_S = 0.7
 """How long a worker is kept waiting by a master that knows no leader: longer than an election, and half of `suspect_s`,
 as that master may be the one that is cut off from the others."""
+DRAIN_S_MAX = 0.02
+"""Event processing yields after this long, so that Raft heartbeats (every 50 ms by default) leave on time."""
 WAKE_DELAY_S_MIN = 0.001
 """Keeps a wake time in the past from taking the whole loop."""
 
@@ -229,6 +231,7 @@ class LeaderDriver:
     def _drain(self) -> None:
         """Hands what waits to the controllers, and the passing of time when they asked for it."""
         self._is_drain_scheduled = False
+        yield_at = self._clock.monotonic() + DRAIN_S_MAX
         try:
             # What comes in meanwhile waits for the next turn of the loop, which has others to serve too.
             for _ in range(len(self._events)):
@@ -236,6 +239,8 @@ class LeaderDriver:
                     return
                 event = self._events.popleft()
                 self._take(self.control.on_event(self._clock.monotonic(), self._clock.wall_ms(), event))
+                if self._clock.monotonic() >= yield_at:
+                    break
             if self._is_advance_due and self.control is not None:
                 self._is_advance_due = False
                 self._take(self.control.on_advance(self._clock.monotonic(), self._clock.wall_ms()))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
+import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,7 +14,7 @@ import pytest
 from coordinator.api.v1 import types_pb2
 from coordinator.client import AsyncClusterClient
 from coordinator.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.dev.local_cluster import LocalCluster, wait_until
 from tests.support.cron_chaos import command, read_sink
 
 JOBS = 40
@@ -34,7 +35,7 @@ def one_slot(config: ClusterConfig) -> ClusterConfig:
     )
 
 
-@pytest.mark.campaign  # What it shows holds while no process stands still for half of dispatch_timeout_s.
+@pytest.mark.campaign
 @pytest.mark.timeout(120)
 async def test_an_attempt_that_is_followed_never_started(tmp_path: Path) -> None:
     """Three times more work than slots: no attempt starts of a launch whose earlier attempt had begun to run."""
@@ -74,3 +75,30 @@ async def test_an_attempt_that_is_followed_never_started(tmp_path: Path) -> None
     assert seen.problems == []
     assert again == {}
     assert len(seen.begun) > LOAD_S
+
+
+@pytest.mark.timeout(180)
+def test_a_burst_runs_once_and_keeps_the_sessions(tmp_path: Path) -> None:
+    """2,000 jobs due in one second each run once; status reports the backlog and no worker reconnects."""
+    sink, gate = tmp_path / "sink", tmp_path / "gate"
+    sink.touch()
+    names = [f"job-{number:04}" for number in range(2_000)]
+    # The gate holds the backlog until status has shown it, however fast the machine is.
+    script = f"until [ -e '{gate}' ]; do sleep 1; done; echo $LAUNCH_JOB >> '{sink}'"
+    with LocalCluster(tmp_path / "cluster", masters=1, workers=2) as cluster:
+        cluster.start()
+        cluster.wait_ready()
+        client = cluster.client(timeout_s=30.0)
+        due = time.gmtime(time.time() + 8)
+        schedule = f"{due.tm_sec} {due.tm_min} * * * *"
+        client.cron.apply(
+            types_pb2.CronJobSpec(id=name, schedule=schedule, command=["sh", "-c", script], start_deadline_s=180)
+            for name in names
+        )
+        wait_until(lambda: any("cron backlog" in line for line in client.status().problems), 30, "the warning")
+        gate.touch()
+        wait_until(lambda: len(sink.read_text().split()) >= len(names), 120, "all runs")
+        wait_until(lambda: not client.status().launches_in_progress, 30, "all results")
+        assert sorted(sink.read_text().split()) == names
+        for worker_id in cluster.worker_ids:
+            assert "session lost" not in (cluster.directory / "logs" / f"{worker_id}.log").read_text()

@@ -188,9 +188,9 @@ def _lose_by_suspicion(monkeypatch: pytest.MonkeyPatch) -> None:
     """A worker that is not heard for a moment has lost its runs, whether its lease has ended or not."""
     real = launch_watch.lost_reason
 
-    def lost_reason(now, launch, watch, node, *others):  # type: ignore[no-untyped-def]
+    def lost_reason(launch, watch, node, *others):  # type: ignore[no-untyped-def]
         is_suspect = node is not None and node.is_suspect
-        return "it is suspect" if is_suspect else real(now, launch, watch, node, *others)
+        return "it is suspect" if is_suspect else real(launch, watch, node, *others)
 
     monkeypatch.setattr(tracker, "lost_reason", lost_reason)
 

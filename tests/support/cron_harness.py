@@ -16,6 +16,7 @@ from coordinator.control.interface import (
     ProposalEnded,
     Propose,
     SendToNode,
+    SessionClosed,
     SessionOpened,
     Step,
     Tokens,
@@ -185,6 +186,10 @@ class CronHarness:
         """A worker says Hello."""
         hello = session_pb2.Hello(node=types_pb2.Node(id=node_id), launches=launches)
         self.feed(SessionOpened(session, hello))
+
+    def close_session(self, node_id: str, session: int = 1) -> None:
+        """End a worker's stream."""
+        self.feed(SessionClosed(session, node_id))
 
     def report(self, node_id: str, report: session_pb2.LaunchReport, session: int = 1) -> None:
         """A worker reports."""

@@ -438,6 +438,8 @@ class Launcher:
         try:
             environment = environment_of(run.order, self._worker_id)
             async with self._starting:
+                # An uncontended lock does not yield, so without this all due runs would start in one loop iteration.
+                await asyncio.sleep(0)
                 if not self._has_lease():
                     run.abandoned, run.is_void = run.abandoned or "the session lease ended before its start", True
                 if run.abandoned or run.cancelled:

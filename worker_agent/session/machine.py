@@ -153,6 +153,7 @@ class WorkerSession:
         self._lease_s = 0.0
         self._sequence = 0
         self._sent: dict[int, Monotonic] = {}
+        self._sequence_at_last_message = 0
         self._repeat_at = NO_LEASE
         self._lease, self._transit = SessionLease(), Transit()
         self._held_orders: list[session_pb2.LaunchOrder] = []
@@ -187,7 +188,8 @@ class WorkerSession:
 
     def validate(self) -> None:
         """Raises AssertionError when an invariant is broken."""
-        assert len(self._sent) <= self._times.unanswered_max, "heartbeats in flight are bounded"
+        per_lease = self._lease_s / self._heartbeat_s if self._heartbeat_s else 0
+        assert len(self._sent) <= self._times.unanswered_max + per_lease, "heartbeats in flight are bounded"
         assert list(self._sent) == sorted(self._sent), "heartbeats are in flight in the order of their sequence"
         assert (self._deadline is None) == (self._phase is Phase.ENDED), "every phase but the last has a deadline"
         assert not self._held_orders or self._phase is Phase.OPEN, "orders go with their stream"
@@ -326,6 +328,7 @@ class WorkerSession:
     def _on_response(self, now: Monotonic, response: session_pb2.OpenResponse) -> None:
         kind = response.WhichOneof("message")
         self._transit.take(now, response)
+        self._sequence_at_last_message = self._sequence
         if kind == "farewell":
             self._on_farewell(now, response.farewell)
         elif kind == "launch_report_receipt":
@@ -370,14 +373,16 @@ class WorkerSession:
         self._leader_id = welcome.leader_id
         self._heartbeat_s = welcome.heartbeat_s
         self._lease_s = welcome.session_lease_s
-        self._sequence = 0
+        self._sequence = self._sequence_at_last_message = 0
         self._phase = Phase.OPEN
         self._actions.append(GatherReports(everything=True))
         self._repeat_at = _after(now, self._times.repeat_s)
         self._beat(now)
 
     def _beat(self, now: Monotonic) -> None:
-        if len(self._sent) >= self._times.unanswered_max:
+        # While other messages arrive, the grants are probably behind them, and reconnecting would only add load.
+        is_silent = self._sequence - self._sequence_at_last_message >= self._times.unanswered_max
+        if len(self._sent) >= self._times.unanswered_max and (is_silent or not self.has_lease(now)):
             self._fail(now, f"leader {self._address} left {len(self._sent)} heartbeats unanswered")
             return
         if now >= self._repeat_at:

@@ -15,12 +15,15 @@ import grpc
 from grpc import aio
 
 from coordinator.api.v1 import session_pb2, session_pb2_grpc
+from coordinator.runtime.send_queue import SendQueue
 from coordinator.runtime.threads import in_thread
 from coordinator.security.credentials import Credentials, open_channel
 from coordinator.security.diagnosis import tls_problem
 
 MESSAGE_BYTES_MAX = 64 << 20
 """An assignment of 65,536 shards on one worker has about 8 MiB; gRPC's own limit is 4."""
+BULK_MESSAGES = ("launch_report", "goodbye")
+"""All other messages overtake these. Goodbye is listed because it must follow the last report."""
 CHANNEL_OPTIONS = (
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
@@ -46,12 +49,14 @@ class MasterStream:
         self._on_opened = on_opened
         self._on_response = on_response
         self._on_ended = on_ended
-        self._outgoing: asyncio.Queue[session_pb2.OpenRequest] = asyncio.Queue()
+        self._outgoing: SendQueue[session_pb2.OpenRequest] = SendQueue()
+        self._has_outgoing = asyncio.Event()
         self._task = asyncio.create_task(self._run(), name=f"session stream to {address}")
 
     def send(self, request: session_pb2.OpenRequest) -> None:
         """Queues a message. The queue needs no bound: unanswered heartbeats end a stream that does not move."""
-        self._outgoing.put_nowait(request)
+        self._outgoing.put(request, is_bulk=request.WhichOneof("message") in BULK_MESSAGES)
+        self._has_outgoing.set()
 
     async def close(self) -> None:
         """Ends the stream and its connection; `on_ended` is not called any more."""
@@ -89,7 +94,10 @@ class MasterStream:
     async def _write(self, call: aio.StreamStreamCall[session_pb2.OpenRequest, session_pb2.OpenResponse]) -> None:
         # An error of a write is the end of the call, which the reading side sees and reports.
         while True:
-            await call.write(await self._outgoing.get())
+            await self._has_outgoing.wait()
+            while self._outgoing:
+                await call.write(self._outgoing.pop())
+            self._has_outgoing.clear()
 
 
 async def _connect(channel: aio.Channel) -> bool:

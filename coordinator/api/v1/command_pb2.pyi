@@ -1449,6 +1449,7 @@ class CommitLaunch(_message.Message):
     NOT_BEFORE_UNIX_MS_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     CLOSED_UNTIL_UNIX_MS_FIELD_NUMBER: _builtins.int
+    CHECK_OVERLAP_FIELD_NUMBER: _builtins.int
     job_id: _builtins.str
     """The job."""
     scheduled_at_unix_ms: _builtins.int
@@ -1467,6 +1468,8 @@ class CommitLaunch(_message.Message):
     """Up to where nothing more was to be launched when this was decided. Refused when that has moved meanwhile: by a resume
     or another schedule.
     """
+    check_overlap: _builtins.bool
+    """For a manual launch without a worker: refuse it if the job's overlap policy would skip it."""
     def __init__(
         self,
         *,
@@ -1478,10 +1481,11 @@ class CommitLaunch(_message.Message):
         not_before_unix_ms: _builtins.int = ...,
         reason: _builtins.str = ...,
         closed_until_unix_ms: _builtins.int | None = ...,
+        check_overlap: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_closed_until_unix_ms", b"_closed_until_unix_ms", "closed_until_unix_ms", b"closed_until_unix_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_closed_until_unix_ms", b"_closed_until_unix_ms", "closed_until_unix_ms", b"closed_until_unix_ms", "due_unix_ms", b"due_unix_ms", "job_id", b"job_id", "not_before_unix_ms", b"not_before_unix_ms", "reason", b"reason", "scheduled_at_unix_ms", b"scheduled_at_unix_ms", "trigger", b"trigger", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_closed_until_unix_ms", b"_closed_until_unix_ms", "check_overlap", b"check_overlap", "closed_until_unix_ms", b"closed_until_unix_ms", "due_unix_ms", b"due_unix_ms", "job_id", b"job_id", "not_before_unix_ms", b"not_before_unix_ms", "reason", b"reason", "scheduled_at_unix_ms", b"scheduled_at_unix_ms", "trigger", b"trigger", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__closed_until_unix_ms: _TypeAlias = _typing.Literal["closed_until_unix_ms"]  # noqa: Y015
     _WhichOneofArgType__closed_until_unix_ms: _TypeAlias = _typing.Literal["_closed_until_unix_ms", b"_closed_until_unix_ms"]  # noqa: Y015

@@ -105,7 +105,7 @@ class CronServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def TriggerJob(self, request, context):
-        """Launch a job now, beside its schedule.
+        """Launch a job now, subject to its overlap policy.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -42,7 +42,7 @@ class CronServiceStub:
     SetJobPaused: _grpc.UnaryUnaryMultiCallable[_cron_pb2.SetJobPausedRequest, _cron_pb2.SetJobPausedResponse]
     """Pause or resume a job. What was due during the pause is never launched, and recorded after it."""
     TriggerJob: _grpc.UnaryUnaryMultiCallable[_cron_pb2.TriggerJobRequest, _cron_pb2.TriggerJobResponse]
-    """Launch a job now, beside its schedule."""
+    """Launch a job now, subject to its overlap policy."""
     CancelLaunches: _grpc.UnaryUnaryMultiCallable[_cron_pb2.CancelLaunchesRequest, _cron_pb2.CancelLaunchesResponse]
     """Stop launches that run, and drop those that wait."""
     ListLaunches: _grpc.UnaryUnaryMultiCallable[_cron_pb2.ListLaunchesRequest, _cron_pb2.ListLaunchesResponse]
@@ -62,7 +62,7 @@ class CronServiceAsyncStub(CronServiceStub):
     SetJobPaused: _aio.UnaryUnaryMultiCallable[_cron_pb2.SetJobPausedRequest, _cron_pb2.SetJobPausedResponse]  # type: ignore[assignment]
     """Pause or resume a job. What was due during the pause is never launched, and recorded after it."""
     TriggerJob: _aio.UnaryUnaryMultiCallable[_cron_pb2.TriggerJobRequest, _cron_pb2.TriggerJobResponse]  # type: ignore[assignment]
-    """Launch a job now, beside its schedule."""
+    """Launch a job now, subject to its overlap policy."""
     CancelLaunches: _aio.UnaryUnaryMultiCallable[_cron_pb2.CancelLaunchesRequest, _cron_pb2.CancelLaunchesResponse]  # type: ignore[assignment]
     """Stop launches that run, and drop those that wait."""
     ListLaunches: _aio.UnaryUnaryMultiCallable[_cron_pb2.ListLaunchesRequest, _cron_pb2.ListLaunchesResponse]  # type: ignore[assignment]
@@ -109,7 +109,7 @@ class CronServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cron_pb2.TriggerJobRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cron_pb2.TriggerJobResponse, _abc.Awaitable[_cron_pb2.TriggerJobResponse]]:
-        """Launch a job now, beside its schedule."""
+        """Launch a job now, subject to its overlap policy."""
 
     @_abc_1.abstractmethod
     def CancelLaunches(

@@ -20,8 +20,9 @@ ABSENT = "(none)"
 def applied_text(answer: cron_pb2.ApplyJobsResponse, dry_run: bool) -> str:
     """What changed, or would, field by field."""
     changes: dict[str, list[str]] = {}
+    created = set(answer.created)
     for change in answer.changes:
-        changes.setdefault(change.job_id, []).append(_change_text(change, change.job_id in answer.created))
+        changes.setdefault(change.job_id, []).append(_change_text(change, change.job_id in created))
     lines: list[str] = []
     for done, would, job_ids in (
         ("created", "would create", answer.created),

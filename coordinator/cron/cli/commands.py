@@ -170,17 +170,21 @@ def cancel(session: Session, job: str, at: int | None, reason: str) -> None:
 
 @cron.command("trigger")
 @click.argument("job", type=JOB)
+@click.option("--force", is_flag=True, help="Start now, regardless of the job's overlap policy.")
 @pass_session
-def trigger(session: Session, job: str) -> None:
-    """Launch a job now, beside its schedule, on its owner.
+def trigger(session: Session, job: str, force: bool) -> None:
+    """Launch a job now, in addition to its schedule.
+
+    If the job is already running, its overlap policy applies: skip refuses, queue waits, cancel_previous stops the
+    earlier run, and allow starts up to overlap_limit runs. A paused job can be triggered.
 
     \b
     Example:
       clusterctl cron trigger loop_01 && clusterctl cron history loop_01
     """
-    answer = session.client().cron.trigger(job)
+    answer = session.client().cron.trigger(job, force=force)
     at = answer.scheduled_at_unix_ms
-    session.show(answer, lambda: f"{job} is launched, as of {local_time(at)}; see `clusterctl cron history {job}`")
+    session.show(answer, lambda: f"{job} triggered at {local_time(at)}; see `clusterctl cron history {job}`")
 
 
 @cron.command("keep")

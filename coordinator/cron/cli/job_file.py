@@ -9,6 +9,7 @@ is sent.
 from __future__ import annotations
 
 import json
+import re
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -24,6 +25,40 @@ from coordinator.model.errors import ConfigError
 FORM = "write a list called `jobs`, each with `id`, `schedule`, and `command` or `python`"
 
 
+class _AmbiguousInput(ValueError):
+    """Input that the parser would accept, but probably not as its author meant it."""
+
+
+class _StrictLoader(yaml.SafeLoader):
+    """A YAML loader that rejects duplicate keys, and the octal and base-60 numbers of YAML 1.1."""
+
+    def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:
+        # Merge keys (`<<`) are expanded later, so overriding a merged value is still allowed.
+        node = super().compose_mapping_node(anchor)
+        lines: dict[str, int] = {}
+        for key, value in node.value:
+            name, line = str(key.value), key.start_mark.line + 1
+            if name in lines:
+                raise _AmbiguousInput(f"line {line}: duplicate key {name!r} (first on line {lines[name]}); keep one")
+            if value.tag.endswith(":int") and re.match(r"0\d|\d+:", str(value.value)):
+                raise _AmbiguousInput(
+                    f"line {line}: YAML would read the value of {name!r} as an octal or base-60 number; "
+                    "write a plain decimal number, or quote a string"
+                )
+            lines[name] = line
+        return node
+
+
+def _unique_keys(pairs: list[tuple[str, object]]) -> dict[str, object]:
+    """Build a JSON object, rejecting duplicate keys."""
+    result: dict[str, object] = {}
+    for key, value in pairs:
+        if key in result:
+            raise _AmbiguousInput(f"duplicate key {key!r}; keep one")
+        result[key] = value
+    return result
+
+
 def load_jobs(path: Path) -> list[CronJobSpec]:
     """The jobs of a file. Raises ConfigError with one line per fault."""
     try:
@@ -35,10 +70,10 @@ def load_jobs(path: Path) -> list[CronJobSpec]:
             case ".toml":
                 return jobs_of(tomllib.loads(text), str(path), toml=text)
             case ".json":
-                return jobs_of(json.loads(text), str(path))
+                return jobs_of(json.loads(text, object_pairs_hook=_unique_keys), str(path))
             case _:
-                return jobs_of(yaml.safe_load(text), str(path))
-    except (tomllib.TOMLDecodeError, json.JSONDecodeError, yaml.YAMLError) as error:
+                return jobs_of(yaml.load(text, _StrictLoader), str(path))
+    except (tomllib.TOMLDecodeError, json.JSONDecodeError, yaml.YAMLError, _AmbiguousInput) as error:
         raise ConfigError([f"{path}: {' '.join(str(error).split())}"]) from None
 
 
@@ -79,7 +114,7 @@ def _with_keys_of_file(entry: Any) -> Any:
     for key in ("job", "spec"):
         if isinstance(entry, dict) and isinstance(entry.get(key), dict):
             entry = entry[key]
-    if isinstance(entry, dict) and isinstance(entry.get("priority_class"), int):
+    if isinstance(entry, dict) and isinstance(entry.get("priority_class"), int) and "priority" not in entry:
         entry = {key: value for key, value in entry.items() if key != "priority_class"} | {
             "priority": f"p{entry['priority_class']}"
         }

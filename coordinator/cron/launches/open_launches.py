@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from typing import TypeAlias, TypeVar
 
 from coordinator.cron.machine.tables import JOBS, LAUNCHES, LaunchKey
-from coordinator.cron.model import Launch, LaunchState, LaunchTrigger
+from coordinator.cron.model import Launch, LaunchState
 from coordinator.machine.state import State
 from coordinator.model import WallMs
 
@@ -59,9 +59,9 @@ class OpenLaunches:
         """Those whose present attempt is a worker's, sorted."""
         return sorted(self._by_worker.get(node_id, ()))
 
-    def scheduled(self, state: State, job_id: str) -> list[Launch]:
-        """Those of a job that its schedule made, by scheduled time."""
-        return [launch for launch in _found(state, self.of_job(job_id)) if launch.trigger is LaunchTrigger.SCHEDULE]
+    def launches(self, state: State, job_id: str) -> list[Launch]:
+        """Return the job's unfinished launches, by scheduled time."""
+        return list(_found(state, self.of_job(job_id)))
 
 
 def most_urgent_first(state: State, keys: Iterable[LaunchKey]) -> list[LaunchKey]:

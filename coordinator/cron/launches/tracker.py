@@ -6,11 +6,11 @@ a receipt; without a receipt it reports again. The order rules:
 
 - At most one proposal per launch is on its way; its end is followed by a fresh look at the state. The begin of a
   WAITING launch and a decision of its job are never on their way at once: both rely on what has not ended (overlap.py).
-- A COMMITTED attempt is lost when its worker is not heard (and another one has a slot), or neither confirms the start
-  nor names the order in a heartbeat for `dispatch_timeout_s`: an order that waits for a disk is not lost. A RUNNING one
-  only when it surely ended: the worker is DOWN or gone (its lease ended), or it no longer names the run, in a Hello (a
-  worker kills, at its start, what outlived it) or a heartbeat. What follows is for retries.py to say; an attempt
-  without a next one is not called lost while its worker may still tell: for that, suspicion is not enough.
+- An attempt is lost only when it cannot be running: its worker is DOWN or removed (the lease expired), reports the
+  loss, or no longer lists a RUNNING attempt in a Hello or heartbeat. retries.py decides what follows.
+- Silence proves nothing, because a slow worker may have started the process. A dispatch that is neither confirmed nor
+  listed in a heartbeat for `dispatch_timeout_s` is resent to the same worker. A suspect worker loses an attempt before
+  its lease expires only if it has been disconnected since the attempt was committed, and so never received it.
 - An attempt that its worker declines never starts. The next one, which counts for no policy, goes at once to a worker
   that has a free slot (worker_slots.py) and has not said that it cannot run the job; while there is none it waits.
 - A WAITING launch begins once its time has come, the overlap policy lets it, and a worker serves: on the worker that
@@ -39,7 +39,7 @@ from coordinator.cron.launches.retries import is_last, may_follow_end, may_follo
 from coordinator.cron.launches.watch import Watch, answer_all, lost_reason, step_of
 from coordinator.cron.launches.worker_slots import WorkerSlots
 from coordinator.cron.machine.tables import JOBS, LAUNCHES, LaunchChanged, LaunchKey
-from coordinator.cron.model import CronJob, Launch, LaunchState, LaunchTrigger
+from coordinator.cron.model import CronJob, Launch, LaunchState
 from coordinator.cron.scheduler.commit_ahead import is_ahead, start_in_ms
 from coordinator.cron.scheduler.overlap import may_begin, superseded
 from coordinator.cron.settings import CronSettings
@@ -48,6 +48,8 @@ from coordinator.model import Monotonic, WallMs
 
 RETRY_S = 0.5
 """How long a launch or a job waits after a proposal that failed or was refused before it is decided again."""
+BACKLOG_WARN_S = 1.0
+"""Status reports a backlog once a launch has waited this long for a worker slot."""
 
 
 class LaunchTracker:
@@ -60,7 +62,7 @@ class LaunchTracker:
         self, state: State, settings: CronSettings, tokens: Tokens, at: Moment, is_deciding: Callable[[str], bool]
     ) -> None:
         self._state = state
-        self._order_timeout_s = settings.dispatch_timeout_s
+        self._dispatch_timeout_s = settings.dispatch_timeout_s
         self._ahead_ms = round(settings.commit_ahead_s * 1_000)
         self._is_deciding = is_deciding
         self.in_flight: InFlight[LaunchKey] = InFlight(tokens)
@@ -72,6 +74,8 @@ class LaunchTracker:
         self._given_up = GivenUp()
         self._slots = WorkerSlots()
         self._starved = StarvedLaunches()
+        self._disconnected: set[str] = set()
+        """Workers whose session with this leader closed and has not reopened."""
         for launch in LAUNCHES.of(state).values():
             if not launch.state.has_ended:
                 self._watch(at, launch)
@@ -79,8 +83,8 @@ class LaunchTracker:
     # What the owner asks
 
     def open_launches(self, job_id: str) -> list[Launch]:
-        """The launches of a job that its schedule made and that have not ended, by scheduled time."""
-        return self._open.scheduled(self._state, job_id)
+        """Return the job's unfinished launches, scheduled and manual, by scheduled time."""
+        return self._open.launches(self._state, job_id)
 
     def is_beginning(self, job_id: str) -> bool:
         """True while something about a WAITING launch of the job is on its way."""
@@ -94,6 +98,17 @@ class LaunchTracker:
     def is_starved(self) -> bool:
         """True while a WAITING launch only lacks a worker that takes it."""
         return bool(self._starved)
+
+    def backlog_warnings(self, now: Monotonic) -> tuple[str, ...]:
+        """Describe the launches that wait for a worker slot, once the oldest has waited BACKLOG_WARN_S."""
+        waits_s = [now - since for key in self._starved if (since := self._watches[key].ready_since) is not None]
+        if max(waits_s, default=0.0) < BACKLOG_WARN_S:
+            return ()
+        launches = "1 launch is" if len(waits_s) == 1 else f"{len(waits_s)} launches are"
+        return (
+            f"cron backlog: {launches} waiting for a worker slot, the oldest for {max(waits_s):.0f} s; a launch is "
+            "missed after its start_deadline_s, so add workers, raise launches_max or spread the jobs with jitter_s",
+        )
 
     def choose_worker(self, workers: list[str]) -> str:
         """The first with a free slot, which the launch takes; empty when none has one."""
@@ -166,6 +181,9 @@ class LaunchTracker:
         known = {(m.job_id, WallMs(m.scheduled_at_unix_ms), m.attempt) for m in hello.launches}
         actions: list[Action] = []
         self._slots.forget(node_id)
+        self._disconnected.discard(node_id)
+        for key in self._open.of_worker(node_id):
+            self._watches[key].is_undelivered = False
         for message in hello.launches:
             actions += self.on_report(at, Report(session, node_id, message))
         keys = self._open.of_worker(node_id)
@@ -181,6 +199,10 @@ class LaunchTracker:
         for watch in self._watches.values():
             watch.unfit.pop(node_id, None)
         return actions + self.review(at, keys)
+
+    def on_session_closed(self, node_id: str) -> None:
+        """Record that dispatches cannot reach the worker until its next session."""
+        self._disconnected.add(node_id)
 
     def on_heartbeat(self, at: Moment, session: int, node_id: str, heartbeat: session_pb2.Heartbeat) -> list[Action]:
         """A worker names what it has: a run that it does not name is lost, what was given up shall stop."""
@@ -205,6 +227,7 @@ class LaunchTracker:
     def review_all(self, at: Moment) -> list[Action]:
         """Looks at every launch again, as at the start and after a change of a worker."""
         self._slots.keep(self._state.nodes)
+        self._disconnected.intersection_update(self._state.nodes)
         return self.review(at, most_urgent_first(self._state, self._watches))
 
     def review_job(self, at: Moment, job_id: str) -> list[Action]:
@@ -225,8 +248,7 @@ class LaunchTracker:
         actions = [self._propose(it, commands.cancel(it, why)) for it in replaced if self._is_free(at, it.key)]
         if self._is_deciding(job_id):
             return actions
-        manual = [launch for key in keys if (launch := LAUNCHES.of(self._state)[key]).trigger is LaunchTrigger.MANUAL]
-        for launch in (*may_begin(job.spec, open_launches), *manual):
+        for launch in may_begin(job.spec, open_launches):
             if self._is_free(at, launch.key):
                 actions += self._begin(at, job, launch)
         return actions
@@ -267,7 +289,7 @@ class LaunchTracker:
         if watch.report is not None:
             return self._propose_report(at, job, launch, watch, watch.report)
         node = self._state.nodes.get(launch.worker)
-        reason = lost_reason(at.now, launch, watch, node, self._order_timeout_s, lambda: self._may_move(launch, job))
+        reason = lost_reason(launch, watch, node, lambda: self._may_move(launch, job))
         if reason is not None:
             return [self._lose(at, launch, job, reason)]
         if launch.cancel_reason:
@@ -275,20 +297,19 @@ class LaunchTracker:
         if launch.state is not LaunchState.COMMITTED:
             return []
         actions: list[Action] = []
-        if watch.ordered_at is None:
+        if watch.ordered_at is None or at.now >= watch.ordered_at + self._dispatch_timeout_s:
             wait_ms = start_in_ms(launch, at.wall, self._ahead_ms)
             watch.ordered_at = Monotonic(at.now + wait_ms / 1_000)
             actions.append(SendLaunch(launch.worker, launch, job.spec, wait_ms))
-        deadline = Monotonic(watch.ordered_at + self._order_timeout_s)
-        self.timers.set(key, deadline if deadline > at.now else None)
+        self.timers.set(key, Monotonic(watch.ordered_at + self._dispatch_timeout_s))
         return actions
 
     def _stop(self, at: Moment, launch: Launch, watch: Watch) -> list[Action]:
         """Tells the worker, once while heartbeats show whether the run goes on, else again until it answers."""
-        again_at = None if watch.stop_sent_at is None else Monotonic(watch.stop_sent_at + self._order_timeout_s)
+        again_at = None if watch.stop_sent_at is None else Monotonic(watch.stop_sent_at + self._dispatch_timeout_s)
         is_due = again_at is None or (launch.state is LaunchState.COMMITTED and at.now >= again_at)
         if is_due:
-            watch.stop_sent_at, again_at = at.now, Monotonic(at.now + self._order_timeout_s)
+            watch.stop_sent_at, again_at = at.now, Monotonic(at.now + self._dispatch_timeout_s)
         if launch.state is LaunchState.COMMITTED:
             self.timers.set(launch.key, again_at)
         return [StopLaunch(launch.worker, *launch.key, launch.attempt, launch.cancel_reason)] if is_due else []
@@ -365,10 +386,12 @@ class LaunchTracker:
     def _feed(self, at: Moment, node_id: str) -> list[Action]:
         """Gives a worker that has free slots the launches that wait for one, the most urgent first."""
         actions: list[Action] = []
-        for job_id in dict.fromkeys(key[0] for key in self._starved):
+        reviewed: set[str] = set()
+        for job_id, _ in self._starved:
             if not self._slots.has_free(node_id):
                 break
-            if node_id in serving_workers(self._state, JOBS.of(self._state)[job_id]):
+            if job_id not in reviewed and node_id in serving_workers(self._state, JOBS.of(self._state)[job_id]):
+                reviewed.add(job_id)
                 actions += self.review_waiting(at, job_id)
         return actions
 
@@ -393,6 +416,7 @@ class LaunchTracker:
         if watch is None:
             wait_ms = wait_left_ms(JOBS.of(self._state).get(launch.job_id), launch, at.wall)
             watch = self._watches[launch.key] = Watch(begin_at=Monotonic(at.now + wait_ms / 1_000))
+            watch.is_undelivered = launch.worker in self._disconnected
         return watch
 
     def _drop(self, key: LaunchKey) -> Watch | None:

@@ -26,6 +26,8 @@ class Watch:
     """Workers that said that they cannot run it at all, and why."""
     ordered_at: Monotonic | None = None
     """When the attempt was to start by its order in the worker's latest session, or was last named; None before."""
+    is_undelivered: bool = False
+    """True if the worker has been disconnected since this attempt was committed, so it cannot have started it."""
     stop_sent_at: Monotonic | None = None
     """When the worker was told to stop it, last in its latest session; None when it was not."""
     report: Report | None = None
@@ -50,17 +52,10 @@ class Watch:
             next_watch.ready_since = now if is_declined and self.ready_since is None else self.ready_since
 
 
-def lost_reason(
-    now: Monotonic,
-    launch: Launch,
-    watch: Watch,
-    node: Node | None,
-    dispatch_timeout_s: float,
-    may_move: Callable[[], bool],
-) -> str | None:
-    """Why the attempt counts as lost; None while it does not. `node` is its worker, None when that is gone.
+def lost_reason(launch: Launch, watch: Watch, node: Node | None, may_move: Callable[[], bool]) -> str | None:
+    """Return why the attempt is lost, or None while it may be running.
 
-    `may_move` is asked when the worker is not heard: another one can take what it has not confirmed.
+    `node` is its worker, or None if that was removed. `may_move` tells whether another worker can take it now.
     """
     if node is None or node.state in (NodeState.DOWN, NodeState.LEFT):
         return f"{launch.worker} is {'gone' if node is None else node.state.name.lower()}"
@@ -68,10 +63,8 @@ def lost_reason(
         return watch.gone or None
     if launch.cancel_reason:
         return None
-    if node.is_suspect:
-        return f"{launch.worker} is not heard and had not confirmed the start" if may_move() else None
-    if watch.ordered_at is not None and now >= watch.ordered_at + dispatch_timeout_s:
-        return f"{launch.worker} did not confirm the start within {dispatch_timeout_s:g} s"
+    if node.is_suspect and watch.is_undelivered and may_move():
+        return f"{launch.worker} is disconnected and never received the dispatch"
     return None
 
 

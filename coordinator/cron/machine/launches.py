@@ -37,6 +37,7 @@ from coordinator.api.v1 import command_pb2
 from coordinator.cron.machine.passed import move_watermark, why_paused
 from coordinator.cron.machine.tables import LAUNCH_TIMES, LAUNCHES, put_job, put_launch, require_job
 from coordinator.cron.model import CronJob, Launch, LaunchAttempt, LaunchState, LaunchTrigger
+from coordinator.cron.scheduler.overlap import Verdict, judge
 from coordinator.machine.draft import Draft
 from coordinator.model import WallMs
 from coordinator.model.errors import RefusalReason, Refused
@@ -73,12 +74,31 @@ def _require_undecided(draft: Draft, command: command_pb2.CommitLaunch | command
     return job
 
 
+def _check_overlap(draft: Draft, job: CronJob) -> str:
+    """Return what a manual launch will wait for. Raises Refused if the overlap policy skips it.
+
+    The check runs in the state machine so that concurrent triggers see each other.
+    """
+    launches = (LAUNCHES.of(draft)[(job.id, time_ms)] for time_ms in LAUNCH_TIMES.of(draft).get(job.id, ()))
+    result = judge(job.spec, [launch for launch in launches if not launch.state.has_ended])
+    if result.verdict is Verdict.SKIP:
+        raise Refused(
+            RefusalReason.PRECONDITION,
+            f'job {job.id} was not triggered (overlap = "{job.spec.overlap.name.lower()}"): {result.reason}; '
+            "try again later, or use --force",
+        )
+    return result.reason or "waiting for a free worker slot"
+
+
 def commit_launch(draft: Draft, command: command_pb2.CommitLaunch) -> None:
     """Commits the intent to launch: on a worker at once, or later."""
     if command.worker:
         draft.node(command.worker)
+    reason = command.reason
     if command.trigger == LaunchTrigger.MANUAL.value:
         job = require_job(draft, command.job_id)
+        if command.check_overlap:
+            reason = _check_overlap(draft, job)
         scheduled_at_ms = command.scheduled_at_unix_ms or draft.time_ms
         # Schedules know whole seconds only, so a manual launch beside them never takes the identity of a scheduled one.
         while scheduled_at_ms % 1_000 == 0 or (job.id, WallMs(scheduled_at_ms)) in LAUNCHES.of(draft):
@@ -104,7 +124,7 @@ def commit_launch(draft: Draft, command: command_pb2.CommitLaunch) -> None:
             worker=command.worker,
             state=LaunchState.COMMITTED if command.worker else LaunchState.WAITING,
             trigger=LaunchTrigger(command.trigger or LaunchTrigger.SCHEDULE.value),
-            reason="" if command.worker else command.reason,
+            reason="" if command.worker else reason,
             committed_ms=draft.time_ms,
             cause=draft.cause,
             due_ms=WallMs(due_ms),

@@ -4,8 +4,9 @@ Invariant, kept by the state machine: the scheduled times of one job are decided
 `decided_until` is the watermark. So whatever this controller proposes twice, late or after another leader did, is
 refused; it only has to see to it that every time *is* decided, with a launch or with a record that says why not.
 
-- At most one decision per job is on its way; different jobs do not wait for each other. What is decided for many in one
-  instant leaves as one log entry (server/leader.py).
+- At most one decision per job is in flight. Decisions made together share a log entry (server/leader.py).
+- A burst is processed in bounded steps, so that Raft and heartbeats keep running: due jobs wait in a priority queue
+  (REVIEWS_PER_TURN, DECISIONS_IN_FLIGHT_MAX), and a launch without a free worker slot is committed as WAITING.
 - A time is *due* at the scheduled time and the job's jitter. The scheduled time stays the identity and the watermark.
   Where nothing is in its way, its launch is committed and ordered a little before, and starts on time
   (commit_ahead.py).
@@ -39,6 +40,7 @@ from coordinator.control.interface import (
     LaunchReported,
     ProposalEnded,
     Propose,
+    SessionClosed,
     SessionOpened,
     Step,
     Tokens,
@@ -68,7 +70,10 @@ from coordinator.model.errors import InvalidRequest
 REPORT_GATHER_S = 0.1
 """How long a worker's report waits for others, or for a decision, to share a log entry; a run that ends meanwhile needs
 one command for both. Neither the due time of a launch waits, nor an end that another launch of the job waits for."""
-FIRST_LOOKS = 400  # Jobs at which a new leader looks in one step: with their schedules some 60 ms.
+REVIEWS_PER_TURN = 400
+"""Queued jobs reviewed per TURN_S; about 60 ms if their schedules must be compiled first."""
+DECISIONS_IN_FLIGHT_MAX = 200
+"""Queued jobs wait while this many decisions are uncommitted. This bounds what a master applies without yielding."""
 WALL_CHECK_S = 1.0
 """A step of the wall clock is noticed within this time."""
 
@@ -93,13 +98,20 @@ class CronControl:
         self._backing_off: set[str] = set()
         self._passed = PassedRecorder()
         self._planner = CatchUpPlanner()
-        self._look_at = now
-        self._unseen: list[str] | None = None  # Jobs to be looked at first, the most urgent last; None at the start.
+        self._queue: list[tuple[int, Monotonic, str]] = []
+        """Heap of jobs to review: priority class, time queued, job id."""
+        self._turn_ends_at = now
+        self._reviews_left = 0
+        self._has_started = False
 
     @property
     def waits_for_workers(self) -> bool:
         """True while a launch waits for nothing but a worker that takes it."""
         return self._launches.is_starved
+
+    def problems(self) -> tuple[str, ...]:
+        """Return the warnings that `clusterctl status` shows for cron."""
+        return self._launches.backlog_warnings(self._clocks.last.now)
 
     def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
         """Takes an event in."""
@@ -110,6 +122,8 @@ class CronControl:
                 actions += self._on_applied(at, event)
             case SessionOpened(session, hello):
                 actions += self._launches.on_session(at, session, hello)
+            case SessionClosed(_, node_id):
+                self._launches.on_session_closed(node_id)
             case HeartbeatReceived(session, node_id, heartbeat):
                 actions += self._launches.on_heartbeat(at, session, node_id, heartbeat)
             case LaunchReported(session, node_id, message):
@@ -122,7 +136,7 @@ class CronControl:
             case ProposalEnded():
                 actions += self._on_proposal_ended(at, event)
             case _:
-                pass  # Closed sessions and the like are the membership controller's.
+                pass
         return self._step(at, actions)
 
     def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
@@ -131,16 +145,15 @@ class CronControl:
 
     def _step(self, at: Moment, actions: list[Action]) -> Step:
         """Does what is due, and says when to come again."""
-        if self._unseen is None:
-            self._unseen = sorted(JOBS.of(self._state), key=self._urgency, reverse=True)
+        if not self._has_started:
+            self._has_started = True
+            self._enqueue(at, JOBS.of(self._state))
             actions += self._launches.review_all(at)
-        if at.now >= self._look_at:  # Events come by the dozen, without a turn for others between them.
-            self._look_at = Monotonic(at.now + TURN_S)
-            actions += self._review_jobs(at, self._unseen[-FIRST_LOOKS:])
-            del self._unseen[-FIRST_LOOKS:]
         due = (*self._reported.take_due(at.now), *self._launches.timers.take_due(at.now))
         actions += self._review_launches(at, due)
-        actions += self._review_jobs(at, [*self._take_due(at.wall), *self._backing_off])
+        self._enqueue(at, self._take_due(at.wall))
+        actions += self._review_queued(at)
+        actions += self._review_jobs(at, self._backing_off)
         for job_id in self._passed.turns():
             actions += self._review(at, job_id)
         for job_id in self._planner.turns(at.now):
@@ -159,6 +172,24 @@ class CronControl:
                 watch.wake_ms = None
                 due.append(job_id)
         return due
+
+    def _enqueue(self, at: Moment, job_ids: Iterable[str]) -> None:
+        for priority_class, job_id in map(self._urgency, job_ids):
+            heapq.heappush(self._queue, (priority_class, at.now, job_id))
+
+    def _review_queued(self, at: Moment) -> list[Action]:
+        """Review queued jobs, highest priority first, until a limit is reached."""
+        # The budget is per interval, not per call: the driver delivers many events without yielding.
+        if at.now >= self._turn_ends_at:
+            self._turn_ends_at, self._reviews_left = Monotonic(at.now + TURN_S), REVIEWS_PER_TURN
+        actions: list[Action] = []
+        while self._reviews_left and self._can_dequeue():
+            self._reviews_left -= 1
+            actions += self._review(at, heapq.heappop(self._queue)[-1])
+        return actions
+
+    def _can_dequeue(self) -> bool:
+        return bool(self._queue) and len(self._in_flight) < DECISIONS_IN_FLIGHT_MAX
 
     def _review_jobs(self, at: Moment, job_ids: Iterable[str]) -> list[Action]:
         """Looks at jobs, the most urgent class first: it gets the free slots of the workers."""
@@ -188,7 +219,7 @@ class CronControl:
         times += [at.now + (self._due[0][0] - at.wall) / 1_000] if self._due else []
         moments = (self._launches.timers.next_wake(), self._reported.due_at, self._planner.next_turn)
         times += [moment for moment in moments if moment is not None]
-        times += [at.now + TURN_S] if self._passed.is_waiting or self._unseen else []
+        times += [at.now + TURN_S] if self._passed.is_waiting or self._can_dequeue() else []
         times += [self._jobs[job_id].backoff_until or at.now for job_id in self._backing_off]
         return Monotonic(max(at.now, min(times)))
 
@@ -198,7 +229,7 @@ class CronControl:
         freed = list(touched)
         launch_changes: list[LaunchChanged] = []
         actions: list[Action] = []
-        review_all = review_launches = False
+        review_launches = False
         for change in event.changes:
             match change:
                 case LaunchChanged():
@@ -216,17 +247,17 @@ class CronControl:
                 case NodeChanged():
                     review_launches = True
                 case SettingsChanged():
-                    review_all = True
+                    self._enqueue(at, JOBS.of(self._state))
                 case _:
                     pass  # Shards and moves.
         actions += self._launches.on_applied(at, event.state, launch_changes)
         if review_launches:
             actions += self._launches.review_all(at)
-            touched.update(dict.fromkeys(id for id, watch in self._jobs.items() if watch.starved_ms is not None))
+            self._enqueue(at, (id for id, watch in self._jobs.items() if watch.starved_ms is not None))
         else:
             for job_id in freed:
                 actions += self._launches.review_job(at, job_id)
-        return actions + self._review_jobs(at, JOBS.of(self._state) if review_all else touched)
+        return actions + self._review_jobs(at, touched)
 
     def _on_proposal_ended(self, at: Moment, event: ProposalEnded) -> list[Action]:
         ended = self._in_flight.on_ended(event, self._state.index)
@@ -359,12 +390,15 @@ class CronControl:
     def _launch(
         self, at: Moment, job: CronJob, scheduled_ms: WallMs, due_ms: WallMs, deadline_ms: WallMs, workers: list[str]
     ) -> command_pb2.Command:
-        """On a worker now, or in its turn when it is late."""
+        """Build the command that commits a due launch: to a worker, or as WAITING if it is late or has no slot."""
         if at.wall - due_ms > ON_TIME_MS:
             slot_ms = self._late_slots.take_before(at.now, at.wall, deadline_ms)
             if slot_ms > at.wall:
                 return commands.commit_waiting(job, scheduled_ms, "is late and waits for its turn", slot_ms)
-        worker = self._jobs[job.id].take_kept(workers) or self._launches.choose_worker(workers) or workers[0]
+        worker = self._jobs[job.id].take_kept(workers) or self._launches.choose_worker(workers)
+        if not worker:
+            # With `not_before_ms` set, the overlap policy counts the launch as started (see `is_only_late`).
+            return commands.commit_waiting(job, scheduled_ms, "waiting for a free worker slot", due_ms)
         return commands.commit(job, scheduled_ms, worker)
 
     def _starve(self, job: CronJob, watch: JobWatch, due_ms: WallMs) -> None:

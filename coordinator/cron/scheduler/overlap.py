@@ -1,7 +1,7 @@
 """Overlap policies: what becomes of a launch while earlier ones of its job have not ended. Pure.
 
-Two questions are answered from the launches of one job that its schedule made and that have not ended. Manual launches
-stand beside the policy: they are never among these.
+The input is the job's unfinished launches, scheduled and manual. A manual launch is committed as WAITING and follows
+the same rules. A forced one bypasses them for its first attempt, but still counts against later launches.
 
 1. `judge`: a scheduled time is due. Is it launched, committed as WAITING, or recorded as skipped?
 2. `may_begin`: which of the WAITING launches may begin their next attempt, as far as the others allow?
@@ -31,7 +31,7 @@ import enum
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from coordinator.cron.model import CronJobSpec, Launch, LaunchState, OverlapPolicy
+from coordinator.cron.model import CronJobSpec, Launch, LaunchState, LaunchTrigger, OverlapPolicy
 from coordinator.cron.schedule.parser import format_wall
 
 
@@ -53,7 +53,7 @@ class Judgement:
 
 def judge(spec: CronJobSpec, open_launches: Sequence[Launch]) -> Judgement:
     """The verdict on a time that is due, given the job's launches that have not ended, by scheduled time."""
-    begun = [launch for launch in open_launches if has_begun(launch) or is_only_late(spec, launch)]
+    begun = [launch for launch in open_launches if _counts_as_begun(spec, launch)]
     match spec.overlap:
         case OverlapPolicy.ALLOW if len(begun) >= spec.overlap_limit:
             reason = f"{len(begun)} launches have not ended, overlap_limit = {spec.overlap_limit}"
@@ -110,6 +110,10 @@ def is_paced(launch: Launch) -> bool:
 def is_only_late(spec: CronJobSpec, launch: Launch) -> bool:
     """True for one that waits for its slot, and was decided while it could still start within its deadline."""
     return is_paced(launch) and launch.committed_ms - launch.due_ms <= round(spec.start_deadline_s * 1_000)
+
+
+def _counts_as_begun(spec: CronJobSpec, launch: Launch) -> bool:
+    return has_begun(launch) or is_only_late(spec, launch) or launch.trigger is LaunchTrigger.MANUAL
 
 
 def _replaces(launch: Launch) -> bool:

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
@@ -25,12 +24,15 @@ from grpc import aio
 from coordinator.api.v1 import session_pb2, session_pb2_grpc
 from coordinator.control import interface
 from coordinator.model.errors import Forbidden, InvalidRequest, Overloaded
+from coordinator.runtime.send_queue import SendQueue
 from coordinator.security.interceptor import caller_of
 
 PROTOCOL_VERSION = 1
 OUTGOING_MAX = 4_096
 """Messages that may wait for one worker: at 1 KiB each, 4 MiB."""
 HELLO_TIMEOUT_S = 5.0
+BULK_MESSAGES = ("launch_order", "launch_stop", "launch_report_receipt")
+"""All other messages overtake these, and keep their order among themselves."""
 
 _log = logging.getLogger(__name__)
 
@@ -46,7 +48,7 @@ class Session:
         self.node_id = node_id
         self.cut = asyncio.Event()
         """Set when the worker does not read; whoever runs the stream then ends it at once."""
-        self._outgoing: deque[session_pb2.OpenResponse | None] = deque()
+        self._outgoing: SendQueue[session_pb2.OpenResponse | None] = SendQueue()
         """None stands for the worker's assignment, built when it is sent. Invariant: at most one None."""
         self._has_ended = False
         self._wake = asyncio.Event()
@@ -65,13 +67,13 @@ class Session:
             self.end(None)
             self.cut.set()
             return
-        self._outgoing.append(message)
+        self._outgoing.put(message, is_bulk=message.WhichOneof("message") in BULK_MESSAGES)
         self._wake.set()
 
     def put_assignment(self) -> None:
         """Queues the worker's assignment, unless it is queued already."""
-        if not self._has_ended and None not in self._outgoing:
-            self._outgoing.append(None)
+        if not self._has_ended and None not in self._outgoing.control:
+            self._outgoing.put(None, is_bulk=False)
             self._wake.set()
 
     def end(self, last: session_pb2.OpenResponse | None, *, drop_queued: bool = True) -> None:
@@ -82,7 +84,7 @@ class Session:
         if drop_queued:
             self._outgoing.clear()
         if last is not None:
-            self._outgoing.append(last)
+            self._outgoing.put(last, is_bulk=True)
         self._wake.set()
 
     async def pump(self, write: Callable[[session_pb2.OpenResponse], Awaitable[None]], build: AssignmentOf) -> None:
@@ -90,7 +92,7 @@ class Session:
         while True:
             self._wake.clear()
             while self._outgoing:
-                message = self._outgoing.popleft()
+                message = self._outgoing.pop()
                 if message is None:
                     message = session_pb2.OpenResponse(assignment=build(self.node_id))
                 await write(message)

@@ -166,7 +166,7 @@ class Leader:
         """Sends what is queued; as Session.pump, with a network that takes everything at once."""
         for stream, session in list(self._sessions.items()):
             while session._outgoing:
-                message = session._outgoing.popleft()
+                message = session._outgoing.pop()
                 if message is None:
                     message = session_pb2.OpenResponse(assignment=self._hub.assignment(session.node_id))
                 stream.send(self._master.id, message)

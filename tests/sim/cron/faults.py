@@ -295,10 +295,12 @@ class Faults:
         job = JOBS.of(self.world.state)[self._job_id()]
         workers = serving_workers(self.world.state, job)
         if workers:
-            manual = types_pb2.LAUNCH_TRIGGER_MANUAL
-            self.world.operator(
-                commit_launch=command_pb2.CommitLaunch(job_id=job.id, worker=workers[0], trigger=manual)
-            )
+            commit = command_pb2.CommitLaunch(job_id=job.id, trigger=types_pb2.LAUNCH_TRIGGER_MANUAL)
+            if self.world.state.index % 3:
+                commit.check_overlap = True
+            else:
+                commit.worker = workers[0]
+            self.world.operator(commit_launch=commit)
 
     def _cancel(self) -> None:
         """What runs now, or what runs next."""

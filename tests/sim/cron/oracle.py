@@ -16,10 +16,8 @@ process only starts for an intent that the log had before, on the worker that it
 Every end. A run whose worker lost its lease while it ran is no success; neither is one that did not end as one.
 
 At once. Of a job whose overlap policy is not ALLOW, two processes never run at the same time while both count. A run
-counts from its start to its end or the end of its worker's lease, whichever comes first; and one whose start no leader
-knew, only until the entry that gave the attempt up. (What counts no more may be in its grace, belong to an agent that
-is paused or dead, or be unheard of behind a partition until its lease ends: who waited for it might wait for ever.)
-Launches that somebody triggers by hand stand beside the schedule and are not counted.
+counts from its start to its end or the end of its worker's lease, whichever comes first. (A run that no longer counts
+may be in its grace period or belong to a paused or dead agent.) Forced manual launches are exempt.
 
 Given up. A launch that found no free slot is given up only if no worker of its job was seen to have one.
 
@@ -135,6 +133,7 @@ class Oracle:
         self.given_up_at: dict[Token, float] = {}
         self.runs: dict[Token, Run] = {}
         self._starts: dict[Key, int] = {}
+        self._forced: set[Key] = set()
         self._waited: set[Key] = set()
         self._due_at: dict[Key, float] = {}
         """When each launch that was committed ahead is due, by the clock of the leader that committed it."""
@@ -316,12 +315,12 @@ class Oracle:
         key: Key = (after.job_id, int(after.scheduled_at_ms))
         self.launches[key] = after
         job_id, scheduled_at_ms = key
+        if before is None and after.trigger is LaunchTrigger.MANUAL and after.worker:
+            self._forced.add(key)
         if after.state is LaunchState.WAITING:
             self._waited.add(key)
         if after.attempt and after.worker:
             self.worker_of[(job_id, scheduled_at_ms, after.attempt)] = after.worker
-        if before is not None and before.state is LaunchState.COMMITTED and after.state is not LaunchState.RUNNING:
-            self.given_up_at[(job_id, scheduled_at_ms, before.attempt)] = self._world.time.now
         if after.state.has_ended and after.state not in (LaunchState.SUCCEEDED, LaunchState.FAILED):
             assert after.reason, f"{job_id} at {show(scheduled_at_ms)} ended as {after.state.name} without a reason"
         if before is not None and after.state is LaunchState.MISSED and "has no free slot" in after.reason:
@@ -426,8 +425,7 @@ class Oracle:
         now = self._world.time.now
         by_job: dict[str, list[tuple[float, float, Run]]] = {}
         for token, run in self.runs.items():
-            launch = self.launches[token[:2]]
-            if run.spec.overlap == OverlapPolicy.ALLOW.value or launch.trigger is LaunchTrigger.MANUAL:
+            if run.spec.overlap == OverlapPolicy.ALLOW.value or token[:2] in self._forced:
                 continue
             ends = (run.ended_at, run.lease_lost_at, self.given_up_at.get(token), now)
             end = min(moment for moment in ends if moment is not None)

@@ -113,7 +113,8 @@ def test_the_most_urgent_job_gets_the_last_slot_though_it_is_committed_later() -
     harness.lead(commit_ahead_s=AHEAD_S)
     harness.heartbeat("w1", slots_free=1)
     harness.advance(1.0)
-    assert [order.launch.job_id for order in harness.orders] == ["urgent", "tick"]
+    assert [order.launch.job_id for order in harness.orders] == ["urgent"]
+    assert harness.launch(1).state is LaunchState.WAITING
 
 
 @pytest.mark.parametrize("everything", [False, True])

@@ -248,7 +248,7 @@ def test_an_outage_within_the_start_deadline_ends_in_no_flood() -> None:
         harness.clock.advance(gap_s)
         harness.lead(dispatch_timeout_s=1_000.0)
         harness.heartbeat("w1", slots_free=1_000)
-        assert len([command for command in harness.proposed if command.commit_launch.worker]) == at_once
+        assert len(harness.orders) == at_once
         starts = order_times(harness, 20.5)
         assert len(harness.orders) == 200
         assert gap_s == 62.0 or min(gaps(starts)) >= 90

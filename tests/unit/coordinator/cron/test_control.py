@@ -386,27 +386,26 @@ def test_a_refused_decision_does_not_spin() -> None:
 # Launches on their way
 
 
-def test_a_start_that_is_not_confirmed_goes_to_a_backup() -> None:
-    """After the order timeout the next attempt is committed on another worker, and ordered there."""
+def test_an_unconfirmed_dispatch_is_resent_to_the_same_worker() -> None:
+    """A slow worker may have started the process, so the timeout never creates a second attempt."""
     harness = CronHarness(every_second())
     harness.lead(dispatch_timeout_s=5.0)
     harness.advance(1 + 4.9)
-    assert harness.launch(1).attempt == 1
+    assert len(harness.orders) == 1
     harness.advance(0.2)
-    launch = harness.launch(1)
-    assert (launch.attempt, launch.worker, launch.state) == (2, "w2", LaunchState.COMMITTED)
-    assert launch.reason == "w1 did not confirm the start within 5 s"
-    assert [(order.node_id, order.launch.attempt) for order in harness.orders] == [("w1", 1), ("w2", 2)]
+    assert [(order.node_id, order.launch.attempt) for order in harness.orders] == [("w1", 1), ("w1", 1)]
 
 
 def test_attempts_end() -> None:
     """After the last attempt the launch is lost, and says so."""
     harness = CronHarness(every_second(attempts_max=2))
     harness.lead(dispatch_timeout_s=5.0)
-    harness.advance(1 + 5 + 5 + 0.1)
+    harness.advance(1)
+    harness.expire("w1")
+    harness.expire("w2")
     launch = harness.launch(1)
     assert (launch.attempt, launch.state) == (2, LaunchState.LOST)
-    assert launch.reason == "w2 did not confirm the start within 5 s; attempt 2 was the last"
+    assert launch.reason == "w2 is down; attempt 2 was the last"
 
 
 def test_never_retried_is_never_given_to_another_worker() -> None:
@@ -423,10 +422,11 @@ def test_never_retried_is_never_given_to_another_worker() -> None:
     assert {order.node_id for order in harness.orders if order.launch.scheduled_at_ms == START_MS + 1_000} == {"w1"}
 
 
-def test_a_suspect_worker_loses_what_it_did_not_start() -> None:
-    """A committed launch leaves a worker that is not heard; a running one waits for the end of its lease."""
+def test_a_suspect_worker_loses_what_it_never_received() -> None:
+    """A launch committed after its worker disconnected moves on suspicion; a running one waits for the lease."""
     harness = CronHarness(every_second(overlap=OverlapPolicy.ALLOW))
     order = started(harness)
+    harness.close_session("w1")
     harness.advance(1)
     harness.suspect("w1")
     assert (harness.launch(1).worker, harness.launch(1).state) == ("w1", LaunchState.RUNNING)

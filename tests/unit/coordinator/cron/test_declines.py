@@ -94,7 +94,7 @@ def test_one_free_slot_gets_one_launch_the_most_urgent() -> None:
     assert harness.control.waits_for_workers
     seen = len(harness.orders)
     harness.heartbeat("w1", slots_free=1)
-    assert [(it.launch.job_id, it.launch.attempt) for it in harness.orders[seen:]] == [("job-2", 2)]
+    assert [(it.launch.job_id, it.launch.attempt) for it in harness.orders[seen:]] == [("job-2", 1)]
     first = harness.orders[-1]
     assert first.launch.scheduled_at_ms == min(it.scheduled_at_ms for it in harness.history("job-2"))
     harness.start(first)
@@ -109,17 +109,18 @@ def test_the_end_of_what_was_given_up_frees_its_slot() -> None:
     harness = CronHarness(minutely(retry=RetryPolicy.NEVER, start_deadline_s=2.0), workers=("w1",))
     harness.lead()
     harness.advance(65)
+    harness.expire("w1")
+    harness.add_worker("w1")
     assert attempts(harness) == [(1, "w1", "LOST")]
     given_up = harness.orders[0].launch
     harness.start(harness.orders[0])  # The agent had stood still, and begins what it finds in its buffers.
     harness.heartbeat("w1", given_up, slots_free=0)
     assert [stop.reason for stop in harness.stops] == ["attempt 1 was given up"]
     harness.advance(55)
-    harness.decline(harness.orders[1])
-    assert attempts(harness, 120) == [(1, "", "WAITING")]
+    assert attempts(harness, 120) == [(0, "", "WAITING")]
     harness.report("w1", report_of(given_up, LaunchState.CANCELLED))
     assert harness.receipts[-1].refusal == "the launch has ended as LOST"
-    assert attempts(harness, 120) == [(2, "w1", "COMMITTED")]
+    assert attempts(harness, 120) == [(1, "w1", "COMMITTED")]
 
 
 def test_an_order_on_its_way_counts() -> None:
@@ -134,17 +135,19 @@ def test_an_order_on_its_way_counts() -> None:
 
 
 def test_a_full_owner_is_not_asked() -> None:
-    """A launch that is due goes to the first worker that has told of a free slot; to the owner when nobody has one."""
+    """A launch that is due goes to the first worker that has told of a free slot; it waits if nobody has one."""
     harness = CronHarness(minutely(overlap=OverlapPolicy.ALLOW))
     harness.lead()
     harness.heartbeat("w1", slots_free=0)
     harness.heartbeat("w2", slots_free=3)
     harness.advance(60)
     assert orders(harness) == [("w2", 1)]
+    harness.finish(harness.orders[0])
     for name in ("w2", "w3"):
         harness.heartbeat(name, slots_free=0)
     harness.advance(60)
-    assert orders(harness) == [("w2", 1), ("w1", 1)]
+    assert orders(harness) == [("w2", 1)]
+    assert attempts(harness, 120) == [(0, "", "WAITING")]
 
 
 def test_an_unfit_worker_is_not_asked_again() -> None:

@@ -204,17 +204,54 @@ def test_a_change_of_the_policy_keeps_what_waits_in_order() -> None:
     assert harness.story()[4:] == [(5, "COMMITTED")]
 
 
-@pytest.mark.parametrize("overlap", OverlapPolicy)
-def test_manual_launches_stand_beside_the_policy(overlap: OverlapPolicy) -> None:
-    """A launch by hand neither waits for the schedule's, nor keeps it from launching, nor is cancelled by it."""
-    harness = CronHarness(every_second(overlap=overlap))
-    harness.lead(dispatch_timeout_s=1_000.0)
-    manual = command_pb2.CommitLaunch(job_id="tick", worker="w2", trigger=types_pb2.LAUNCH_TRIGGER_MANUAL)
-    harness.accept(commit_launch=manual)
+def trigger(harness: CronHarness) -> str:
+    """Trigger the job without force and return the refusal, if any."""
+    commit = command_pb2.CommitLaunch(job_id="tick", trigger=types_pb2.LAUNCH_TRIGGER_MANUAL, check_overlap=True)
+    return harness.apply(command_pb2.Command(commit_launch=commit)).refusal.message
+
+
+@pytest.mark.parametrize(
+    ("overlap", "states", "stops"),
+    [
+        (OverlapPolicy.SKIP, ["COMMITTED"], 0),
+        (OverlapPolicy.ALLOW, ["COMMITTED", "COMMITTED"], 0),
+        (OverlapPolicy.QUEUE, ["COMMITTED", "WAITING", "WAITING"], 0),
+        (OverlapPolicy.CANCEL_PREVIOUS, ["COMMITTED", "CANCELLED", "CANCELLED", "WAITING"], 1),
+    ],
+)
+def test_manual_launches_follow_the_policy(overlap: OverlapPolicy, states: list[str], stops: int) -> None:
+    """Four triggers in a row are treated like four scheduled times; a forced one starts regardless."""
+    harness = CronHarness(every_second(overlap=overlap, overlap_limit=2))
+    harness.lead()
+    assert [trigger(harness) for _ in range(4)].count("") == len(states)
+    assert [launch.state.name for launch in harness.history()] == states
+    assert len(harness.stops) == stops
+    forced = command_pb2.CommitLaunch(job_id="tick", worker="w2", trigger=types_pb2.LAUNCH_TRIGGER_MANUAL)
+    harness.accept(commit_launch=forced)
+    assert harness.orders[-1].node_id == "w2"
+
+
+def test_a_scheduled_time_is_skipped_during_a_manual_run() -> None:
+    """The policy applies in both directions."""
+    harness = CronHarness(every_second())
+    harness.lead()
+    trigger(harness)
     harness.advance(1)
-    harness.accept(commit_launch=manual)
-    assert [order.node_id for order in harness.orders] == ["w2", "w1", "w2"]
-    assert harness.stops == []
+    assert harness.launch(1).state is LaunchState.SKIPPED
+
+
+def test_a_trigger_that_races_with_the_schedule_does_not_overlap() -> None:
+    """A trigger committed just before an in-flight scheduled launch runs after it."""
+    harness = CronHarness(every_second())
+    harness.lead()
+    harness.hold = True
+    harness.advance(1)
+    assert trigger(harness) == ""
+    harness.hold = False
+    harness.tick()
+    [first] = harness.orders
+    harness.finish(first)
+    assert len(harness.orders) == 2
 
 
 def test_a_pause_launches_nothing_that_waits() -> None:

@@ -39,12 +39,12 @@ def attempts(harness: CronHarness, second: int = 60) -> list[tuple[int, str, str
 
 @pytest.mark.parametrize("retry", RetryPolicy)
 def test_an_owner_lost_before_the_start(retry: RetryPolicy) -> None:
-    """An attempt that was not confirmed is followed at once; with `never` it is lost with its worker."""
+    """An unconfirmed attempt is lost when the lease expires, and retried at once unless the policy is `never`."""
     harness = ordered(start=False, retry=retry)
     harness.suspect("w1")
+    assert attempts(harness) == [(1, "w1", "COMMITTED")]
+    harness.expire("w1")
     if retry is RetryPolicy.NEVER:
-        assert attempts(harness) == [(1, "w1", "COMMITTED")]
-        harness.expire("w1")
         assert attempts(harness) == [(1, "w1", "LOST")]
         assert harness.launch(60).reason == "w1 is down"
         assert len(harness.orders) == 1
@@ -125,7 +125,7 @@ def test_a_run_that_a_heartbeat_does_not_name_is_lost(retry: RetryPolicy) -> Non
 
 @pytest.mark.parametrize("retry", RetryPolicy)
 def test_an_order_that_waits_at_its_worker_is_not_given_up(retry: RetryPolicy) -> None:
-    """While heartbeats name an order, nobody else gets the launch; once they do not, it goes on after the timeout."""
+    """A dispatch is resent only after heartbeats have not listed it for the timeout."""
     harness = ordered(start=False, retry=retry)
     for _ in range(40):
         harness.heartbeat("w1", harness.launch(60))
@@ -136,8 +136,8 @@ def test_an_order_that_waits_at_its_worker_is_not_given_up(retry: RetryPolicy) -
         harness.advance(0.5)
     assert attempts(harness) == [(1, "w1", "COMMITTED")]
     harness.advance(0.5)
-    assert attempts(harness)[0] == (1, "w1", "LOST")
-    assert len(harness.orders) == (1 if retry is RetryPolicy.NEVER else 2)
+    assert attempts(harness) == [(1, "w1", "COMMITTED")]
+    assert [order.node_id for order in harness.orders] == ["w1", "w1"]
 
 
 def test_a_result_on_its_way_is_not_lost_by_a_heartbeat() -> None:
@@ -376,7 +376,8 @@ def test_a_cancellation_meets_a_begin_that_is_on_its_way() -> None:
 def test_what_was_given_up_is_told_to_stop() -> None:
     """A worker whose heartbeat names an attempt that was given up is told to stop it, once per session."""
     harness = ordered(start=False)
-    harness.advance(5.1)
+    harness.expire("w1")
+    harness.add_worker("w1")
     assert attempts(harness) == [(1, "w1", "LOST"), (2, "w2", "COMMITTED")]
     first = harness.orders[0].launch
     harness.heartbeat("w1", first)
@@ -395,7 +396,8 @@ def test_what_was_given_up_is_told_to_stop_beside_its_next_attempt() -> None:
     harness = ordered(start=False)
     harness.suspect("w2")
     harness.suspect("w3")
-    harness.advance(5.1)
+    harness.expire("w1")
+    harness.add_worker("w1")
     assert attempts(harness) == [(1, "w1", "LOST"), (2, "w1", "COMMITTED")]
     first, second = (order.launch for order in harness.orders)
     harness.start(harness.orders[1])

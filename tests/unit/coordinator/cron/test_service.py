@@ -439,11 +439,11 @@ async def test_a_time_that_passed_in_a_pause_is_not_the_next(service: CronServic
 
 
 async def test_a_trigger_goes_to_the_first_worker_that_serves(service: CronService, master: OneMaster) -> None:
-    """A manual launch is committed for a backup when the owner is not heard, and once per request id."""
+    """A forced launch is committed for a backup when the owner is not heard, and once per request id."""
     await apply_jobs(service, spec())
     await assign(master, "tick", "w1", "w2")
     await master.run(suspect_node=command_pb2.SuspectNode(node_id="w1", incarnation="1"))
-    request = cron_pb2.TriggerJobRequest(job_id="tick", request_id="once")
+    request = cron_pb2.TriggerJobRequest(job_id="tick", request_id="once", force=True)
     first = await service.TriggerJob(request, CALL)
     second = await service.TriggerJob(request, CALL)
     assert first == second
@@ -562,3 +562,22 @@ async def test_a_deleted_job_is_gone_with_its_history(service: CronService, mast
     await service.DeleteJob(cron_pb2.DeleteJobRequest(job_id="tick"), CALL)
     assert (await service.ListJobs(cron_pb2.ListJobsRequest(), CALL)).jobs == []
     assert (await service.ListLaunches(cron_pb2.ListLaunchesRequest(), CALL)).launches == []
+
+
+async def test_a_second_trigger_needs_force(service: CronService, master: OneMaster) -> None:
+    """With `skip`, a second trigger is refused, but a retry of the first request is not."""
+    await apply_jobs(service, spec())
+    await assign(master, "tick", "w1")
+    request = cron_pb2.TriggerJobRequest(job_id="tick", request_id="once")
+    assert await service.TriggerJob(request, CALL) == await service.TriggerJob(request, CALL)
+    with pytest.raises(Refused, match=r'overlap = "skip".*--force'):
+        await service.TriggerJob(cron_pb2.TriggerJobRequest(job_id="tick"), CALL)
+    await service.TriggerJob(cron_pb2.TriggerJobRequest(job_id="tick", force=True), CALL)
+    assert len((await service.ListLaunches(cron_pb2.ListLaunchesRequest(), CALL)).launches) == 2
+
+
+async def test_thousands_of_jobs_apply_in_one_request(service: CronService) -> None:
+    """Pruning sees the whole file."""
+    await apply_jobs(service, spec("old"), spec("job-1999"))
+    response = await apply_jobs(service, *(spec(f"job-{number}") for number in range(2_000)), prune=True)
+    assert (len(response.created), list(response.deleted)) == (1_999, ["old"])

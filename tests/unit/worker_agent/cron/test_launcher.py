@@ -673,3 +673,14 @@ async def test_a_change_that_cannot_be_written_did_not_happen(tmp_path: Path, mo
     reopened = LaunchJournal(tmp_path)
     assert [entry.token for entry in reopened.unfinished()] == ["a/1/1", "a/3/1"]
     reopened.close()
+
+
+async def test_the_event_loop_runs_between_process_starts(desk: Desk) -> None:
+    """Each start blocks the loop, so launches that are due together start in separate iterations."""
+    for number in range(4):
+        await desk.launcher.launch(script("pass", at=number * 1_000))
+    started = 0
+    while started < 4:
+        await asyncio.sleep(0)
+        before, started = started, sum(report.state == RUNNING for report in desk.reports)
+        assert started - before <= 1

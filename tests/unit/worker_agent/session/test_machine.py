@@ -303,6 +303,17 @@ def test_a_silent_leader_is_left(driver: Driver) -> None:
     assert driver.session.last_problem == "leader a:1 left 3 heartbeats unanswered"
 
 
+def test_a_busy_leader_is_kept_until_the_lease_expires(driver: Driver) -> None:
+    """Late grants do not end a session on which other messages still arrive."""
+    driver.open()
+    driver.grant(1)
+    while driver.session.has_lease(driver.now):
+        assert driver.session.phase is Phase.OPEN
+        driver.say(launch_order=order("a"))
+        driver.wake()
+    assert HangUp(1) in driver.step.actions
+
+
 def test_a_paused_worker_reads_before_it_gives_its_leader_up(driver: Driver) -> None:
     """A process that stood still for a minute sends one heartbeat when it wakes, and keeps a leader that answers."""
     driver.open()

@@ -1,0 +1,32 @@
+"""An outgoing message queue in which control messages overtake bulk traffic."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Generic, TypeVar
+
+Message = TypeVar("Message")
+
+
+class SendQueue(Generic[Message]):
+    """Two FIFO lanes. The bulk lane is served only while the control lane is empty."""
+
+    def __init__(self) -> None:
+        self.control: deque[Message] = deque()
+        self.bulk: deque[Message] = deque()
+
+    def __len__(self) -> int:
+        return len(self.control) + len(self.bulk)
+
+    def put(self, message: Message, *, is_bulk: bool) -> None:
+        """Append a message to its lane."""
+        (self.bulk if is_bulk else self.control).append(message)
+
+    def pop(self) -> Message:
+        """Remove and return the next message to send. Raises IndexError if there is none."""
+        return (self.control or self.bulk).popleft()
+
+    def clear(self) -> None:
+        """Drop all messages."""
+        self.control.clear()
+        self.bulk.clear()
