@@ -39,14 +39,14 @@ from coordinator.runtime.lock import DirectoryLock
 from coordinator.runtime.threads import in_thread
 from coordinator.security import certificates
 from coordinator.security.credentials import Credentials, of_daemon
-from worker_agent.cron.launcher import Launcher, LaunchTally
+from worker_agent.cron.launcher import Launcher, LaunchStats
 from worker_agent.cron.service import LaunchService
 from worker_agent.replication.interface import ReplicaRole
 from worker_agent.replication.transport import Replication
 from worker_agent.server import WorkerServer
-from worker_agent.session.assignments import Hosting, Stored, decode
+from worker_agent.session.assignments import AssignmentTracker, Stored, decode
 from worker_agent.session.driver import SessionDriver
-from worker_agent.session.interface import End, SessionTimes
+from worker_agent.session.interface import End, SessionTimeouts
 from worker_agent.session.machine import WorkerSession
 from worker_agent.shards.context import replica_times
 from worker_agent.shards.host import Shards
@@ -63,7 +63,7 @@ ANYWHERE = frozenset({"0.0.0.0", "::"})
 STORES_DIRECTORY = "shards"
 HAND_OVER_S = 1.0
 """How long a stop waits for what is in flight in the shards."""
-STOPS = "the worker agent stops"
+STOPS = "the worker agent is shutting down"
 COUNT_EVERY_S = 2.0
 """How often the leader hears how much is in the shards."""
 SHOW_EVERY_S = 5.0
@@ -82,7 +82,7 @@ class WorkerAgent:
         *,
         clock: Clock | None = None,
         rng: random.Random | None = None,
-        times: SessionTimes | None = None,
+        times: SessionTimeouts | None = None,
         accepted_cluster_id: str = "",
     ) -> None:
         self._config = config
@@ -95,7 +95,7 @@ class WorkerAgent:
         self._assignment_path = self._directory / ASSIGNMENT_FILE
         self._stop_reason = ""
         self._stop = asyncio.Event()
-        self._tally = LaunchTally()
+        self._tally = LaunchStats()
         self._handlers: Handlers | None = None
         self._metrics = session_pb2.NodeMetrics()
         self._certificate_ends_ms = NEVER_MS
@@ -131,7 +131,7 @@ class WorkerAgent:
                 _log.info("stopping: %s", self._stop_reason)
                 await self._server.say_stopping()
                 # The runs end before the Goodbye: with it the leader may start them elsewhere.
-                self._launcher.take_no_orders(STOPS)
+                self._launcher.decline_all(STOPS)
                 await asyncio.gather(self._launcher.stop_all(STOPS), self._release())
                 await self._shards.hand_over(HAND_OVER_S)
                 self._driver.stop(self._stop_reason)
@@ -196,7 +196,7 @@ class WorkerAgent:
             generation=0 if stored is None else stored.assignment.generation,
             times=self._times,
         )
-        self._hosting = Hosting(stored)
+        self._hosting = AssignmentTracker(stored)
         state = self._config.state
         self._shards = Shards(
             node.id,
@@ -226,7 +226,7 @@ class WorkerAgent:
         self._server = WorkerServer(self._settings.grpc_address, credentials, self._state, self._replication, launches)
         self._driver = SessionDriver(
             session=self._session,
-            hosting=self._hosting,
+            assignments=self._hosting,
             shards=self._shards,
             launcher=self._launcher,
             discovery=discovery,
@@ -350,7 +350,7 @@ class WorkerAgent:
             jobs_failing=frozenset(self._tally.failing),
             replicas_by_role=Counter(view.role for view in self._hosting.views),
             shards_by_state=Counter(shard.state for shard in shards),
-            launches_by_end=self._tally.by_end,
+            launches_by_end=self._tally.by_outcome,
             handovers=self._shards.handovers,
             scrub=self._shards.scrub_tally,
             scrub_age_s=self._shards.scrub_age_s,

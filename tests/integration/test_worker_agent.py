@@ -336,7 +336,7 @@ async def test_a_final_farewell_ends_the_agent(tmp_path: Path, master: PlayedMas
         session = await master.session()
         await session.say(farewell=session_pb2.Farewell(reason="w1 has left", final=True))
         end = await asyncio.wait_for(task, WAIT_S)
-    assert end == End(0, "the masters ended the session for good: w1 has left")
+    assert end == End(0, "the masters closed the session permanently: w1 has left")
 
 
 async def test_a_disk_that_cannot_be_written_is_unhealthy_and_recovers(tmp_path: Path, master: PlayedMaster) -> None:

@@ -69,7 +69,7 @@ async def test_a_short_run_is_reported_once(
     tmp_path: Path, master: PlayedMaster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The leader is not told of a begin that is over; the end says when it was."""
-    monkeypatch.setattr(driver, "START_TOLD_S", 2 * WAIT_S)
+    monkeypatch.setattr(driver, "START_REPORT_DELAY_S", 2 * WAIT_S)
     async with running(tmp_path, master):
         session = await master.session()
         await session.next("heartbeat")
@@ -130,7 +130,7 @@ async def test_the_end_of_the_lease_ends_the_run(tmp_path: Path, master: PlayedM
         await again.say(launch_stop=session_pb2.LaunchStop(token=TOKEN, reason="given up"))
         report = await again.next("launch_report")
         assert report.state == types_pb2.LAUNCH_STATE_CANCELLED
-        assert report.reason == "given up; its run had been ended by this worker, without a result"
+        assert report.reason == "given up; the worker had already aborted the run without a result"
 
 
 async def test_a_killed_agent_leaves_its_run_until_the_lease_ends(tmp_path: Path, master: PlayedMaster) -> None:

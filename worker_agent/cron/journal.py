@@ -1,24 +1,23 @@
-"""Which launches this worker has started, on disk: so that none starts twice, and no result is lost.
+"""A durable record of this worker's launches, so that no token starts twice and no result is lost.
 
-One file of JSON lines. A line is written and synced *before* the process of a launch starts, and another one before its
-result is reported; so after a crash the file knows every token that may have started. What a line means:
+The journal is a file of JSON lines. One record is synced before a process starts and another before its result is
+reported, so after a crash the file lists every token that may have started.
 
-    {"token": T, "run": R}                 the token starts now, as run R
-    {"token": T, "report": BASE64}         it ended; a serialized LaunchReport
-    {"token": T, "receipted": true}        nothing of it is to be reported: the leader has committed or refused the
-                                           result, or there is none, and what ran has ended
+    {"token": T, "run": R}                 token T starts as run R
+    {"token": T, "report": BASE64}         its result, a serialized LaunchReport
+    {"token": T, "receipted": true}        nothing left to report: the leader acknowledged the result, or the run
+                                           ended without one
 
-What this object says of a token (`get` and the like) is on disk: a change counts from its sync on, so one that could
-not be written did not happen. Only a receipt counts at once and is never waited for: to report once more does no harm.
+A change becomes visible to readers only after its sync. Acks are the exception: they apply at once and are not synced,
+because repeating a report is harmless.
 
-A last line that a crash cut short is dropped: what it announced had not happened yet. Any other line that cannot be
-read stops the agent (Damaged): starting something twice is worse. The file is rewritten when it has grown to several
-times TOKENS_KEPT, and after a write that failed; what is dropped are the oldest launches that were receipted, and the
-output of all that were: the masters have it.
+A truncated last line is ignored, since the action it announced had not happened yet. Any other invalid line stops the
+agent, which is safer than starting a token twice. The file is compacted after LINES_MAX lines and after a failed write.
+Compaction drops the oldest acknowledged entries and all acknowledged output, which the masters have.
 
-`CommitQueue` is the way in for the event loop: changes that come while the disk is busy share its next sync, so a sync
-of 5 ms bounds what a launch waits, not how many of them there are in a second. A disk that hangs raises nothing, so a
-write that takes longer than WRITE_S_MAX counts as failed, whatever becomes of it, and so do all until it has returned.
+The event loop writes through `CommitQueue`. Changes that arrive during a sync share the next one, so sync time limits
+latency but not throughput. A hung disk raises no error, so a write that exceeds WRITE_S_MAX counts as failed, as does
+every later write until it returns.
 """
 
 from __future__ import annotations
@@ -45,19 +44,19 @@ from coordinator.runtime.files import PRIVATE_FILE_MODE, write_durably
 
 FILE_NAME = "launches.jsonl"
 TOKENS_KEPT = 2_000
-"""A leader orders a launch again only while it is not confirmed, so a few seconds of launches would do."""
+"""Only unconfirmed dispatches are resent, so a few seconds of history would be enough."""
 REPORTS_KEPT = 1_000
-"""Results without a receipt: beyond this the oldest are given up, and the leader calls those launches lost."""
+"""Limit on unacknowledged results. Older ones are dropped, and the leader marks those launches lost."""
 LINES_MAX = 4 * TOKENS_KEPT
 WRITE_S_MAX = 5.0
-"""A busy disk takes a second or two for a sync. The leader waits for as long: heartbeats name what was ordered."""
+"""A sync on a busy disk can take 1-2 s. The leader keeps waiting, because heartbeats list accepted dispatches."""
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class Begin:
-    """The token starts now."""
+    """The token is about to start."""
 
     token: str
     run: str
@@ -65,142 +64,142 @@ class Begin:
 
 @dataclass(frozen=True, slots=True)
 class Finish:
-    """It ended."""
+    """The token has a result."""
 
     token: str
     report: session_pb2.LaunchReport
 
 
 @dataclass(frozen=True, slots=True)
-class Receipt:
-    """Nothing of it is to be reported."""
+class Ack:
+    """The token needs no further report."""
 
     token: str
 
 
-Change = Begin | Finish | Receipt
+Change = Begin | Finish | Ack
 
 
 @dataclass(slots=True)
 class Entry:
-    """One token. Without a report and a receipt it was running when the agent died."""
+    """The state of one token. After a restart, one with neither report nor ack was interrupted."""
 
     token: str
     run: str
     report: session_pb2.LaunchReport | None = None
-    receipted: bool = False
+    acked: bool = False
 
 
 class LaunchJournal:
-    """The file and what it says. `write` and what uses it block on the disk; any thread may call."""
+    """The journal file and its in-memory index. Thread-safe; `write` and its callers block on disk I/O."""
 
     def __init__(self, directory: Path) -> None:
-        """Reads the file, or begins one. Raises Damaged, and OSError where it cannot be read."""
+        """Load or create the journal. Raises Damaged if it is corrupt and OSError if it is unreadable."""
         directory.mkdir(parents=True, exist_ok=True)
         self._path = directory / FILE_NAME
-        self._disk = threading.Lock()
-        """Held while the disk is waited for."""
-        self._memory = threading.Lock()
-        """Held for moments only: the event loop takes it."""
+        self._io_lock = threading.Lock()
+        """Held during disk I/O."""
+        self._index_lock = threading.Lock()
+        """Never held during I/O, because the event loop takes it."""
         self._entries: OrderedDict[str, Entry] = OrderedDict()
-        self._unreceipted: dict[str, session_pb2.LaunchReport] = {}
+        self._unacked: dict[str, session_pb2.LaunchReport] = {}
         if self._path.exists():
             self._read()
         self._lines = 0
         self._is_torn = False
         self._is_closed = False
         self._decided: Sequence[Change] | None = None
-        """The last write of which it is decided whether it happened; each write brings an object of its own."""
+        """The last batch that was applied or abandoned, compared by identity."""
         self._file: BinaryIO | None = None
         try:
             self._file = self._rewrite()
-        except OSError as error:  # What was read counts, and every write tries this again before anything else.
+        except OSError as error:  # The loaded entries stay valid, and each write retries the rewrite.
             _log.error("%s cannot be written, so launches are declined until it can: %s", self._path, error)
 
     def get(self, token: str) -> Entry | None:
-        """What is known of a token; None when it never started here."""
-        with self._memory:
+        """Return the token's entry, or None if it is unknown."""
+        with self._index_lock:
             return self._entries.get(token)
 
     def attempts(self, job_id: str, scheduled_at_ms: int) -> list[tuple[int, str]]:
-        """The attempts of a launch that are known, each with its run."""
+        """Return (attempt, run id) for each known attempt of a launch."""
         prefix = f"{job_id}/{scheduled_at_ms}/"
-        with self._memory:
+        with self._index_lock:
             found = [(token, entry.run) for token, entry in self._entries.items() if token.startswith(prefix)]
         return [(int(token[len(prefix) :]), run) for token, run in found]
 
     def unfinished(self) -> list[Entry]:
-        """Tokens that started and of which nobody knows that they ended, the oldest first."""
-        with self._memory:
-            return [entry for entry in self._entries.values() if entry.report is None and not entry.receipted]
+        """Return the entries with neither a result nor an ack, oldest first."""
+        with self._index_lock:
+            return [entry for entry in self._entries.values() if entry.report is None and not entry.acked]
 
-    def unreceipted(self) -> list[session_pb2.LaunchReport]:
-        """Results that the leader has not answered, the oldest first."""
-        with self._memory:
-            return list(self._unreceipted.values())
+    def unacked(self) -> list[session_pb2.LaunchReport]:
+        """Return the unacknowledged results, oldest first."""
+        with self._index_lock:
+            return list(self._unacked.values())
 
     def begin(self, token: str, run: str) -> None:
-        """Notes that the token starts; returns once that is on disk."""
+        """Durably record that the token starts."""
         self.write((Begin(token, run),))
 
     def finish(self, token: str, report: session_pb2.LaunchReport) -> None:
-        """Notes the result; returns once that is on disk."""
+        """Durably record a result."""
         self.write((Finish(token, report),))
 
-    def receipt(self, token: str) -> None:
-        """Notes that nothing of the token need be reported."""
-        self.write((Receipt(token),))
+    def ack(self, token: str) -> None:
+        """Record that the token needs no further report."""
+        self.write((Ack(token),))
 
-    def settle(self, token: str) -> bool:
-        """Takes a receipt in without writing it; does not block. False when there is nothing to write either."""
-        with self._memory:
+    def mark_acked(self, token: str) -> bool:
+        """Apply an ack in memory without blocking. Return whether it still has to be written."""
+        with self._index_lock:
             entry = self._entries.get(token)
-            if entry is None or entry.receipted:
+            if entry is None or entry.acked:
                 return False
-            self._apply(Receipt(token))
+            self._apply(Ack(token))
             return True
 
     def write(self, changes: Sequence[Change]) -> None:
-        """Writes changes with one sync, or none where all are receipts. Raises OSError; then none of them happened."""
-        with self._disk:
+        """Append changes with one sync (none for acks alone). On OSError, none of them is applied."""
+        with self._io_lock:
             if self._is_closed:
                 raise OSError(f"{self._path} is closed")
             if self._file is None or self._file.closed or self._is_torn or self._lines > LINES_MAX:
                 self._file = self._rewrite()
-            known = self._of_known(changes)
+            known = self._drop_pruned(changes)
             try:
                 self._file.write(b"".join(_line(change) for change in known))
                 self._file.flush()
-                if not all(isinstance(change, Receipt) for change in known):
+                if not all(isinstance(change, Ack) for change in known):
                     os.fsync(self._file.fileno())
             except OSError:
-                self._is_torn = True  # Nobody knows how much of it is there; the next write begins with a new file.
+                self._is_torn = True  # The write may be partial, so the next one rewrites the file.
                 raise
             self._lines += len(known)
-            with self._memory:
+            with self._index_lock:
                 if self._decided is changes:
-                    self._is_torn = True  # It was given up: the next write begins with a file without it.
+                    self._is_torn = True  # Abandoned: the next write rewrites the file without this batch.
                     return
                 self._decided = changes
                 for change in known:
                     self._apply(change)
 
-    def give_up(self, changes: Sequence[Change]) -> bool:
-        """Has a write that goes on change nothing any more; False when it has happened already. Does not block."""
-        with self._memory:
+    def abandon(self, changes: Sequence[Change]) -> bool:
+        """Prevent a write in progress from being applied. Return False if it already was. Does not block."""
+        with self._index_lock:
             is_in_time = self._decided is not changes
             self._decided = changes
             return is_in_time
 
-    def _of_known(self, changes: Sequence[Change]) -> Sequence[Change]:
-        """Without what speaks of tokens that were receipted and dropped while it waited: a file with it is damaged."""
+    def _drop_pruned(self, changes: Sequence[Change]) -> Sequence[Change]:
+        """Drop changes to tokens that were pruned in the meantime; on load they would look like corruption."""
         begun = {change.token for change in changes if isinstance(change, Begin)}
-        with self._memory:
+        with self._index_lock:
             return [change for change in changes if change.token in begun or change.token in self._entries]
 
     def close(self) -> None:
-        """Closes the file; nothing may be noted afterwards."""
-        with self._disk:
+        """Close the file. Later writes fail."""
+        with self._io_lock:
             self._is_closed = True
             if self._file is not None:
                 _close(self._file)
@@ -212,14 +211,14 @@ class LaunchJournal:
             case Finish(token, report):
                 entry = self._entries[token]
                 entry.report = report
-                if not entry.receipted:  # Its receipt may come while it is being written: it was reported before.
-                    self._unreceipted[token] = report
-            case Receipt(token):
-                if (settled := self._entries.get(token)) is not None:
-                    settled.receipted = True
-                    self._unreceipted.pop(token, None)
-                    if settled.report is not None and settled.report.output:
-                        settled.report = _without_output(settled.report)
+                if not entry.acked:  # A buffered result can be acknowledged before it is written.
+                    self._unacked[token] = report
+            case Ack(token):
+                if (acked := self._entries.get(token)) is not None:
+                    acked.acked = True
+                    self._unacked.pop(token, None)
+                    if acked.report is not None and acked.report.output:
+                        acked.report = _without_output(acked.report)
             case _:
                 assert_never(change)
 
@@ -230,17 +229,17 @@ class LaunchJournal:
             try:
                 change = _change(line)
                 if not isinstance(change, Begin):
-                    self._entries[change.token]  # A result of what never began is damage too.
+                    self._entries[change.token]  # A record without a preceding Begin is corruption.
                 self._apply(change)
             except (ValueError, KeyError, TypeError, DecodeError, binascii.Error):
                 raise Damaged(
                     f"{self._path}, line {number}, cannot be read; the disk may be failing. Move the file away"
-                    " only when it is no matter that launches of the last minutes might start a second time"
+                    " only if it is acceptable that recent launches may run twice"
                 ) from None
 
     def _rewrite(self) -> BinaryIO:
-        """Writes what is worth keeping to a new file that takes the old one's place, and opens it for more."""
-        with self._memory:
+        """Atomically replace the file with a compacted copy, and open that for appending."""
+        with self._index_lock:
             self._prune()
             changes = [change for entry in self._entries.values() for change in _changes(entry)]
         if self._file is not None:
@@ -252,36 +251,36 @@ class LaunchJournal:
         return self._path.open("ab")
 
     def _prune(self) -> None:
-        for token in list(self._unreceipted)[: max(0, len(self._unreceipted) - REPORTS_KEPT)]:
-            self._apply(Receipt(token))
-        settled = [entry.token for entry in self._entries.values() if entry.receipted]
-        for token in settled[: max(0, len(self._entries) - TOKENS_KEPT)]:
+        for token in list(self._unacked)[: max(0, len(self._unacked) - REPORTS_KEPT)]:
+            self._apply(Ack(token))
+        acked = [entry.token for entry in self._entries.values() if entry.acked]
+        for token in acked[: max(0, len(self._entries) - TOKENS_KEPT)]:
             del self._entries[token]
 
 
 class CommitQueue:
-    """Brings changes to the journal's disk, in their order, one batch at a time. Belongs to one event loop."""
+    """Group commit for the journal: writes changes in order, one batch at a time. Not thread-safe."""
 
     def __init__(self, journal: LaunchJournal) -> None:
         self._journal = journal
-        # A thread of its own: launches must not wait behind whatever else blocks in the loop's own threads.
+        # A dedicated thread, so that launches do not queue behind other work in the default executor.
         self._pool = ThreadPoolExecutor(1, thread_name_prefix="launch-journal")
         self._waiting: list[tuple[tuple[Change, ...], asyncio.Future[None]]] = []
         self._task: asyncio.Task[None] | None = None
         self._hanging: asyncio.Future[None] | None = None
-        """The last write that was given up."""
+        """The last write that timed out."""
 
     async def commit(self, *changes: Change) -> None:
-        """Returns once the changes are on disk. Raises OSError when they are not, and never will be."""
+        """Wait until the changes are durable. Raises OSError if they failed; they are then never applied."""
         await self._add(changes)
 
-    def settle(self, token: str) -> None:
-        """Takes a receipt in, and has it written with the next batch."""
-        if self._journal.settle(token):
-            self._add((Receipt(token),)).add_done_callback(_log_failure)
+    def mark_acked(self, token: str) -> None:
+        """Apply an ack now and write it with the next batch."""
+        if self._journal.mark_acked(token):
+            self._add((Ack(token),)).add_done_callback(_log_failure)
 
     async def close(self) -> None:
-        """Writes what waits, and closes the journal, unless that would wait for a disk that hangs."""
+        """Flush pending changes and close the journal, unless a write is hanging."""
         while self._task is not None:
             await self._task
         self._pool.shutdown(wait=False)
@@ -305,7 +304,7 @@ class CommitQueue:
             except Exception as caught:
                 error = caught
             for _, future in batch:
-                if future.done():  # Nobody waits any more.
+                if future.done():  # The caller was cancelled.
                     continue
                 if error is None:
                     future.set_result(None)
@@ -321,20 +320,20 @@ class CommitQueue:
         if not self._is_hanging:
             writing = asyncio.get_running_loop().run_in_executor(self._pool, self._journal.write, changes)
             done, _ = await asyncio.wait({writing}, timeout=WRITE_S_MAX)
-            if done or not self._journal.give_up(changes):
+            if done or not self._journal.abandon(changes):
                 return await writing
-            writing.add_done_callback(asyncio.Future.exception)  # Nobody waits for it, and asyncio complains of that.
+            writing.add_done_callback(asyncio.Future.exception)  # Avoids "exception was never retrieved".
             self._hanging = writing
-        raise OSError("it hangs")
+        raise OSError("write timed out")
 
 
 def _log_failure(future: asyncio.Future[None]) -> None:
     if not future.cancelled() and (error := future.exception()) is not None:
-        _log.warning("a receipt could not be written, so its launch is reported again after a restart: %s", error)
+        _log.warning("failed to journal an ack; the result will be reported again after a restart: %s", error)
 
 
 def _without_output(report: session_pb2.LaunchReport) -> session_pb2.LaunchReport:
-    """A copy: the report itself may be on its way."""
+    """Return a copy without output. The original may still be queued for sending."""
     copied = session_pb2.LaunchReport()
     copied.CopyFrom(report)
     copied.ClearField("output")
@@ -345,8 +344,8 @@ def _changes(entry: Entry) -> list[Change]:
     changes: list[Change] = [Begin(entry.token, entry.run)]
     if entry.report is not None:
         changes.append(Finish(entry.token, entry.report))
-    if entry.receipted:
-        changes.append(Receipt(entry.token))
+    if entry.acked:
+        changes.append(Ack(entry.token))
     return changes
 
 
@@ -356,7 +355,7 @@ def _line(change: Change) -> bytes:
             record: dict[str, object] = {"token": token, "run": run}
         case Finish(token, report):
             record = {"token": token, "report": base64.b64encode(report.SerializeToString()).decode("ascii")}
-        case Receipt(token):
+        case Ack(token):
             record = {"token": token, "receipted": True}
         case _:
             assert_never(change)
@@ -372,12 +371,12 @@ def _change(line: bytes) -> Change:
         return Finish(token, session_pb2.LaunchReport.FromString(base64.b64decode(record["report"], validate=True)))
     if record["receipted"] is not True:
         raise ValueError(record["receipted"])
-    return Receipt(token)
+    return Ack(token)
 
 
 def _close(file: BinaryIO) -> None:
-    """Closes it, also where the disk refuses what its buffer still has."""
+    """Close the file, even if flushing its buffer fails."""
     try:
         file.close()
     except OSError as error:
-        _log.warning("closing the launch journal: %s", error)
+        _log.warning("failed to close the launch journal: %s", error)

@@ -1,16 +1,15 @@
-"""Brings the ends of launches to disk, then reports them: results, and the word that a token never starts.
+"""Journal launch results and declines, then report them to the leader.
 
-What ended is on disk before the leader hears of it, so that no crash takes a result back. A disk that takes nothing (it
-is full, it fails, it hangs) would make every end a silence of `dispatch_timeout_s` and then a loss, or a launch that
-never
-ends, so then an end is *held*: it is reported at once, kept in memory, named in every Hello and heartbeat like those on
-disk, and written when the disk takes something again; until then there is a `problem`, and no order is taken.
+A result is normally durable before it is reported, so a crash cannot undo it. If the disk is full, failing or hung,
+that rule would leave launches unfinished indefinitely. The result is then buffered: it is reported at once, listed in
+every Hello and heartbeat, and written when the disk recovers. Until then `problem` is set and dispatches are declined.
 
-A held token surely never starts, although a crash takes the note of it. In this process the held end answers its order.
-The next process is welcomed by a leader only once that has committed its incarnation, so in a state that has the
-decline if any leader has; and one that is not committed is nobody else's: that order is the first. Where the write that
-failed is on disk all the same, or comes there later, it says that the token began, and such a token is not started
-either.
+A token with a buffered decline does not start after being reassigned, even if a crash loses the buffer:
+
+- In this process, the buffered result answers any repeated dispatch.
+- A leader welcomes the next process only after committing its incarnation, so it sees any committed decline. If the
+  decline was not committed, no other worker has the launch, and starting it is safe.
+- If the failed write reached the disk after all, it marks the token as started, which also prevents a start.
 """
 
 from __future__ import annotations
@@ -26,18 +25,18 @@ from worker_agent.cron.command import token_of
 from worker_agent.cron.journal import Begin, Change, CommitQueue, Finish
 
 NEVER_RAN = ""
-"""What the journal has as the run of a token that was cancelled before it had one, or declined."""
+"""The run id journaled for a token that was declined, or cancelled before it was accepted."""
 RETRY_S = 1.0
-"""Pause before a disk that took nothing is tried again."""
+"""Delay between attempts to write to a failed journal."""
 
 _log = logging.getLogger(__name__)
 
-Held = tuple[session_pb2.LaunchReport, tuple[Change, ...]]
-"""An end, and what the journal is to have of it."""
+BufferedResult = tuple[session_pb2.LaunchReport, tuple[Change, ...]]
+"""A result and the journal records still to be written for it."""
 
 
-class LaunchEnds:
-    """Belongs to one event loop."""
+class ResultReporter:
+    """Journals and reports results. Not thread-safe."""
 
     def __init__(
         self, commits: CommitQueue, clock: Clock, on_report: Callable[[session_pb2.LaunchReport], None]
@@ -46,114 +45,114 @@ class LaunchEnds:
         self._clock = clock
         self._on_report = on_report
         self._refusals: dict[str, asyncio.Task[None]] = {}
-        """Tokens of which is being noted that they never start."""
-        self._held: dict[str, Held] = {}
+        """Journal writes in progress for tokens that will never start."""
+        self._buffered: dict[str, BufferedResult] = {}
         self._retrying: asyncio.Task[None] | None = None
         self.problem = ""
-        """Why the disk takes nothing; empty while it does."""
+        """Why the journal is not writable; empty while it is."""
 
     @property
-    def held(self) -> list[session_pb2.LaunchReport]:
-        """Ends without a receipt that are not on disk."""
-        return [report for report, _ in self._held.values()]
+    def buffered(self) -> list[session_pb2.LaunchReport]:
+        """Unacknowledged results that are not on disk."""
+        return [report for report, _ in self._buffered.values()]
 
     def is_refusing(self, token: str) -> bool:
-        """True while it is being noted that the token never starts; then that is reported."""
+        """Return whether a refusal of the token is being journaled. It is reported afterwards."""
         return token in self._refusals
 
-    def held_of(self, token: str) -> session_pb2.LaunchReport | None:
-        """How a token ended whose end is not on disk."""
-        held = self._held.get(token)
-        return None if held is None else held[0]
+    def get_buffered(self, token: str) -> session_pb2.LaunchReport | None:
+        """Return the token's buffered result, if any."""
+        buffered = self._buffered.get(token)
+        return None if buffered is None else buffered[0]
 
     async def finish(self, report: session_pb2.LaunchReport) -> None:
-        """Notes the result of a run, then reports it."""
+        """Journal the result of a run, then report it."""
         report.finished_unix_ms = self._clock.wall_ms()
-        await self._note(report, (Finish(token_of(report), report),))
+        await self._record(report, (Finish(token_of(report), report),))
 
     def refuse(self, report: session_pb2.LaunchReport) -> None:
-        """Notes durably that a token without a process never gets one, then reports it; beside other orders."""
+        """In the background, journal that a token will never start, then report it."""
         token = token_of(report)
         self._refusals[token] = asyncio.create_task(self._refuse(token, report), name=f"refusal of {token}")
 
     async def decline(self, report: session_pb2.LaunchReport, reason: str) -> None:
-        """Notes durably that a token that was taken never starts after all, then reports it."""
+        """Journal that an accepted token will not start after all, then report the decline."""
         report.state = types_pb2.LAUNCH_STATE_UNSPECIFIED
         report.decline, report.reason = session_pb2.LAUNCH_DECLINE_BUSY, reason
         report.finished_unix_ms = self._clock.wall_ms()
-        await self._note(report, _never(report))
+        await self._record(report, _never_ran_records(report))
 
     def decline_unwritten(self, report: session_pb2.LaunchReport, error: OSError) -> None:
-        """Declines an order whose beginning the disk did not take."""
+        """Decline a dispatch whose Begin record could not be written."""
         self._fail(error)
         report.finished_unix_ms = self._clock.wall_ms()
         report.decline, report.reason = session_pb2.LAUNCH_DECLINE_BUSY, self.problem
-        self._held[token_of(report)] = report, _never(report)
+        self._buffered[token_of(report)] = report, _never_ran_records(report)
         self._on_report(report)
 
-    def settle(self, token: str) -> None:
-        """The end of a token was receipted."""
-        self._held.pop(token, None)
-        self._commits.settle(token)
+    def mark_acked(self, token: str) -> None:
+        """Record the leader's ack of a result."""
+        self._buffered.pop(token, None)
+        self._commits.mark_acked(token)
 
     async def close(self) -> None:
-        """Returns when everything is noted, or was tried for the last time."""
+        """Wait for pending writes, and try once more to write the buffered results."""
         while self._refusals:
             await asyncio.wait(self._refusals.values())
         if self._retrying is not None:
             self._retrying.cancel()
             await asyncio.wait({self._retrying})
             with contextlib.suppress(OSError):
-                await self._write_held()
+                await self._write_buffered()
 
     async def _refuse(self, token: str, report: session_pb2.LaunchReport) -> None:
         report.finished_unix_ms = self._clock.wall_ms()
         try:
-            await self._note(report, _never(report))
+            await self._record(report, _never_ran_records(report))
         finally:
             del self._refusals[token]
 
-    async def _note(self, report: session_pb2.LaunchReport, changes: tuple[Change, ...]) -> None:
-        is_noted = False
+    async def _record(self, report: session_pb2.LaunchReport, changes: tuple[Change, ...]) -> None:
+        is_durable = False
         if not self.problem:
             try:
                 await self._commits.commit(*changes)
-                is_noted = True
+                is_durable = True
             except OSError as error:
                 self._fail(error)
-        if not is_noted:
-            self._held[token_of(report)] = report, changes
+        if not is_durable:
+            self._buffered[token_of(report)] = report, changes
         self._on_report(report)
 
     def _fail(self, error: Exception) -> None:
         if not self.problem:
-            _log.error("launches cannot be noted, so orders are declined until they can: %s", error)
+            _log.error("cannot write the launch journal; declining dispatches until it recovers: %s", error)
         what = error.strerror if isinstance(error, OSError) else None
-        self.problem = f"its disk takes no notes: {what or error}"
+        self.problem = f"cannot write the launch journal: {what or error}"
         if self._retrying is None:
-            self._retrying = asyncio.create_task(self._retry(), name="try the launch journal again")
+            self._retrying = asyncio.create_task(self._retry(), name="launch journal retry")
 
     async def _retry(self) -> None:
         while self.problem:
             await asyncio.sleep(RETRY_S)
             try:
-                await self._write_held()
-            except Exception as error:  # Whatever it is, orders are to be taken again some day.
+                await self._write_buffered()
+            except Exception as error:  # Keep retrying after any error, or dispatches would be declined forever.
                 self._fail(error)
             else:
                 self.problem = ""
-                _log.info("launches can be noted again")
+                _log.info("the launch journal is writable again")
         self._retrying = None
 
-    async def _write_held(self) -> None:
-        """Writes all that is held; with nothing to write the journal still makes its file anew, after a failure."""
-        held = dict(self._held)
-        await self._commits.commit(*(change for _, changes in held.values() for change in changes))
-        for token in held:
-            if self._held.pop(token, None) is None:  # The receipt came in the meantime.
-                self._commits.settle(token)
+    async def _write_buffered(self) -> None:
+        """Write all buffered results. Even an empty batch tests the disk, because the journal rewrites its file."""
+        buffered = dict(self._buffered)
+        await self._commits.commit(*(change for _, changes in buffered.values() for change in changes))
+        for token in buffered:
+            if self._buffered.pop(token, None) is None:  # Acknowledged during the write.
+                self._commits.mark_acked(token)
 
 
-def _never(report: session_pb2.LaunchReport) -> tuple[Change, ...]:
+def _never_ran_records(report: session_pb2.LaunchReport) -> tuple[Change, ...]:
     token = token_of(report)
     return Begin(token, NEVER_RAN), Finish(token, report)

@@ -1,16 +1,14 @@
-"""What the worker holds: from assignments to the shards in force. A passive machine.
+"""Turn the leader's assignments into the set of shards to host. A state machine without I/O.
 
-What it keeps (DESIGN.md section 5):
+Invariants:
 
-- **In force only when on disk.** So whatever the worker has shown to anybody it still knows after a crash. Taking a
-  role away may wait for the disk too: what a role allows is decided by epochs and leases (replica.py), not here.
-- **Epochs never go back.** Per shard, an assignment below the highest epoch seen is not followed.
-- **A restart confirms nothing.** What an earlier process left on disk counts as seen, never as held: roles
-  come only from an assignment that this process received.
+- An assignment applies only once it is durable, so a crash loses nothing that the worker has reported. Removing a role
+  can wait for the disk too, because epochs and leases fence the replica (replication/replica.py).
+- Epochs never decrease: an entry below the highest epoch seen for its shard is ignored.
+- After a restart, the stored assignment provides epochs but no roles. Roles come only from a new assignment.
 
-One assignment is being written at a time. Of those that come in meanwhile only the newest counts, since
-each one is whole; the one being written still comes into force, so that a stream of assignments cannot hold
-everything back for ever.
+One assignment is written at a time. Each is complete, so only the newest of those that arrive meanwhile is kept. The
+one being written is still applied, so a steady stream of assignments cannot prevent progress.
 """
 
 from __future__ import annotations
@@ -29,13 +27,13 @@ from worker_agent.replication.interface import ReplicaRole, ShardView
 
 MAGIC = b"WASSIGN1"
 _HEADER = struct.Struct(">8sIII")
-"""Magic, bytes of the cluster id, bytes of the assignment, CRC-32 of the two."""
+"""Magic, cluster id length, assignment length, CRC-32 of both values."""
 _ROLES = {role.value: role for role in ReplicaRole}
 
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """What the file holds: the last assignment that an earlier process put in force, and whose it is."""
+    """The contents of the assignment file."""
 
     cluster_id: str
     assignment: session_pb2.Assignment
@@ -51,45 +49,45 @@ class Persist:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What a persisted assignment changed: what is in force now, and what to write next."""
+    """The result of applying a persisted assignment, and the next write, if any."""
 
     generation: int
     views: tuple[ShardView, ...]
     """The shards, sorted by id."""
     peers: Mapping[str, str]
-    """host:port of the other workers that the shards name, by id."""
+    """Addresses (host:port) of the shards' other workers, by id."""
     copy_bytes_per_s: int
-    """How fast copies may be sent; 0 for no limit."""
+    """Rate limit for sending shard copies; 0 for unlimited."""
     next_write: Persist | None
     ignored: tuple[str, ...]
-    """One sentence for each entry that was not followed."""
+    """The reason for each ignored entry."""
 
 
-class Hosting:
-    """What one process of the worker holds. `stored` is what `decode` made of the file, None when there is no file."""
+class AssignmentTracker:
+    """Tracks the worker's assignments. `stored` is the decoded file, or None if there is none."""
 
     def __init__(self, stored: Stored | None = None) -> None:
         self._views: dict[int, ShardView] = {}
-        self._lines: dict[int, tuple[session_pb2.ShardAssignment, ShardView]] = {}
-        """What was made of each line of the assignment in force: of many shards one has changed, mostly."""
+        self._entries: dict[int, tuple[session_pb2.ShardAssignment, ShardView]] = {}
+        """The current entries with their views, cached because most shards do not change between assignments."""
         self._epochs: dict[int, int] = {}
         self._jobs: tuple[session_pb2.JobAssignment, ...] = ()
         self._generation = 0
         self._writing: Stored | None = None
         self._waiting: Stored | None = None
         if stored is not None:
-            self._see(stored.assignment)
+            self._record_epochs(stored.assignment)
 
-    # What others may ask
+    # Queries
 
     @property
     def generation(self) -> int:
-        """Generation of the assignment in force; 0 before the first one of this process."""
+        """Generation of the applied assignment; 0 until this process applies one."""
         return self._generation
 
     @property
     def views(self) -> tuple[ShardView, ...]:
-        """The shards of the assignment in force, sorted by id."""
+        """The assigned shards, sorted by id."""
         return tuple(self._views[shard_id] for shard_id in sorted(self._views))
 
     @property
@@ -103,16 +101,16 @@ class Hosting:
         return tuple(sorted(job.job_id for job in self._jobs if job.rank > 0))
 
     def epoch_seen(self, shard_id: int) -> int:
-        """Highest epoch of the shard that was ever seen; 0 when none was."""
+        """Return the highest epoch seen for the shard, or 0."""
         return self._epochs.get(shard_id, 0)
 
-    def news(self, assignment: session_pb2.Assignment) -> dict[int, int]:
-        """Epochs that an arriving assignment has above all that were seen, by shard; for who holds it until then.
+    def new_epochs(self, assignment: session_pb2.Assignment) -> dict[int, int]:
+        """Return the epochs in `assignment` that are higher than any seen, by shard id.
 
-        Not of a shard that the assignment that is being written gives up: it is closed before it comes back, and what
-        opens it then takes an epoch that is in its store already for one that an earlier process may have used.
+        Shards removed by the assignment being written are excluded. They will be closed and reopened, and a reopened
+        replica assumes that a previous process may have used any epoch already in its store.
         """
-        # A primary that cedes hands the next epoch over by itself (replication/handoff.py).
+        # During a handoff the primary passes the next epoch on directly (replication/handoff.py).
         epochs = {entry.shard.id: entry.shard.epoch + bool(entry.cede_to) for entry in assignment.shards}
         if self._writing is not None:
             staying = {entry.shard.id for entry in self._writing.assignment.shards}
@@ -120,16 +118,16 @@ class Hosting:
         return {shard_id: epoch for shard_id, epoch in epochs.items() if epoch > self._epochs.get(shard_id, 0)}
 
     def validate(self) -> None:
-        """Raises AssertionError when an invariant is broken."""
-        assert self._waiting is None or self._writing is not None, "nothing waits while nothing is written"
+        """Assert the invariants."""
+        assert self._waiting is None or self._writing is not None, "a queued assignment requires a write in progress"
         for view in self._views.values():
             assert view.epoch <= self.epoch_seen(view.shard_id), f"shard {view.shard_id} has an epoch that was not seen"
             assert 0 <= view.lo < view.hi <= 1 << 64, f"shard {view.shard_id} has no range"
 
-    # What happens
+    # Inputs
 
     def on_assignment(self, assignment: session_pb2.Assignment, cluster_id: str) -> Persist | None:
-        """Takes an assignment in that the session has accepted; None while an earlier one is still being written."""
+        """Return the write for an accepted assignment, or None if it must wait for an earlier write."""
         arrived = Stored(cluster_id, assignment)
         if self._writing is not None:
             self._waiting = arrived
@@ -137,10 +135,10 @@ class Hosting:
         return self._write(arrived)
 
     def on_persisted(self) -> Outcome:
-        """The assignment that was to be written is on disk: it comes into force."""
+        """Apply the assignment whose write has completed."""
         assert self._writing is not None, "on_persisted answers a Persist"
         assignment, self._writing = self._writing.assignment, None
-        self._views, ignored = self._follow(assignment)
+        self._views, ignored = self._build_views(assignment)
         self._jobs = tuple(assignment.jobs)
         self._generation = assignment.generation
         next_write = None
@@ -160,20 +158,20 @@ class Hosting:
         self._writing = stored
         return Persist(stored.assignment.generation, encode(stored))
 
-    def _see(self, assignment: session_pb2.Assignment) -> None:
+    def _record_epochs(self, assignment: session_pb2.Assignment) -> None:
         for entry in assignment.shards:
             self._epochs[entry.shard.id] = max(self.epoch_seen(entry.shard.id), entry.shard.epoch)
 
-    def _follow(self, assignment: session_pb2.Assignment) -> tuple[dict[int, ShardView], tuple[str, ...]]:
-        """The shards to hold by an assignment, and why some entries are not followed. All have been seen then."""
+    def _build_views(self, assignment: session_pb2.Assignment) -> tuple[dict[int, ShardView], tuple[str, ...]]:
+        """Record the assignment's epochs. Return the shards to host and the reasons for ignored entries."""
         views: dict[int, ShardView] = {}
         ignored: list[str] = []
-        before, self._lines = self._lines, {}
+        before, self._entries = self._entries, {}
         for entry in assignment.shards:
             shard = entry.shard
             known = before.get(shard.id)
             if known is not None and known[0] == entry:
-                self._lines[shard.id], views[shard.id] = known, known[1]
+                self._entries[shard.id], views[shard.id] = known, known[1]
                 continue
             seen = self.epoch_seen(shard.id)
             self._epochs[shard.id] = max(seen, shard.epoch)
@@ -203,12 +201,12 @@ class Hosting:
                 restoring_from=shard.restoring_from,
                 base_sequence=shard.base_sequence,
             )
-            self._lines[shard.id] = (entry, view)
+            self._entries[shard.id] = (entry, view)
         return views, tuple(ignored)
 
 
 def encode(stored: Stored) -> bytes:
-    """The bytes of the file."""
+    """Serialize the assignment file."""
     cluster_id = stored.cluster_id.encode("utf-8")
     assignment = stored.assignment.SerializeToString(deterministic=True)
     checksum = zlib.crc32(assignment, zlib.crc32(cluster_id))
@@ -216,16 +214,16 @@ def encode(stored: Stored) -> bytes:
 
 
 def decode(content: bytes, name: str) -> Stored:
-    """What the file holds. Raises Damaged; `name` is the file's name for the message."""
-    advice = f"{name} is damaged; move the file away, and the worker starts without its memory of assignments"
+    """Parse the assignment file. Raises Damaged, with `name` as the file name, if it is corrupt."""
+    advice = f"{name} is corrupt; move the file away to start the worker without its stored assignment"
     if len(content) < _HEADER.size:
-        raise Damaged(f"{advice} ({len(content)} bytes, fewer than its header has)")
+        raise Damaged(f"{advice} ({len(content)} bytes, shorter than the header)")
     magic, cluster_id_bytes, assignment_bytes, checksum = _HEADER.unpack_from(content)
     body = content[_HEADER.size :]
     if magic != MAGIC:
         raise Damaged(f"{advice} (it begins with {magic!r} instead of {MAGIC!r})")
     if len(body) != cluster_id_bytes + assignment_bytes:
-        raise Damaged(f"{advice} ({len(body)} bytes where {cluster_id_bytes + assignment_bytes} should be)")
+        raise Damaged(f"{advice} ({len(body)} bytes, expected {cluster_id_bytes + assignment_bytes})")
     if zlib.crc32(body) != checksum:
         raise Damaged(f"{advice} (its checksum is wrong)")
     try:

@@ -1,8 +1,7 @@
-"""Runs the worker's session machine: performs its actions and feeds it what happens.
+"""Drive the session state machine: feed it events and perform its actions.
 
-Everything here runs on the agent's event loop, so the machines need no locks. Events are taken one after
-the other: one that arises while actions are being performed waits until they are done. Files are written in
-a thread, one assignment at a time; the loop never waits for the disk.
+Everything runs on the agent's event loop, so no locks are needed. An event raised while actions are being performed is
+queued until they finish. Assignments are written one at a time in a thread, so the loop never waits for the disk.
 """
 
 from __future__ import annotations
@@ -23,84 +22,84 @@ from coordinator.security.credentials import Credentials
 from worker_agent.cron.command import token_of
 from worker_agent.replication.interface import ShardView
 from worker_agent.session import interface
-from worker_agent.session.assignments import Hosting, Persist
+from worker_agent.session.assignments import AssignmentTracker, Persist
 from worker_agent.session.interface import Phase
 from worker_agent.session.machine import NO_LEASE, WorkerSession
 from worker_agent.session.stream import MasterStream
 
-START_TOLD_S = 0.05
-"""Short runs cost the leader one report and not two: the end tells when it began."""
+START_REPORT_DELAY_S = 0.05
+"""Delay before a RUNNING report. A shorter run sends only its result, which includes the start time."""
 PERSIST_RETRY_S = 1.0
-"""Pause before an assignment that could not be written is tried again."""
+"""Delay before retrying a failed assignment write."""
 
 _log = logging.getLogger(__name__)
 
 
 class LaunchRunner(Protocol):
-    """What the driver asks of the launcher."""
+    """The launcher interface that the driver uses."""
 
     @property
     def slots_free(self) -> int:
-        """How many more orders it would take now."""
+        """Number of additional dispatches that would be accepted now."""
         ...
 
-    async def launch(self, order: session_pb2.LaunchOrder) -> None:
-        """Takes an order, or declines it; one that it has already is taken once."""
+    async def launch(self, dispatch: session_pb2.LaunchOrder) -> None:
+        """Accept or decline a dispatch. Idempotent per token."""
         ...
 
     def pending_reports(self) -> Sequence[session_pb2.LaunchReport]:
-        """Reports without a receipt."""
+        """Return the unacknowledged reports."""
         ...
 
     async def stop_launch(self, stop: session_pb2.LaunchStop) -> None:
-        """Ends a launch, or sees to it that it never starts, and reports what became of it."""
+        """Stop a launch or prevent it from starting, and report its outcome."""
         ...
 
     def set_lease_end(self, until: Monotonic) -> None:
-        """The session lease ends then; said whenever that changes."""
+        """Update the lease expiry."""
         ...
 
     def end_lease(self, reason: str) -> None:
-        """Ends every run, without a result."""
+        """Abort all runs without a result."""
         ...
 
     def known_launches(self) -> Sequence[session_pb2.LaunchToken]:
-        """Every order that was taken, until the receipt of its end."""
+        """Return every accepted dispatch whose result is not yet acknowledged."""
         ...
 
-    async def on_receipt(self, receipt: session_pb2.LaunchReportReceipt) -> None:
-        """A report was received for good."""
+    async def on_ack(self, ack: session_pb2.LaunchReportReceipt) -> None:
+        """Handle the leader's ack of a report."""
         ...
 
 
 class ReplicaHost(Protocol):
-    """What the driver asks of the host of the shards."""
+    """The shard host interface that the driver uses."""
 
     def apply_copy_decisions(self, decisions: session_pb2.CopyDecisions) -> None:
         """Delete or set aside retained copies, as the leader has decided."""
         ...
 
     def foresee(self, epochs: Mapping[int, int]) -> None:
-        """An assignment has come, and is not in force yet: it has these new epochs, by shard."""
+        """Announce the new epochs, by shard id, of an assignment that is not yet applied."""
         ...
 
     def follow(self, views: Sequence[ShardView], peers: Mapping[str, str], copy_bytes_per_s: int) -> None:
-        """An assignment is in force."""
+        """Apply a persisted assignment."""
         ...
 
     def reports(self) -> Sequence[session_pb2.ReplicaReport]:
-        """The latest report of every shard."""
+        """Return the latest report of every shard."""
         ...
 
 
 class SessionDriver:
-    """The worker's session, running. `ended` is done when it is over for good; it fails only by a bug."""
+    """Runs the session. `ended` resolves when it ends permanently, and fails only on an internal error."""
 
     def __init__(
         self,
         *,
         session: WorkerSession,
-        hosting: Hosting,
+        assignments: AssignmentTracker,
         shards: ReplicaHost,
         launcher: LaunchRunner,
         discovery: Discovery,
@@ -110,7 +109,7 @@ class SessionDriver:
         credentials: Credentials | None,
     ) -> None:
         self._session = session
-        self._hosting = hosting
+        self._assignments = assignments
         self._shards = shards
         self._launcher = launcher
         self._discovery = discovery
@@ -121,9 +120,9 @@ class SessionDriver:
         self._loop = asyncio.get_running_loop()
         self.ended: asyncio.Future[interface.End] = self._loop.create_future()
         self._lease_number = 0
-        """Counts the ends of leases."""
+        """Incremented whenever a lease ends."""
         self._lease_until = NO_LEASE
-        """What the launcher was told."""
+        """The expiry last passed to the launcher."""
         self._storage_problem = ""
         self._sessions_opened = 0
         self._events: deque[interface.Event] = deque()
@@ -138,7 +137,7 @@ class SessionDriver:
         self._logged_refusal = ""
         self._reports: dict[int, session_pb2.ReplicaReport] = {}
         self._starts: dict[str, asyncio.TimerHandle] = {}
-        """Of runs whose begin the leader has not been told, by token."""
+        """Timers of delayed RUNNING reports, by token."""
 
     @property
     def storage_problem(self) -> str:
@@ -147,25 +146,25 @@ class SessionDriver:
 
     @property
     def sessions_opened(self) -> int:
-        """Sessions that were opened since the start."""
+        """Number of sessions opened by this process."""
         return self._sessions_opened
 
     def start(self) -> None:
-        """Begins to look for the leader."""
+        """Start connecting to the leader."""
         self._spawn(self._call_launcher(), "launcher calls")
         self._advance()
 
     def stop(self, reason: str) -> None:
-        """Says Goodbye; `ended` is done once the leader has answered, or two seconds later."""
+        """Send Goodbye. `ended` resolves when the leader answers, or after `farewell_s`."""
         self._feed(interface.StopRequested(reason))
 
     def report_launch(self, report: session_pb2.LaunchReport) -> None:
-        """Sends a launch report, if a session is open; that a run has begun only when it has not ended soon."""
+        """Send a launch report if a session is open. RUNNING reports are delayed by START_REPORT_DELAY_S."""
         token = token_of(report)
         if (start := self._starts.pop(token, None)) is not None:
             start.cancel()
         if report.state == types_pb2.LAUNCH_STATE_RUNNING:
-            self._starts[token] = self._loop.call_later(START_TOLD_S, self._report_start, token, report)
+            self._starts[token] = self._loop.call_later(START_REPORT_DELAY_S, self._report_start, token, report)
         else:
             self._feed(interface.ReportsReady(launches=(report,)))
 
@@ -174,10 +173,7 @@ class SessionDriver:
         self._feed(interface.ReportsReady(launches=(report,)))
 
     def report_replica(self, report: session_pb2.ReplicaReport) -> None:
-        """Sends a replica's report, if a session is open; those of one turn of the event loop go together.
-
-        Only the latest of a shard counts.
-        """
+        """Send a replica report if a session is open. Each loop iteration sends the latest report per shard."""
         if not self._reports:
             self._loop.call_soon(self._flush_reports)
         self._reports[report.shard_id] = report
@@ -187,11 +183,11 @@ class SessionDriver:
         self._feed(interface.ReportsReady(replicas=reports))
 
     def report_figures(self, figures: session_pb2.ShardFigures) -> None:
-        """Sends how much is in the shards, if a session is open."""
+        """Send shard statistics if a session is open."""
         self._feed(interface.ReportsReady(figures=figures))
 
     async def close(self) -> None:
-        """Ends every task and connection."""
+        """Cancel all tasks and close all connections."""
         for timer in (*self._starts.values(), *([self._timer] if self._timer is not None else [])):
             timer.cancel()
         for task in self._tasks:
@@ -202,7 +198,7 @@ class SessionDriver:
         while not self._launcher_calls.empty():
             self._launcher_calls.get_nowait().close()
 
-    # The machine
+    # State machine
 
     def _feed(self, event: interface.Event) -> None:
         self._events.append(event)
@@ -223,11 +219,11 @@ class SessionDriver:
                 if not self._events:
                     break
                 step = self._session.on_event(self._clock.monotonic(), self._events.popleft())
-            self._tell_lease()
+            self._publish_lease()
             self._log_changes()
             self._set_timer(step)
         except Exception as error:
-            _log.exception("bug in the session")
+            _log.exception("internal error in the session")
             if not self.ended.done():
                 self.ended.set_exception(error)
         finally:
@@ -249,7 +245,7 @@ class SessionDriver:
                 self._spawn(self._find_masters(), "find masters")
             case interface.Dial(stream, address):
                 self._dial(stream, address)
-            case interface.HangUp(stream):
+            case interface.CloseStream(stream):
                 if (open_stream := self._streams.pop(stream, None)) is not None:
                     closing = asyncio.create_task(open_stream.close(), name=f"close stream {stream}")
                     self._closing.add(closing)
@@ -261,25 +257,27 @@ class SessionDriver:
                 heartbeat.launches.extend(self._launcher.known_launches())
                 heartbeat.launch_slots_free = self._launcher.slots_free
                 self._send(stream, session_pb2.OpenRequest(heartbeat=heartbeat))
-            case interface.GatherReports(everything):
+            case interface.CollectReports(everything):
                 replicas = tuple(self._shards.reports()) if everything else ()
                 self._events.append(interface.ReportsReady(replicas, tuple(self._launcher.pending_reports())))
             case interface.Apply(assignment, cluster_id):
-                # Each shard's epoch and the assignment reach the disk side by side.
-                self._shards.foresee(self._hosting.news(assignment))
-                write = self._hosting.on_assignment(assignment, cluster_id)
+                # Persist the shards' epochs concurrently with the assignment.
+                self._shards.foresee(self._assignments.new_epochs(assignment))
+                write = self._assignments.on_assignment(assignment, cluster_id)
                 if write is not None:
                     self._spawn(self._persist(write), "persist assignments")
-            case interface.Launch(order):
-                launch = order.launch
-                _log.debug("launch %s at %d ordered", launch.job_id, launch.scheduled_at_unix_ms, extra=_cause(order))
-                self._launcher_calls.put_nowait(self._launch(order, self._lease_number))
+            case interface.Launch(dispatch):
+                launch = dispatch.launch
+                _log.debug(
+                    "launch %s at %d dispatched", launch.job_id, launch.scheduled_at_unix_ms, extra=_cause(dispatch)
+                )
+                self._launcher_calls.put_nowait(self._launch(dispatch, self._lease_number))
             case interface.StopLaunch(stop):
                 self._launcher_calls.put_nowait(self._launcher.stop_launch(stop))
-            case interface.EndRuns(reason):
-                self._end_runs(reason)
-            case interface.Receipt(receipt):
-                self._launcher_calls.put_nowait(self._launcher.on_receipt(receipt))
+            case interface.AbortRuns(reason):
+                self._abort_runs(reason)
+            case interface.Ack(ack):
+                self._launcher_calls.put_nowait(self._launcher.on_ack(ack))
             case interface.ApplyCopyDecisions(decisions):
                 self._shards.apply_copy_decisions(decisions)
             case interface.End():
@@ -288,7 +286,7 @@ class SessionDriver:
             case _:
                 assert_never(action)
 
-    # What actions need
+    # Actions
 
     def _dial(self, stream: int, address: str) -> None:
         self._streams[stream] = MasterStream(
@@ -308,48 +306,45 @@ class SessionDriver:
         self._feed(interface.MastersFound(tuple(master.grpc_address for master in masters)))
 
     async def _persist(self, write: Persist | None) -> None:
-        """Writes assignments until none waits; one that cannot be written is neither in force nor reported."""
+        """Write pending assignments, retrying on failure. Each is applied and reported only once it is durable."""
         while write is not None:
             try:
                 await in_thread(write_durably, self._assignment_path, write.content)
             except OSError as error:
                 self._storage_problem = f"{self._assignment_path} cannot be written: {error.strerror or error}"
-                _log.error("%s; assignment %d waits", self._storage_problem, write.generation)
+                _log.error("%s; retrying assignment %d", self._storage_problem, write.generation)
                 await asyncio.sleep(PERSIST_RETRY_S)
                 continue
             self._storage_problem = ""
-            outcome = self._hosting.on_persisted()
-            for sentence in outcome.ignored:
-                _log.error("assignment %d: %s", outcome.generation, sentence)
+            outcome = self._assignments.on_persisted()
+            for reason in outcome.ignored:
+                _log.error("assignment %d: %s", outcome.generation, reason)
             self._feed(interface.AssignmentApplied(outcome.generation))
             self._shards.follow(outcome.views, outcome.peers, outcome.copy_bytes_per_s)
             write = outcome.next_write
 
-    def _end_runs(self, reason: str) -> None:
-        """Ends what runs, and drops the orders that the launcher has not been handed: they came under that lease too.
-
-        Everything else that waits for the launcher stays in its order.
-        """
+    def _abort_runs(self, reason: str) -> None:
+        """Abort all runs and invalidate dispatches queued under the old lease. Other queued calls are kept."""
         self._launcher.end_lease(reason)
         self._lease_number += 1
 
-    def _tell_lease(self) -> None:
+    def _publish_lease(self) -> None:
         if self._session.lease_until != self._lease_until:
             self._lease_until = self._session.lease_until
             self._launcher.set_lease_end(self._lease_until)
 
-    async def _launch(self, order: session_pb2.LaunchOrder, lease_number: int) -> None:
+    async def _launch(self, dispatch: session_pb2.LaunchOrder, lease_number: int) -> None:
         if lease_number == self._lease_number:
-            await self._launcher.launch(order)
+            await self._launcher.launch(dispatch)
 
     async def _call_launcher(self) -> None:
-        """Hands orders and receipts to the launcher in the order in which they came."""
+        """Pass dispatches, stops and acks to the launcher in arrival order."""
         while True:
             call = await self._launcher_calls.get()
             try:
                 await call
             except Exception:
-                # The order stays unconfirmed, so the leader gives it to another worker.
+                # The dispatch stays unconfirmed, so the leader resends it.
                 _log.exception("the launcher failed")
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
@@ -365,20 +360,19 @@ class SessionDriver:
                 self.ended.set_exception(error)
 
     def _receive(self, stream: int, response: session_pb2.OpenResponse) -> None:
-        """Hands a message to the session, and logs why the leader does not take the worker.
+        """Pass a message to the state machine, logging any rejection by the leader.
 
-        That is done here, because by the end of the round the session knows only what the last master said, which is
-        mostly that it does not lead.
+        The rejection is logged here because a follower's redirect usually overwrites it before the round ends.
         """
         reason = response.farewell.reason
-        is_refusal = self._session.phase is Phase.GREETING and reason and not response.farewell.final
+        is_refusal = self._session.phase is Phase.HANDSHAKING and reason and not response.farewell.final
         if is_refusal and reason != self._logged_refusal:
             self._logged_refusal = reason
-            _log.warning("the leader does not take this worker yet: %s", reason)
+            _log.warning("the leader rejected this worker; retrying: %s", reason)
         self._feed(interface.Received(stream, response))
 
     def _log_changes(self) -> None:
-        """One line when a session opens or ends, and one for each new reason why there is none."""
+        """Log session opens and losses, and each new reason for failing to connect."""
         phase, problem = self._session.phase, self._session.last_problem
         if phase is Phase.OPEN and self._logged_phase is not Phase.OPEN:
             self._sessions_opened += 1
@@ -393,5 +387,5 @@ class SessionDriver:
         self._logged_phase = phase
 
 
-def _cause(order: session_pb2.LaunchOrder) -> dict[str, str]:
-    return {"cause": order.launch.cause}
+def _cause(dispatch: session_pb2.LaunchOrder) -> dict[str, str]:
+    return {"cause": dispatch.launch.cause}

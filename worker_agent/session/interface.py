@@ -1,7 +1,4 @@
-"""What goes into the worker's session machine and what comes out. See session.py for what it makes of it.
-
-driver (driver.py)  -- events -->  WorkerSession  -- actions -->  driver
-"""
+"""Events and actions exchanged between the session state machine (machine.py) and its driver (driver.py)."""
 
 from __future__ import annotations
 
@@ -14,36 +11,36 @@ from coordinator.model import Monotonic
 
 
 class Phase(enum.Enum):
-    """What the session waits for; see the table above."""
+    """The connection phase. machine.py has the transition table."""
 
     WAITING = "waiting"
-    LOOKING = "looking"
+    DISCOVERING = "discovering"
     DIALING = "dialing"
-    GREETING = "greeting"
+    HANDSHAKING = "handshaking"
     OPEN = "open"
     LEAVING = "leaving"
     ENDED = "ended"
 
 
 @dataclass(frozen=True, slots=True)
-class SessionTimes:
-    """Durations, in seconds, that the worker chooses for itself; what the cluster agrees on is in the Welcome."""
+class SessionTimeouts:
+    """Worker-local timeouts. Cluster-wide ones arrive in the Welcome."""
 
-    look_s: float = 1.0
-    """Longest wait for discovery before the last known masters are used."""
+    discovery_s: float = 1.0
+    """How long to wait for discovery before using the last known masters."""
     connect_s: float = 0.75
-    """Longest wait for a connection: half of `suspect_s`, so that one frozen master does not cost a role."""
+    """Connect timeout. Half of `suspect_s`, so that one frozen master does not make the worker suspect."""
     welcome_s: float = 2.0
     """Longest wait for a Welcome; the leader may commit the registration first."""
     farewell_s: float = 2.0
     """Longest wait for the Farewell after a Goodbye."""
-    pause_s_min: float = 0.05
-    pause_s_max: float = 1.0
+    backoff_s_min: float = 0.05
+    backoff_s_max: float = 1.0
     unanswered_max: int = 3
-    """Heartbeats without a grant after which the leader counts as silent. Counted, not timed, so that a worker
-    that was paused reads what came in meanwhile before it gives its leader up."""
-    repeat_s: float = 5.0
-    """How often launch reports without a receipt are sent again."""
+    """Unanswered heartbeats before leaving a silent leader. A count, not a duration, so that a worker that was paused
+    reads its pending messages first."""
+    resend_s: float = 5.0
+    """Interval for resending unacknowledged launch reports."""
 
 
 # Events
@@ -51,14 +48,14 @@ class SessionTimes:
 
 @dataclass(frozen=True, slots=True)
 class MastersFound:
-    """Discovery's answer: host:port of each master's gRPC server, the leader first where known."""
+    """The masters' gRPC addresses (host:port), with the leader first if known."""
 
     addresses: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class StreamOpened:
-    """The connection of a stream is up. `launches` are the reports without a receipt, for the Hello."""
+    """A stream connected. `launches` are the unacknowledged reports to include in the Hello."""
 
     stream: int
     launches: tuple[session_pb2.LaunchReport, ...] = ()
@@ -66,7 +63,7 @@ class StreamOpened:
 
 @dataclass(frozen=True, slots=True)
 class Received:
-    """A message came in on a stream."""
+    """A message arrived on a stream."""
 
     stream: int
     response: session_pb2.OpenResponse
@@ -83,7 +80,7 @@ class StreamEnded:
 
 @dataclass(frozen=True, slots=True)
 class AssignmentApplied:
-    """An accepted assignment is on disk and in force."""
+    """An assignment has been persisted and applied."""
 
     generation: int
 
@@ -97,7 +94,7 @@ class ReportsReady:
     figures: session_pb2.ShardFigures | None = None
 
     def requests(self) -> Iterator[session_pb2.OpenRequest]:
-        """The messages that say so."""
+        """Yield the messages that carry these reports."""
         if self.replicas:
             yield session_pb2.OpenRequest(replica_reports=session_pb2.ReplicaReports(reports=self.replicas))
         for launch in self.launches:
@@ -108,7 +105,7 @@ class ReportsReady:
 
 @dataclass(frozen=True, slots=True)
 class StopRequested:
-    """The worker stops; `reason` is one sentence for people."""
+    """The worker is shutting down. `reason` is shown to operators."""
 
     reason: str
 
@@ -132,8 +129,8 @@ class Dial:
 
 
 @dataclass(frozen=True, slots=True)
-class HangUp:
-    """End a stream; nothing more of it is wanted."""
+class CloseStream:
+    """Close a stream and ignore its remaining events."""
 
     stream: int
 
@@ -148,23 +145,22 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class SendHeartbeat:
-    """Add the latest metrics and the launches that are known, and send it on the stream, now: the lease counts from
-    this moment."""
+    """Add metrics and known launches to the heartbeat and send it now: the lease is measured from this moment."""
 
     stream: int
     heartbeat: session_pb2.Heartbeat
 
 
 @dataclass(frozen=True, slots=True)
-class GatherReports:
-    """Answer with ReportsReady: every launch report without a receipt and, when `everything`, every replica report."""
+class CollectReports:
+    """Answer with ReportsReady: unacknowledged launch reports and, if `everything`, all replica reports."""
 
     everything: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Apply:
-    """Put an assignment in force; answer with AssignmentApplied."""
+    """Persist and apply an assignment; answer with AssignmentApplied."""
 
     assignment: session_pb2.Assignment
     cluster_id: str
@@ -174,28 +170,28 @@ class Apply:
 class Launch:
     """Run a committed launch."""
 
-    order: session_pb2.LaunchOrder
+    dispatch: session_pb2.LaunchOrder
 
 
 @dataclass(frozen=True, slots=True)
 class StopLaunch:
-    """End a launch, or see to it that it never starts, and report what became of it."""
+    """Stop a launch or prevent it from starting, and report its outcome."""
 
     stop: session_pb2.LaunchStop
 
 
 @dataclass(frozen=True, slots=True)
-class EndRuns:
-    """The worker acts under no lease any more: end every run, without a result; start nothing that was ordered."""
+class AbortRuns:
+    """The lease ended: abort all runs without a result and discard pending dispatches."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
-class Receipt:
-    """A launch report need not be sent again."""
+class Ack:
+    """The leader acknowledged a launch report; stop resending it."""
 
-    receipt: session_pb2.LaunchReportReceipt
+    ack: session_pb2.LaunchReportReceipt
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,7 +203,7 @@ class ApplyCopyDecisions:
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """The session is over for good: end the process with this exit status and say why."""
+    """Log the reason and exit with this status."""
 
     exit_status: int
     reason: str
@@ -216,23 +212,23 @@ class End:
 Action = (
     FindMasters
     | Dial
-    | HangUp
+    | CloseStream
     | Send
     | SendHeartbeat
-    | GatherReports
+    | CollectReports
     | Apply
     | Launch
     | StopLaunch
-    | EndRuns
+    | AbortRuns
     | ApplyCopyDecisions
-    | Receipt
+    | Ack
     | End
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """What to do now, and when to call `on_advance` at the latest (None: only after another event)."""
+    """Actions to perform, and the deadline for the next `on_advance` call (None if no timer is set)."""
 
     actions: tuple[Action, ...] = ()
     next_wake: Monotonic | None = None

@@ -1,38 +1,34 @@
-"""The worker's session with the leader, and its lease. A passive machine: no clock, no I/O, no task.
+"""The worker's session with the leader, as a state machine without clocks, I/O or tasks.
 
-What it keeps (DESIGN.md section 5):
+Invariants:
 
-- **Lease.** The lease runs from the moment the worker *sent* the heartbeat that a grant answers, never from
-  the moment the grant came in, so that it always ends before the leader's own, longer count. A lease that
-  an older stream earned stays good until its end. A new process starts with none; a worker that says
-  Goodbye gives its own back at once. With the lease end the runs that it was the right to (EndRuns).
-- **Generations.** An assignment is applied only when its generation is above that of the last one accepted
-  by this process, and never when it is below the last one on disk: a master with an old view cannot turn
-  the worker back.
-- **Launch orders wait for a lease.** A process that was paused finds old orders in its buffers; without a
-  lease they stay where they are, and go with the stream. The leader gives such a launch to another worker
-  after its order timeout.
-- **Only a final Farewell ends it.** Whatever a master's status or silence may mean, another one is tried.
-- **One stream at a time.** Events of any other stream are stale and ignored.
+- The lease is measured from when the worker sent the heartbeat, not from when the grant arrived, so it expires on the
+  worker before it does on the leader. It survives reconnects. A new process has no lease, and Goodbye releases it.
+  When the lease ends, all runs are aborted.
+- An assignment is applied only if its generation is above the last one this process accepted and not below the one on
+  disk, so a stale master cannot roll the worker back.
+- Dispatches need a lease, because a process that was paused may read stale ones from its buffers. They are held until
+  the next grant and discarded with the stream. The leader resends those that are still valid.
+- Errors and silence lead to a reconnect. A master can end the session permanently only with a final Farewell.
+- One stream is current. Events from other streams are ignored.
 
-Finding the leader: masters are tried in rounds, each once per round and without delay between them; a
-Redirect's address comes first. Only a whole round without a session costs a pause (50 ms doubling to 1 s,
-with jitter). The pause starts from the bottom again only after a lease grant: a master that greets and
-hangs up at once cannot make a hot loop.
+To find the leader, the worker tries each master once per round without delay, starting with any redirect target. After
+a failed round it backs off (50 ms doubling to 1 s, with jitter). Only a lease grant resets the backoff, so a master
+that accepts and immediately disconnects cannot cause a busy loop.
 
-    phase       what it waits for                          leaves by
-    WAITING     the pause between rounds                   time -> LOOKING
-    LOOKING     the masters' addresses from discovery      MastersFound or time -> DIALING, or WAITING when none
-    DIALING     a connection                               StreamOpened -> GREETING; failure or time -> next
-    GREETING    Welcome                                    Welcome -> OPEN; Redirect, failure or time -> next;
-                                                           final Farewell -> ENDED (exit 1)
-    OPEN        grants, assignments, orders                failure, Redirect, Farewell -> next;
-                                                           three unanswered heartbeats -> next;
-                                                           final Farewell -> ENDED (exit 0); StopRequested -> LEAVING
-    LEAVING     Farewell                                   Farewell, failure or time -> ENDED (exit 0)
-    ENDED       nothing
+    phase        waits for                   transitions
+    WAITING      the end of the backoff      timeout -> DISCOVERING
+    DISCOVERING  master addresses            MastersFound or timeout -> DIALING, or WAITING if there are none
+    DIALING      a connection                StreamOpened -> HANDSHAKING; failure or timeout -> next
+    HANDSHAKING  Welcome                     Welcome -> OPEN; Redirect, failure or timeout -> next;
+                                             final Farewell -> ENDED (exit 1)
+    OPEN         grants, assignments,        failure, Redirect, Farewell -> next;
+                 dispatches                  three unanswered heartbeats, with no other message or no lease -> next;
+                                             final Farewell -> ENDED (exit 0); StopRequested -> LEAVING
+    LEAVING      Farewell                    Farewell, failure or timeout -> ENDED (exit 0)
+    ENDED        nothing
 
-    next = DIALING while the round has masters left, else WAITING; StopRequested ends every phase but OPEN at once.
+"next" is DIALING while the round has untried masters, otherwise WAITING. Before OPEN, StopRequested leads to ENDED.
 """
 
 from __future__ import annotations
@@ -45,80 +41,80 @@ from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.model import Monotonic
 from coordinator.runtime.backoff import backoff_s
 from worker_agent.session.interface import (
+    AbortRuns,
+    Ack,
     Action,
     Apply,
     ApplyCopyDecisions,
     AssignmentApplied,
+    CloseStream,
+    CollectReports,
     Dial,
     End,
-    EndRuns,
     Event,
     FindMasters,
-    GatherReports,
-    HangUp,
     Launch,
     MastersFound,
     Phase,
-    Receipt,
     Received,
     ReportsReady,
     Send,
     SendHeartbeat,
-    SessionTimes,
+    SessionTimeouts,
     Step,
     StopLaunch,
     StopRequested,
     StreamEnded,
     StreamOpened,
 )
-from worker_agent.session.transit import Transit
+from worker_agent.session.transit import DelayEstimator
 
 PROTOCOL_VERSION = 1
 NO_LEASE = Monotonic(float("-inf"))
 
 
 class SessionLease:
-    """Holds until a moment that only later grants move. Invariant: what is held ends exactly once."""
+    """The session lease. Invariant: grants only extend it, and each expiry is reported exactly once."""
 
     def __init__(self) -> None:
         self.until = NO_LEASE
-        """When it ends, or has ended; minus infinity when there was none, or it was given back."""
+        """The expiry time; minus infinity if the lease was never granted or was released."""
         self._is_held = False
 
     def holds(self, now: Monotonic) -> bool:
-        """True while the worker may act under it."""
+        """Return whether the lease is valid at `now`."""
         return now < self.until
 
     def renew(self, now: Monotonic, sent_at: Monotonic, lease_s: float) -> None:
-        """A grant came for what was sent then; one that came too late gives nothing."""
+        """Extend the lease to `sent_at + lease_s`. A grant that arrives after that time has no effect."""
         self.until = max(self.until, Monotonic(sent_at + lease_s))
         self._is_held = self._is_held or self.holds(now)
 
-    def give_back(self) -> bool:
-        """Ends it at once; True when it had not ended."""
+    def release(self) -> bool:
+        """Release the lease and return whether it was held."""
         was_held, self._is_held = self._is_held, False
         self.until = NO_LEASE
         return was_held
 
-    def has_just_ended(self, now: Monotonic) -> bool:
-        """True the first time that it is asked after the end."""
+    def poll_expired(self, now: Monotonic) -> bool:
+        """Return True on the first call after expiry."""
         if not self._is_held or self.holds(now):
             return False
         self._is_held = False
         return True
 
-    def first(self, deadline: Monotonic | None) -> Monotonic | None:
-        """Its end, if it is held and that comes first; else the deadline."""
+    def next_wake(self, deadline: Monotonic | None) -> Monotonic | None:
+        """Return the earlier of `deadline` and the expiry of a held lease."""
         if not self._is_held or deadline is None:
             return deadline
         return min(self.until, deadline)
 
 
 class WorkerSession:
-    """The session of one process of one worker.
+    """The session state machine of one worker process.
 
-    `node` is the worker's own description with its addresses and incarnation. `cluster_id` and `generation` are what an
-    earlier process of this worker left on disk, empty and 0 when there was none: a cluster with another id is refused.
+    `node` describes the worker, including its addresses and incarnation. `cluster_id` and `generation` come from the
+    stored assignment (empty and 0 without one). A cluster with a different id is rejected.
     """
 
     def __init__(
@@ -129,12 +125,12 @@ class WorkerSession:
         *,
         cluster_id: str = "",
         generation: int = 0,
-        times: SessionTimes | None = None,
+        times: SessionTimeouts | None = None,
     ) -> None:
         self._node = node
         self._cluster_name = cluster_name
         self._rng = rng
-        self._times = times or SessionTimes()
+        self._times = times or SessionTimeouts()
         self._cluster_id = cluster_id
         self._generation_next_min = generation
         self._applied_generation = 0
@@ -144,73 +140,73 @@ class WorkerSession:
         self._round: list[str] = []
         self._tried: set[str] = set()
         self._hint = ""
-        self._pauses = 0
+        self._failed_rounds = 0
         self._stream = 0
         self._address = ""
-        self._is_proven = False
+        self._was_granted = False
         self._leader_id = ""
         self._heartbeat_s = 0.0
         self._lease_s = 0.0
         self._sequence = 0
         self._sent: dict[int, Monotonic] = {}
         self._sequence_at_last_message = 0
-        self._repeat_at = NO_LEASE
-        self._lease, self._transit = SessionLease(), Transit()
-        self._held_orders: list[session_pb2.LaunchOrder] = []
+        self._resend_at = NO_LEASE
+        self._lease, self._delay = SessionLease(), DelayEstimator()
+        self._held_dispatches: list[session_pb2.LaunchOrder] = []
         self._last_problem = ""
         self._actions: list[Action] = []
 
-    # What others may ask
+    # Queries
 
     @property
     def phase(self) -> Phase:
-        """What the session waits for."""
+        """The current connection phase."""
         return self._phase
 
     @property
     def leader_id(self) -> str:
-        """Id of the master that the session is open with; empty when it is not open."""
+        """The id of the connected leader; empty without an open session."""
         return self._leader_id if self._phase in (Phase.OPEN, Phase.LEAVING) else ""
 
     @property
     def last_problem(self) -> str:
-        """Why the last stream ended, or could not be opened; one sentence, empty when none has."""
+        """Why the last stream closed or failed to open; empty if none has."""
         return self._last_problem
 
     @property
     def lease_until(self) -> Monotonic:
-        """When the lease ends, minus infinity when there was none."""
+        """The lease expiry; minus infinity without a lease."""
         return self._lease.until
 
     def has_lease(self, now: Monotonic) -> bool:
-        """True while the session lease holds."""
+        """Return whether the session lease is valid."""
         return self._lease.holds(now)
 
     def validate(self) -> None:
-        """Raises AssertionError when an invariant is broken."""
+        """Assert the invariants."""
         per_lease = self._lease_s / self._heartbeat_s if self._heartbeat_s else 0
         assert len(self._sent) <= self._times.unanswered_max + per_lease, "heartbeats in flight are bounded"
         assert list(self._sent) == sorted(self._sent), "heartbeats are in flight in the order of their sequence"
         assert (self._deadline is None) == (self._phase is Phase.ENDED), "every phase but the last has a deadline"
-        assert not self._held_orders or self._phase is Phase.OPEN, "orders go with their stream"
-        assert bool(self._address) == (self._phase in (Phase.DIALING, Phase.GREETING, Phase.OPEN, Phase.LEAVING)), (
+        assert not self._held_dispatches or self._phase is Phase.OPEN, "held dispatches require an open session"
+        assert bool(self._address) == (self._phase in (Phase.DIALING, Phase.HANDSHAKING, Phase.OPEN, Phase.LEAVING)), (
             "an address belongs to a stream"
         )
 
-    # What happens
+    # Inputs
 
     def on_event(self, now: Monotonic, event: Event) -> Step:
-        """Takes an event in."""
-        self._end_runs(self._lease.has_just_ended(now))
+        """Handle an event."""
+        self._abort_runs(self._lease.poll_expired(now))
         match event:
             case MastersFound(addresses):
                 if addresses:
                     self._masters = tuple(dict.fromkeys(addresses))
-                if self._phase is Phase.LOOKING:
+                if self._phase is Phase.DISCOVERING:
                     self._begin_round(now)
             case StreamOpened(stream, launches):
                 if self._is_current(stream) and self._phase is Phase.DIALING:
-                    self._greet(now, launches)
+                    self._send_hello(now, launches)
             case Received(stream, response):
                 if self._is_current(stream):
                     self._on_response(now, response)
@@ -229,24 +225,24 @@ class WorkerSession:
         return self._step()
 
     def on_advance(self, now: Monotonic) -> Step:
-        """Takes the passing of time in."""
-        self._end_runs(self._lease.has_just_ended(now))
+        """Handle expired timers."""
+        self._abort_runs(self._lease.poll_expired(now))
         if self._deadline is not None and now >= self._deadline:
             match self._phase:
                 case Phase.WAITING:
-                    self._phase = Phase.LOOKING
-                    self._deadline = _after(now, self._times.look_s)
+                    self._phase = Phase.DISCOVERING
+                    self._deadline = _after(now, self._times.discovery_s)
                     self._actions.append(FindMasters())
-                case Phase.LOOKING:
+                case Phase.DISCOVERING:
                     self._begin_round(now)
                 case Phase.DIALING:
                     self._fail(now, f"no connection to {self._address} within {self._times.connect_s:g} s")
-                case Phase.GREETING:
-                    self._fail(now, f"master {self._address} gave no answer within {self._times.welcome_s:g} s")
+                case Phase.HANDSHAKING:
+                    self._fail(now, f"master {self._address} did not respond within {self._times.welcome_s:g} s")
                 case Phase.OPEN:
-                    self._beat(now)
+                    self._send_heartbeat(now)
                 case Phase.LEAVING:
-                    self._end(0, f"left without a farewell from {self._address}")
+                    self._end(0, f"disconnected without a reply from {self._address}")
                 case Phase.ENDED:
                     pass
                 case _:
@@ -255,11 +251,11 @@ class WorkerSession:
 
     def _step(self) -> Step:
         actions, self._actions = tuple(self._actions), []
-        return Step(actions, self._lease.first(self._deadline))
+        return Step(actions, self._lease.next_wake(self._deadline))
 
-    def _end_runs(self, has_lease_ended: bool, reason: str = "the session lease ended") -> None:
+    def _abort_runs(self, has_lease_ended: bool, reason: str = "the session lease ended") -> None:
         if has_lease_ended:
-            self._actions.append(EndRuns(reason))
+            self._actions.append(AbortRuns(reason))
 
     def _is_current(self, stream: int) -> bool:
         return bool(self._address) and stream == self._stream
@@ -272,29 +268,29 @@ class WorkerSession:
         self._dial_next(now)
 
     def _dial_next(self, now: Monotonic) -> None:
-        """Dials the hinted master, or the next of the round; pauses when the round is over."""
+        """Dial the redirect target or the next untried master. Back off when all have been tried."""
         hint, self._hint = self._hint, ""
         candidates = [hint, *self._round] if hint else self._round
         address = next((candidate for candidate in candidates if candidate not in self._tried), "")
         if not address:
             if not self._masters:
-                self._last_problem = "discovery knows no master"
-            pause_s = backoff_s(self._pauses + 1, self._times.pause_s_min, self._times.pause_s_max)
-            self._pauses += 1
-            # A hint that was tried in this round leads the next one: an election may end during the pause.
+                self._last_problem = "discovery returned no masters"
+            delay_s = backoff_s(self._failed_rounds + 1, self._times.backoff_s_min, self._times.backoff_s_max)
+            self._failed_rounds += 1
+            # Try the redirect target first in the next round: an election may finish during the backoff.
             self._hint = hint
             self._phase = Phase.WAITING
-            self._deadline = _after(now, pause_s * self._rng.uniform(0.5, 1.0))
+            self._deadline = _after(now, delay_s * self._rng.uniform(0.5, 1.0))
             return
         self._tried.add(address)
         self._stream += 1
         self._address = address
-        self._is_proven = False
+        self._was_granted = False
         self._phase = Phase.DIALING
         self._deadline = _after(now, self._times.connect_s)
         self._actions.append(Dial(self._stream, address))
 
-    def _greet(self, now: Monotonic, launches: Sequence[session_pb2.LaunchReport]) -> None:
+    def _send_hello(self, now: Monotonic, launches: Sequence[session_pb2.LaunchReport]) -> None:
         hello = session_pb2.Hello(
             node=self._node,
             cluster_name=self._cluster_name,
@@ -302,37 +298,37 @@ class WorkerSession:
             applied_generation=self._applied_generation,
             launches=launches,
         )
-        self._phase = Phase.GREETING
+        self._phase = Phase.HANDSHAKING
         self._deadline = _after(now, self._times.welcome_s)
         self._send(session_pb2.OpenRequest(hello=hello))
 
     def _fail(self, now: Monotonic, problem: str) -> None:
-        """Gives the stream up and goes to the next master, at once while the round has one left."""
+        """Close the stream and try the next master."""
         self._drop_stream(problem)
         self._dial_next(now)
 
     def _drop_stream(self, problem: str) -> None:
-        if self._is_proven:
-            # A session that worked: the masters it did not need count as untried, the one that failed goes last.
+        if self._was_granted:
+            # After a working session, start a new round with the failed master last.
             self._round = [*(master for master in self._masters if master != self._address), self._address]
             self._tried = set()
         self._last_problem = problem
-        self._actions.append(HangUp(self._stream))
+        self._actions.append(CloseStream(self._stream))
         self._address = ""
         self._leader_id = ""
         self._sent = {}
-        self._held_orders, self._transit = [], Transit()
+        self._held_dispatches, self._delay = [], DelayEstimator()
 
     # The open session
 
     def _on_response(self, now: Monotonic, response: session_pb2.OpenResponse) -> None:
         kind = response.WhichOneof("message")
-        self._transit.take(now, response)
+        self._delay.observe(now, response)
         self._sequence_at_last_message = self._sequence
         if kind == "farewell":
             self._on_farewell(now, response.farewell)
         elif kind == "launch_report_receipt":
-            self._actions.append(Receipt(response.launch_report_receipt))
+            self._actions.append(Ack(response.launch_report_receipt))
         elif self._phase is Phase.OPEN and kind == "launch_stop":
             self._actions.append(StopLaunch(response.launch_stop))
         elif self._phase is Phase.OPEN and kind == "copy_decisions":
@@ -341,8 +337,8 @@ class WorkerSession:
             return
         elif kind == "redirect":
             self._hint = response.redirect.leader_address
-            self._fail(now, f"master {self._address} redirects: {response.redirect.reason or 'it does not lead'}")
-        elif self._phase is Phase.GREETING and kind == "welcome":
+            self._fail(now, f"master {self._address} redirects: {response.redirect.reason or 'not the leader'}")
+        elif self._phase is Phase.HANDSHAKING and kind == "welcome":
             self._on_welcome(now, response.welcome)
         elif self._phase is Phase.OPEN and kind == "lease_grant":
             self._on_grant(now, response.lease_grant.heartbeat_sequence)
@@ -352,9 +348,9 @@ class WorkerSession:
             if self.has_lease(now):
                 self._actions.append(Launch(response.launch_order))
             else:
-                self._held_orders.append(response.launch_order)
+                self._held_dispatches.append(response.launch_order)
         elif kind is not None:
-            # A kind that is None comes from a newer master: fields are only ever added, so it is no fault.
+            # An unknown message from a newer master has kind None and is ignored.
             self._fail(now, f"master {self._address} sent {kind} while the session was {self._phase.value}")
 
     def _on_welcome(self, now: Monotonic, welcome: session_pb2.Welcome) -> None:
@@ -375,19 +371,19 @@ class WorkerSession:
         self._lease_s = welcome.session_lease_s
         self._sequence = self._sequence_at_last_message = 0
         self._phase = Phase.OPEN
-        self._actions.append(GatherReports(everything=True))
-        self._repeat_at = _after(now, self._times.repeat_s)
-        self._beat(now)
+        self._actions.append(CollectReports(everything=True))
+        self._resend_at = _after(now, self._times.resend_s)
+        self._send_heartbeat(now)
 
-    def _beat(self, now: Monotonic) -> None:
+    def _send_heartbeat(self, now: Monotonic) -> None:
         # While other messages arrive, the grants are probably behind them, and reconnecting would only add load.
         is_silent = self._sequence - self._sequence_at_last_message >= self._times.unanswered_max
         if len(self._sent) >= self._times.unanswered_max and (is_silent or not self.has_lease(now)):
             self._fail(now, f"leader {self._address} left {len(self._sent)} heartbeats unanswered")
             return
-        if now >= self._repeat_at:
-            self._actions.append(GatherReports(everything=False))
-            self._repeat_at = _after(now, self._times.repeat_s)
+        if now >= self._resend_at:
+            self._actions.append(CollectReports(everything=False))
+            self._resend_at = _after(now, self._times.resend_s)
         self._sequence += 1
         self._sent[self._sequence] = now
         heartbeat = session_pb2.Heartbeat(sequence=self._sequence, applied_generation=self._applied_generation)
@@ -400,11 +396,11 @@ class WorkerSession:
             return
         self._lease.renew(now, sent_at, self._lease_s)
         self._sent = {number: at for number, at in self._sent.items() if number > sequence}
-        self._pauses = 0
-        self._is_proven = True
+        self._failed_rounds = 0
+        self._was_granted = True
         if self.has_lease(now):
-            self._actions.extend(Launch(order) for order in self._held_orders)
-            self._held_orders = []
+            self._actions.extend(Launch(dispatch) for dispatch in self._held_dispatches)
+            self._held_dispatches = []
 
     def _on_assignment(self, assignment: session_pb2.Assignment) -> None:
         if assignment.generation < self._generation_next_min:
@@ -415,7 +411,7 @@ class WorkerSession:
     def _send(self, request: session_pb2.OpenRequest) -> None:
         self._actions.append(Send(self._stream, request))
 
-    # Endings
+    # Shutdown
 
     def _on_stream_ended(self, now: Monotonic, code: str, reason: str) -> None:
         if self._phase is Phase.LEAVING:
@@ -432,27 +428,27 @@ class WorkerSession:
         elif not farewell.final:
             self._fail(now, f"leader {self._address} ended the session: {reason}")
         elif self._phase is Phase.OPEN:
-            self._end(0, f"the masters ended the session for good: {reason}")
+            self._end(0, f"the masters closed the session permanently: {reason}")
         else:
             self._end(1, f"master {self._address} refuses this worker: {reason}")
 
     def _on_stop(self, now: Monotonic, reason: str) -> None:
         if self._phase is Phase.OPEN:
-            # From here on the leader may give everything to others, so nothing may be done under the lease any more.
-            self._end_runs(self._lease.give_back(), reason)
-            self._held_orders = []
+            # After Goodbye the leader may reassign everything, so release the lease first.
+            self._abort_runs(self._lease.release(), reason)
+            self._held_dispatches = []
             self._phase = Phase.LEAVING
             self._deadline = _after(now, self._times.farewell_s)
             self._send(session_pb2.OpenRequest(goodbye=session_pb2.Goodbye(reason=reason)))
         elif self._phase is not Phase.LEAVING:
-            self._end(0, "left while no session was open")
+            self._end(0, "stopped without an open session")
 
     def _end(self, exit_status: int, reason: str) -> None:
         if self._phase is Phase.ENDED:
             return
         if self._address:
             self._drop_stream(reason)
-        self._end_runs(self._lease.give_back(), reason)
+        self._abort_runs(self._lease.release(), reason)
         self._phase = Phase.ENDED
         self._deadline = None
         self._actions.append(End(exit_status, reason))

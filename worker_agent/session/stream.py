@@ -1,9 +1,8 @@
-"""One session stream to one master, on a connection of its own. Thin I/O: it decides nothing.
+"""The gRPC transport of a session.
 
-Each stream has a channel of its own, with its own connection: gRPC would otherwise share the connections of
-a process and with them the pause that it makes before it connects again, and pausing is the session
-machine's decision. There is no HTTP/2 keepalive: heartbeats and their grants already tell in time when the
-other side is gone, and pings on top of them only make a server complain of too many.
+Each stream has its own channel and connection. A shared connection would bring gRPC's reconnect backoff with it, and
+backoff is the state machine's decision. HTTP/2 keepalive is off: heartbeats already detect a dead peer, and extra pings
+could exceed the server's limit.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from coordinator.security.credentials import Credentials, open_channel
 from coordinator.security.diagnosis import tls_problem
 
 MESSAGE_BYTES_MAX = 64 << 20
-"""An assignment of 65,536 shards on one worker has about 8 MiB; gRPC's own limit is 4."""
+"""An assignment of 65,536 shards is about 8 MiB; gRPC's default limit is 4 MiB."""
 BULK_MESSAGES = ("launch_report", "goodbye")
 """All other messages overtake these. Goodbye is listed because it must follow the last report."""
 CHANNEL_OPTIONS = (
@@ -33,7 +32,7 @@ CHANNEL_OPTIONS = (
 
 
 class MasterStream:
-    """A stream that is being opened or is open; ends by `close`, or calls `on_ended` once when it ends by itself."""
+    """A stream to one master. Calls `on_ended` once when it ends, unless `close` ended it."""
 
     def __init__(
         self,
@@ -54,27 +53,27 @@ class MasterStream:
         self._task = asyncio.create_task(self._run(), name=f"session stream to {address}")
 
     def send(self, request: session_pb2.OpenRequest) -> None:
-        """Queues a message. The queue needs no bound: unanswered heartbeats end a stream that does not move."""
+        """Queue a message. A stalled stream cannot grow the queue for long: unanswered heartbeats close it."""
         self._outgoing.put(request, is_bulk=request.WhichOneof("message") in BULK_MESSAGES)
         self._has_outgoing.set()
 
     async def close(self) -> None:
-        """Ends the stream and its connection; `on_ended` is not called any more."""
+        """Close the stream and its connection without calling `on_ended`."""
         self._task.cancel()
         await asyncio.gather(self._task, return_exceptions=True)
 
     async def _run(self) -> None:
         channel = open_channel(self._address, CHANNEL_OPTIONS, self._credentials)
         try:
-            code, reason = await self._talk(channel)
+            code, reason = await self._exchange(channel)
         except aio.AioRpcError as error:
             code, reason = error.code().name, error.details() or ""
         finally:
             await channel.close()
         self._on_ended(code, reason)
 
-    async def _talk(self, channel: aio.Channel) -> tuple[str, str]:
-        """Connects, and moves messages until the master ends the stream; returns the status and its text."""
+    async def _exchange(self, channel: aio.Channel) -> tuple[str, str]:
+        """Connect and exchange messages until the stream ends. Return the gRPC status name and details."""
         if not await _connect(channel):
             problem = await in_thread(tls_problem, self._address, self._credentials)
             return "UNAVAILABLE", f"no connection to {self._address}{f': {problem}' if problem else ''}"
@@ -92,7 +91,7 @@ class MasterStream:
             call.cancel()
 
     async def _write(self, call: aio.StreamStreamCall[session_pb2.OpenRequest, session_pb2.OpenResponse]) -> None:
-        # An error of a write is the end of the call, which the reading side sees and reports.
+        # A write error ends the call, and the reader reports it.
         while True:
             await self._has_outgoing.wait()
             while self._outgoing:
@@ -101,7 +100,7 @@ class MasterStream:
 
 
 async def _connect(channel: aio.Channel) -> bool:
-    """True once connected; False when the first attempt failed, without gRPC's own retries."""
+    """Return whether the first connection attempt succeeds, without waiting for gRPC's retries."""
     state = channel.get_state(try_to_connect=True)
     while state is not grpc.ChannelConnectivity.READY:
         if state in (grpc.ChannelConnectivity.TRANSIENT_FAILURE, grpc.ChannelConnectivity.SHUTDOWN):

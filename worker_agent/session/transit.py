@@ -1,9 +1,8 @@
-"""How long a message of the leader was on its way. Reads no clock.
+"""Estimate how long the leader's messages were delayed in transit.
 
-The clocks of two machines have nothing in common but their rate, so what can be seen is only how much longer a message
-took than the quickest of late: the others waited in queues, or for a processor. That quickest one took next to nothing,
-as heartbeats are answered twice a second. (NTP takes the sample with the least delay for the same reason: RFC 5905,
-section 10.)
+Monotonic clocks on different machines share only their rate, so delay is measured relative to the fastest recent
+message. With two lease grants per second, that message's delay is close to zero. NTP uses the same minimum filter
+(RFC 5905, section 10).
 """
 
 from __future__ import annotations
@@ -13,28 +12,28 @@ import math
 from coordinator.api.v1 import session_pb2
 from coordinator.model import Monotonic
 
-MEMORY_S = 1.0
-"""A quick message counts for once or twice so long: a machine that was stopped for a moment is behind from then on, and
-runs start too early by that until the messages of before are forgotten."""
+WINDOW_S = 1.0
+"""The minimum covers the last one to two windows. If this machine's clock pauses, runs start early by that amount until
+the older samples expire."""
 
 
-class Transit:
-    """Of the messages of one stream."""
+class DelayEstimator:
+    """Estimates message delay on one stream."""
 
     def __init__(self) -> None:
-        self._begun_at = Monotonic(-math.inf)
-        self._least_s = self._least_before_s = math.inf
-        """Smallest difference between the clocks that was seen since `_begun_at`, and in the time before that."""
+        self._window_start = Monotonic(-math.inf)
+        self._offset_s_min = self._previous_offset_s_min = math.inf
+        """Minimum clock offset in the current and the previous window."""
 
-    def take(self, now: Monotonic, response: session_pb2.OpenResponse) -> None:
-        """Takes in a message that has just come; a launch that it orders starts sooner by what it was on its way."""
+    def observe(self, now: Monotonic, response: session_pb2.OpenResponse) -> None:
+        """Record a received message. For a dispatch, subtract the estimated delay from `start_in_ms`."""
         if not response.leader_clock_us:
             return
-        if now - self._begun_at > MEMORY_S:
-            self._begun_at = now
-            self._least_s, self._least_before_s = math.inf, self._least_s
-        difference_s = now - response.leader_clock_us / 1e6
-        self._least_s = min(self._least_s, difference_s)
+        if now - self._window_start > WINDOW_S:
+            self._window_start = now
+            self._offset_s_min, self._previous_offset_s_min = math.inf, self._offset_s_min
+        offset_s = now - response.leader_clock_us / 1e6
+        self._offset_s_min = min(self._offset_s_min, offset_s)
         if response.launch_order.start_in_ms:
-            delay_ms = int((difference_s - min(self._least_s, self._least_before_s)) * 1_000)
+            delay_ms = int((offset_s - min(self._offset_s_min, self._previous_offset_s_min)) * 1_000)
             response.launch_order.start_in_ms = max(0, response.launch_order.start_in_ms - delay_ms)

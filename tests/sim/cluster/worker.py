@@ -35,7 +35,7 @@ from worker_agent.replication.interface import (
 )
 from worker_agent.replication.primary import State
 from worker_agent.session import interface as session_events
-from worker_agent.session.assignments import Hosting, Persist, decode
+from worker_agent.session.assignments import AssignmentTracker, Persist, decode
 from worker_agent.session.driver import PERSIST_RETRY_S
 from worker_agent.session.machine import WorkerSession
 from worker_agent.shards.opening import QUIET_ATTEMPTS, open_again_s
@@ -247,7 +247,7 @@ class Worker(replica_worker.Worker):
         self.slots: dict[int, Slot] = {}
         self._file = b""
         """The assignment that is on disk."""
-        self._hosting = Hosting()
+        self._hosting = AssignmentTracker()
         self._streams: dict[int, SessionStream] = {}
         self._events: deque[session_events.Event] = deque()
         self._is_busy = False
@@ -302,7 +302,7 @@ class Worker(replica_worker.Worker):
             cluster_id=stored.cluster_id if stored is not None else "",
             generation=stored.assignment.generation if stored is not None else 0,
         )
-        self._hosting = Hosting(stored)
+        self._hosting = AssignmentTracker(stored)
         self.slots, self._streams, self._reports, self._dropped_at, self._gone = {}, {}, {}, {}, GoneShards()
         self.is_stopping = False
         self._lows, self._by_range = [], []
@@ -401,7 +401,7 @@ class Worker(replica_worker.Worker):
                 self.later(0.001, lambda: self._feed(found))
             case session_events.Dial(number, address):
                 self._streams[number] = self.world.net.open_session(self.name, number, address)
-            case session_events.HangUp(number):
+            case session_events.CloseStream(number):
                 stream = self._streams.pop(number, None)
                 if stream is not None:
                     stream.close(self.name)
@@ -411,12 +411,12 @@ class Worker(replica_worker.Worker):
                 heartbeat.metrics.unwritable_shards = sum(slot.is_unwritable for slot in self.slots.values())
                 heartbeat.metrics.write_ms = self.cluster.write_ms(self.name)
                 self._send(number, session_pb2.OpenRequest(heartbeat=heartbeat))
-            case session_events.GatherReports(everything):
+            case session_events.CollectReports(everything):
                 said = [slot.last_report for _, slot in sorted(self.slots.items())] if everything else []
                 reports = tuple(report for report in said if report is not None)
                 self._events.append(session_events.ReportsReady(reports))
             case session_events.Apply(assignment, cluster_id):
-                for shard_id, epoch in self._hosting.news(assignment).items():
+                for shard_id, epoch in self._hosting.new_epochs(assignment).items():
                     if (hosted := self.hosted.get(shard_id)) is not None:
                         hosted.feed(Foresee(epoch))
                 self._persist(self._hosting.on_assignment(assignment, cluster_id))
@@ -426,9 +426,9 @@ class Worker(replica_worker.Worker):
                     if copy in decisions.delete or copy in decisions.set_aside:
                         del self.stores[copy.shard_id]
                         self.cluster.counts["copies deleted"] += 1
-            case session_events.EndRuns():
+            case session_events.AbortRuns():
                 pass
-            case session_events.Launch() | session_events.StopLaunch() | session_events.Receipt():
+            case session_events.Launch() | session_events.StopLaunch() | session_events.Ack():
                 raise AssertionError("there are no cron jobs here")
             case session_events.End():
                 assert self.is_stopping, f"{self.name} ends: {action.reason}"

@@ -40,7 +40,7 @@ from tests.sim.replica import world as replica_world
 from tests.sim.replica.clients import Ledger
 from tests.sim.seeds import SeedFailed, replay
 from worker_agent.replication.core import Protections
-from worker_agent.session.interface import SessionTimes
+from worker_agent.session.interface import SessionTimeouts
 
 SESSION = SessionSettings(heartbeat_s=0.25, session_lease_s=2.0, suspect_s=0.8)
 MOVES = MoveSettings(copy_deadline_s=4.0, handoff_deadline_s=1.5, quarantine_workers=4, quarantine_window_s=5.0)
@@ -56,7 +56,7 @@ FORMED_S_MAX = 15.0
 RESTORED_S_MAX = sum(
     (
         LIVE_S_MAX,  # a leader, as the simulation of the masters alone has it
-        SessionTimes().pause_s_max + SessionTimes().connect_s + SessionTimes().welcome_s,  # workers find it
+        SessionTimeouts().backoff_s_max + SessionTimeouts().connect_s + SessionTimeouts().welcome_s,  # workers find it
         2 * SESSION.suspect_s,  # and until then it may suspect somebody, whose roles go to others
         TIMES.replica_lease_s * TIMES.lease_margin,  # who wait out the leases that they gave
         MOVES.copy_deadline_s + 2 * MOVES.handoff_deadline_s,  # a move that cannot end is rolled back in each phase

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from coordinator.api.v1 import session_pb2, types_pb2
 from tests.sim.cron.time import Alarm
 from worker_agent.session import interface
-from worker_agent.session.driver import START_TOLD_S
+from worker_agent.session.driver import START_REPORT_DELAY_S
 from worker_agent.session.machine import NO_LEASE, WorkerSession
 
 if TYPE_CHECKING:
@@ -99,7 +99,7 @@ class Worker:
         self.processes = 0
         self.process: Process | None = None
         self.journal: dict[Token, Entry] = {}
-        self.unreceipted: dict[Token, session_pb2.LaunchReport] = {}
+        self.unacked: dict[Token, session_pb2.LaunchReport] = {}
         """What the journal has of results without a receipt."""
         self.cluster_id = ""
         self.generation = 0
@@ -237,9 +237,9 @@ class Process:
         """A clean stop: runs are ended without a result, then Goodbye."""
         self._is_stopping = True
         for token, order in list(self.orders.items()):
-            self._stop_run(order, "the worker agent stops", 0)
+            self._stop_run(order, "the worker agent is shutting down", 0)
             if order.run is None:
-                self._decline(token, "the worker agent stops")
+                self._decline(token, "the worker agent is shutting down")
         self._later(GRACE_S, lambda: self.on_event(interface.StopRequested("asked to stop")))
 
     def has_lease(self) -> bool:
@@ -250,7 +250,7 @@ class Process:
         """True when nothing of it waits for a session, and it has told everything."""
         if self.session.phase is not interface.Phase.OPEN or not self.has_lease():
             return False
-        return not self.worker.unreceipted
+        return not self.worker.unacked
 
     def _step(self, step: interface.Step) -> None:
         for action in step.actions:
@@ -271,7 +271,7 @@ class Process:
             case interface.Dial(stream, address):
                 self.stream = None
                 net.dial(self, stream, address)
-            case interface.HangUp():
+            case interface.CloseStream():
                 if self.stream is not None:
                     net.hang_up(self.stream)
                     self.stream = None
@@ -282,7 +282,7 @@ class Process:
                 self._name_launches(heartbeat)
                 if self.stream is not None:
                     net.send_up(self.stream, session_pb2.OpenRequest(heartbeat=heartbeat))
-            case interface.GatherReports():
+            case interface.CollectReports():
                 ready = interface.ReportsReady(launches=tuple(self._pending()))
                 self._later(0.0, lambda: self.on_event(ready))
             case interface.Apply(assignment, cluster_id):
@@ -293,9 +293,9 @@ class Process:
                 self._launch(order)
             case interface.StopLaunch(stop):
                 self._take_stop(stop)
-            case interface.EndRuns():
+            case interface.AbortRuns():
                 self._end_runs()
-            case interface.Receipt(receipt):
+            case interface.Ack(receipt):
                 self._take_receipt(receipt)
             case interface.End():
                 self.worker.kill()
@@ -315,7 +315,7 @@ class Process:
 
     def _name_launches(self, heartbeat: session_pb2.Heartbeat) -> None:
         heartbeat.launch_slots_free = self.slots_free
-        for job_id, scheduled_at_ms, attempt in {**self.orders, **self.worker.unreceipted}:
+        for job_id, scheduled_at_ms, attempt in {**self.orders, **self.worker.unacked}:
             heartbeat.launches.add(job_id=job_id, scheduled_at_unix_ms=scheduled_at_ms, attempt=attempt)
 
     # Lease
@@ -421,7 +421,7 @@ class Process:
             self._later(timeout_s, partial(self._time_out, token, run))
         self.world.worker_hook("started", self.worker)
         if self.is_alive:
-            self._later(START_TOLD_S, partial(self._tell_start, token))
+            self._later(START_REPORT_DELAY_S, partial(self._tell_start, token))
 
     def _tell_start(self, token: Token) -> None:
         """A run that has ended by now has said all with its end."""
@@ -493,7 +493,7 @@ class Process:
         """The result is on disk."""
         self._refusals.discard(token)
         self.worker.journal[token] = Entry(report)
-        self.worker.unreceipted[token] = report
+        self.worker.unacked[token] = report
         self._forget(token)
         self.world.worker_hook("finished", self.worker)
         if self.is_alive:
@@ -523,16 +523,16 @@ class Process:
 
     def _pending(self) -> list[session_pb2.LaunchReport]:
         running = [order.running for order in self.orders.values() if order.running is not None]
-        return [*self.worker.unreceipted.values(), *running]
+        return [*self.worker.unacked.values(), *running]
 
     def _report(self, report: session_pb2.LaunchReport) -> None:
         self.on_event(interface.ReportsReady(launches=(report,)))
 
     def _take_receipt(self, receipt: session_pb2.LaunchReportReceipt) -> None:
         token = (receipt.job_id, receipt.scheduled_at_unix_ms, receipt.attempt)
-        if receipt.state == types_pb2.LAUNCH_STATE_RUNNING or self.worker.unreceipted.pop(token, None) is None:
+        if receipt.state == types_pb2.LAUNCH_STATE_RUNNING or self.worker.unacked.pop(token, None) is None:
             return
         if len(self.worker.journal) > JOURNAL_MAX:
-            settled = [known for known in self.worker.journal if known not in self.worker.unreceipted]
+            settled = [known for known in self.worker.journal if known not in self.worker.unacked]
             for old in settled[: JOURNAL_MAX // 2]:
                 del self.worker.journal[old]

@@ -30,7 +30,7 @@ from worker_agent.cron import results as launch_ends
 from worker_agent.cron.command import token_of
 
 BUSY = session_pb2.LAUNCH_DECLINE_BUSY
-FULL = "its disk takes no notes: No space left on device"
+FULL = "cannot write the launch journal: No space left on device"
 
 
 class Disk:
@@ -60,7 +60,7 @@ def disk(monkeypatch: pytest.MonkeyPatch) -> Disk:
 
 async def until_room(desk: Desk) -> None:
     """Waits until the disk takes something again."""
-    ends = desk.launcher._ends
+    ends = desk.launcher._results
     assert ends is not None
     if ends._retrying is not None:
         await asyncio.wait_for(asyncio.wait({ends._retrying}), WAIT_S)
@@ -79,7 +79,7 @@ async def test_a_disk_that_takes_nothing_declines_at_once_and_comes_back(tmp_pat
         answer = await desk.final(order)
         assert has_declined(answer, BUSY)
         assert (answer.reason, desk.launcher.slots_free) == (FULL, 0)
-    await desk.launcher.on_receipt(receipt_of(await desk.final(orders[0])))
+    await desk.launcher.on_ack(receipt_of(await desk.final(orders[0])))
     unanswered = orders[1:]
     assert known(desk) == {token_of(order.launch) for order in unanswered}
     assert desk.launcher.pending_reports() == [await desk.final(order) for order in unanswered]
@@ -126,7 +126,7 @@ async def test_a_disk_that_hangs_declines_and_loses_no_result(
         await desk.launcher.launch(order)
         answer = await desk.final(order)
         assert has_declined(answer, BUSY)
-        assert answer.reason == "its disk takes no notes: it hangs"
+        assert answer.reason == "cannot write the launch journal: write timed out"
     gate.touch()
     assert (await desk.final(first)).state == SUCCEEDED
 
@@ -143,7 +143,7 @@ async def test_a_disk_that_hangs_declines_and_loses_no_result(
     await asyncio.wait_for(desk.launcher.stop(), WAIT_S)
     assert has_declined(await desk.final(last), BUSY)
     disk.may_go_on.set()
-    await asyncio.to_thread(desk.launcher._opened().close)
+    await asyncio.to_thread(desk.launcher._require_journal().close)
     assert not witness.exists()
 
 
@@ -161,7 +161,7 @@ async def test_a_result_that_the_disk_does_not_take_is_reported(tmp_path: Path, 
     gate.touch()
     results = [await desk.final(order) for order in orders]
     assert [result.state for result in results] == [SUCCEEDED, SUCCEEDED]
-    await desk.launcher.on_receipt(receipt_of(results[0]))
+    await desk.launcher.on_ack(receipt_of(results[0]))
     assert desk.launcher.pending_reports() == results[1:]
     disk.is_full = False
     await until_room(desk)
@@ -196,7 +196,7 @@ async def test_an_agent_starts_on_a_full_disk(tmp_path: Path, disk: Disk) -> Non
 
 
 async def test_a_receipt_that_comes_while_the_result_is_written_counts(tmp_path: Path, disk: Disk) -> None:
-    """Else the result would be reported for ever: the receipt of what is receipted changes nothing."""
+    """Else the result would be reported for ever: the receipt of what is acked changes nothing."""
     desk = Desk(tmp_path / "data")
     await desk.launcher.start()
     gate = tmp_path / "gate"
@@ -210,7 +210,7 @@ async def test_a_receipt_that_comes_while_the_result_is_written_counts(tmp_path:
     disk.is_syncing.clear()
     disk.is_full = False
     assert await asyncio.to_thread(disk.is_syncing.wait, WAIT_S)
-    await desk.launcher.on_receipt(receipt_of(result))
+    await desk.launcher.on_ack(receipt_of(result))
     disk.may_go_on.set()
     await until_room(desk)
     assert desk.launcher.pending_reports() == []

@@ -186,7 +186,7 @@ async def test_a_worker_that_can_start_no_process_declines(
         await desk.launcher.launch(first)
         declined = await desk.final(first)
     assert has_declined(declined, session_pb2.LAUNCH_DECLINE_BUSY)
-    assert declined.reason == f"it can start no process: {os.strerror(number)}"
+    assert declined.reason == f"cannot create a process: {os.strerror(number)}"
     monkeypatch.setattr(os, "pidfd_open", fail)
     await desk.launcher.launch(second)
     assert (await desk.final(second)).state == FAILED
@@ -413,7 +413,7 @@ async def test_a_result_survives_a_restart_until_its_receipt(tmp_path: Path) -> 
     second = Desk(tmp_path)
     await second.launcher.start()
     assert second.launcher.pending_reports() == [result]
-    await second.launcher.on_receipt(receipt_of(result))
+    await second.launcher.on_ack(receipt_of(result))
     assert second.launcher.pending_reports() == []
     await second.launcher.stop()
 
@@ -454,7 +454,7 @@ async def test_running_launches_are_named_to_a_new_leader(desk: Desk) -> None:
     order = script("import sys; sys.stdin.read(); import time; time.sleep(60)", timeout_s=60.0)
     await desk.launcher.launch(order)
     await desk.running(order)
-    await desk.launcher.on_receipt(receipt_of(desk.reports[0]))
+    await desk.launcher.on_ack(receipt_of(desk.reports[0]))
     assert [report.state for report in desk.launcher.pending_reports()] == [RUNNING]
     assert desk.launcher.running == 1
 
@@ -493,7 +493,7 @@ async def test_over_the_limit_an_order_is_declined_at_once(tmp_path: Path) -> No
     await desk.launcher.launch(second)
     answer = await desk.final(second)
     assert has_declined(answer, session_pb2.LAUNCH_DECLINE_BUSY)
-    assert answer.reason == "none of its 1 slots is free"
+    assert answer.reason == "all 1 slots are in use"
     assert token_of(answer) in {token_of(token) for token in desk.launcher.known_launches()}
     gate.touch()
     await desk.final(first)
@@ -507,7 +507,7 @@ async def test_over_the_limit_an_order_is_declined_at_once(tmp_path: Path) -> No
     assert answer in again.launcher.pending_reports()
     await again.launcher.launch(second)
     assert again.reports == [answer]
-    await again.launcher.on_receipt(receipt_of(answer))
+    await again.launcher.on_ack(receipt_of(answer))
     assert answer not in again.launcher.pending_reports()
     await again.launcher.launch(second)
     await again.launcher.stop()
@@ -516,12 +516,12 @@ async def test_over_the_limit_an_order_is_declined_at_once(tmp_path: Path) -> No
 
 async def test_while_the_agent_stops_orders_are_declined(desk: Desk) -> None:
     """An order that comes after the agent was told to stop goes to another worker without a wait."""
-    desk.launcher.take_no_orders("the worker agent stops")
+    desk.launcher.decline_all("the worker agent is shutting down")
     order = script("print('late')")
     await desk.launcher.launch(order)
     answer = await desk.final(order)
     assert has_declined(answer, session_pb2.LAUNCH_DECLINE_BUSY)
-    assert (answer.reason, desk.launcher.slots_free) == ("the worker agent stops", 0)
+    assert (answer.reason, desk.launcher.slots_free) == ("the worker agent is shutting down", 0)
 
 
 async def test_a_run_of_a_job_that_is_gone_is_told_of_once(desk: Desk, caplog: pytest.LogCaptureFixture) -> None:
@@ -533,13 +533,13 @@ async def test_a_run_of_a_job_that_is_gone_is_told_of_once(desk: Desk, caplog: p
     refusal = receipt_of(desk.reports[0])
     refusal.refusal = "this launch is not known; it was deleted, or is too old to be kept"
     for _ in range(5):
-        await desk.launcher.on_receipt(refusal)
+        await desk.launcher.on_ack(refusal)
     gate.touch()
     refusal.state = (await desk.final(order)).state
-    await desk.launcher.on_receipt(refusal)
+    await desk.launcher.on_ack(refusal)
     assert [record.getMessage() for record in caplog.records if "refused" in record.getMessage()] == [
         f"the report of launch {token_of(order.launch)} was refused: {refusal.refusal};"
-        " it goes on, and nobody waits for its result"
+        " the run continues, but its result will be ignored"
     ]
     assert desk.launcher.pending_reports() == desk.launcher.known_launches() == []
 
@@ -573,7 +573,7 @@ def test_the_journal_refuses_damage(tmp_path: Path, line: bytes) -> None:
 
 
 def test_the_journal_stays_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Old launches that have ended and were receipted are forgotten, results without a receipt up to a limit."""
+    """Old launches that have ended and were acked are forgotten, results without a receipt up to a limit."""
     monkeypatch.setattr(os, "fsync", lambda descriptor: None)
     journal = LaunchJournal(tmp_path)
     journal.begin("running", "r")
@@ -582,11 +582,11 @@ def test_the_journal_stays_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         journal.begin(token, "r")
         journal.finish(token, session_pb2.LaunchReport(job_id="t", scheduled_at_unix_ms=number, attempt=1))
         if number < 2 * TOKENS_KEPT:
-            journal.receipt(token)
+            journal.ack(token)
     journal.close()
     reopened = LaunchJournal(tmp_path)
     assert [entry.token for entry in reopened.unfinished()] == ["running"]
-    assert len(reopened.unreceipted()) <= REPORTS_KEPT
+    assert len(reopened.unacked()) <= REPORTS_KEPT
     assert reopened.get("t/0/1") is None
     assert reopened.get(f"t/{3 * TOKENS_KEPT - 1}/1") is not None
     assert (tmp_path / FILE_NAME).stat().st_size < 1_000_000
@@ -594,18 +594,18 @@ def test_the_journal_stays_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 
 def test_a_launch_that_was_dropped_is_not_written_of_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A file in which a token ends or is receipted that never began there could not be read."""
+    """A file in which a token ends or is acked that never began there could not be read."""
     monkeypatch.setattr(launch_journal, "TOKENS_KEPT", 2)
     monkeypatch.setattr(launch_journal, "LINES_MAX", 8)
     journal = LaunchJournal(tmp_path)
     tokens = [f"a/{number}/1" for number in range(10)]
     for token in tokens:
         journal.begin(token, "r")
-        assert journal.settle(token), "its receipt waits to be written"
+        assert journal.mark_acked(token), "its receipt waits to be written"
     assert journal.get(tokens[0]) is None
     journal.finish(tokens[0], session_pb2.LaunchReport(job_id="a", attempt=1, state=SUCCEEDED))
     for token in tokens:
-        journal.receipt(token)
+        journal.ack(token)
     journal.close()
     LaunchJournal(tmp_path).close()
 
@@ -616,7 +616,7 @@ def test_the_journal_keeps_no_output_behind_a_receipt(tmp_path: Path) -> None:
     report = session_pb2.LaunchReport(job_id="a", scheduled_at_unix_ms=1, attempt=1, state=SUCCEEDED, output=b"x" * 999)
     journal.begin("a/1/1", "r1")
     journal.finish("a/1/1", report)
-    journal.receipt("a/1/1")
+    journal.ack("a/1/1")
     journal.close()
     LaunchJournal(tmp_path).close()
     assert (tmp_path / FILE_NAME).stat().st_size < 400
@@ -648,7 +648,7 @@ async def test_launches_that_begin_together_share_a_sync(tmp_path: Path, monkeyp
 
     assert all(await asyncio.gather(*(begin(number) for number in range(100))))
     assert len(syncs) == 1
-    commits.settle("t/0/1")
+    commits.mark_acked("t/0/1")
     assert len(journal.unfinished()) == 99
     await commits.close()
     assert len(syncs) == 1

@@ -88,7 +88,7 @@ async def test_a_run_starts_when_it_is_due(desk: Desk) -> None:
     order = script("")
     order.start_in_ms = 100
     await desk.launcher.launch(order)
-    await desk.launcher._committing().commit()  # Behind the word that the token starts.
+    await desk.launcher._require_commits().commit()  # Behind the word that the token starts.
     assert (desk.launcher.running, desk.launcher.waiting, desk.reports) == (1, 0, [])
     assert known(desk) == {token_of(order.launch)}
     desk.clock.advance(0.1)
@@ -112,9 +112,9 @@ async def test_an_agent_that_stops_declines_what_is_not_due(tmp_path: Path) -> N
     order = script("")
     order.start_in_ms = 60_000
     await desk.launcher.launch(order)
-    await desk.launcher.stop_all("the worker agent stops")
+    await desk.launcher.stop_all("the worker agent is shutting down")
     [report] = desk.reports
-    assert (report.decline, report.reason) == (session_pb2.LAUNCH_DECLINE_BUSY, "the worker agent stops")
+    assert (report.decline, report.reason) == (session_pb2.LAUNCH_DECLINE_BUSY, "the worker agent is shutting down")
     await desk.launcher.stop()
     again = Desk(tmp_path)
     await again.launcher.start()
@@ -404,9 +404,9 @@ async def test_heartbeats_name_every_launch_until_its_receipt(tmp_path: Path) ->
     gate.touch()
     assert (await desk.final(second)).state == FAILED
     assert known(desk) == both
-    await desk.launcher.on_receipt(receipt_of(await desk.final(first)))
+    await desk.launcher.on_ack(receipt_of(await desk.final(first)))
     assert known(desk) == {token_of(second.launch)}
-    await desk.launcher.on_receipt(receipt_of(await desk.final(second)))
+    await desk.launcher.on_ack(receipt_of(await desk.final(second)))
     assert known(desk) == set()
     await desk.launcher.stop()
 
@@ -417,7 +417,7 @@ async def test_a_fault_of_the_launcher_shows_at_the_leader(desk: Desk, monkeypat
     async def break_down(*arguments: object) -> None:
         raise RuntimeError("a fault of the launcher")
 
-    monkeypatch.setattr(Launcher, "_see_through", break_down)
+    monkeypatch.setattr(Launcher, "_supervise", break_down)
     # For a moment after its start a process shows no environment to be found by.
     monkeypatch.setattr(finder, "find_runs", lambda run_ids: [])
     order = script("import time; time.sleep(60)")

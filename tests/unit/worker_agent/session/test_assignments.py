@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.model.errors import Damaged
 from worker_agent.replication.interface import ReplicaRole, ShardView
-from worker_agent.session.assignments import Hosting, Outcome, Persist, Stored, decode, encode
+from worker_agent.session.assignments import AssignmentTracker, Outcome, Persist, Stored, decode, encode
 
 PRIMARY = session_pb2.REPLICA_ROLE_PRIMARY
 IN_SYNC = session_pb2.REPLICA_ROLE_IN_SYNC
@@ -24,11 +24,11 @@ class Worker:
 
     disk: bytes | None = None
     generation: int = 0
-    hosting: Hosting = field(init=False)
+    hosting: AssignmentTracker = field(init=False)
 
     def __post_init__(self) -> None:
         stored = None if self.disk is None else decode(self.disk, "assignment.bin")
-        self.hosting = Hosting(stored)
+        self.hosting = AssignmentTracker(stored)
 
     def arrives(self, *shards: session_pb2.ShardAssignment) -> Persist | None:
         """An assignment arrives; nothing is written yet."""
@@ -114,7 +114,7 @@ def test_new_epochs_are_known_before_they_are_in_force(worker: Worker) -> None:
     """What an assignment brings above all that was seen can be told before it is on disk, and changes nothing."""
     worker.takes(entry(1, 3, PRIMARY))
     arrived = session_pb2.Assignment(generation=9, shards=[entry(1, 3, PRIMARY), entry(2, 5, PRIMARY)])
-    assert worker.hosting.news(arrived) == {2: 5}
+    assert worker.hosting.new_epochs(arrived) == {2: 5}
     assert worker.hosting.epoch_seen(2) == 0
 
 
@@ -123,9 +123,9 @@ def test_an_epoch_is_not_told_to_who_is_about_to_go(worker: Worker) -> None:
     worker.takes(entry(1, 3, IN_SYNC), entry(2, 3, IN_SYNC))
     giving_up = worker.arrives(entry(2, 3, IN_SYNC))
     newest = session_pb2.Assignment(generation=9, shards=[entry(1, 8, PRIMARY), entry(2, 4, PRIMARY)])
-    assert worker.hosting.news(newest) == {2: 4}
+    assert worker.hosting.new_epochs(newest) == {2: 4}
     worker.written(giving_up)
-    assert worker.hosting.news(newest) == {1: 8, 2: 4}
+    assert worker.hosting.new_epochs(newest) == {1: 8, 2: 4}
 
 
 def test_a_role_of_a_newer_master_is_not_guessed(worker: Worker) -> None:
@@ -190,7 +190,7 @@ def test_any_damage_to_the_file_is_found(data: st.DataObject) -> None:
         content[position] ^= data.draw(st.integers(1, 255))
     else:
         del content[position:]
-    with pytest.raises(Damaged, match=r"^data/w1/assignment\.bin is damaged; move the file away"):
+    with pytest.raises(Damaged, match=r"^data/w1/assignment\.bin is corrupt; move the file away"):
         decode(bytes(content), "data/w1/assignment.bin")
 
 

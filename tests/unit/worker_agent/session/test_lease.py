@@ -5,7 +5,7 @@ from __future__ import annotations
 from coordinator.api.v1 import session_pb2
 from coordinator.model import Monotonic
 from tests.unit.worker_agent.session.test_machine import LEASE_ENDED, LEASE_S, Driver, order
-from worker_agent.session.interface import Action, EndRuns, Launch, StopLaunch, StreamOpened
+from worker_agent.session.interface import AbortRuns, Action, Launch, StopLaunch, StreamOpened
 from worker_agent.session.machine import SessionLease
 
 
@@ -24,7 +24,7 @@ def test_runs_end_with_the_lease_whoever_is_silent() -> None:
     driver.grant(1)
     until = driver.session.lease_until
     done = wake_until(driver, Monotonic(until + 3 * LEASE_S))
-    assert [(at, action) for at, action in done if isinstance(action, EndRuns)] == [(until, LEASE_ENDED)]
+    assert [(at, action) for at, action in done if isinstance(action, AbortRuns)] == [(until, LEASE_ENDED)]
 
 
 def test_a_paused_worker_hears_first_that_its_runs_end() -> None:
@@ -46,7 +46,7 @@ def test_every_lease_ends_once() -> None:
     driver.open()
     for sequence in range(1, 40):
         assert driver.grant(sequence) == ()
-        assert not any(isinstance(action, EndRuns) for action in driver.wake())
+        assert not any(isinstance(action, AbortRuns) for action in driver.wake())
     first = wake_until(driver, Monotonic(driver.now + 2 * LEASE_S))
     assert [action for _, action in first].count(LEASE_ENDED) == 1
     driver.feed(StreamOpened(driver.stream))
@@ -62,8 +62,8 @@ def test_a_grant_that_comes_too_late_gives_nothing_to_end() -> None:
     lease = SessionLease()
     lease.renew(Monotonic(100.0), Monotonic(80.0), LEASE_S)
     assert not lease.holds(Monotonic(100.0))
-    assert not lease.has_just_ended(Monotonic(100.0))
-    assert lease.first(Monotonic(101.0)) == 101.0
+    assert not lease.poll_expired(Monotonic(100.0))
+    assert lease.next_wake(Monotonic(101.0)) == 101.0
 
 
 def test_a_stop_needs_no_lease() -> None:

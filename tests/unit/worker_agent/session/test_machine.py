@@ -11,25 +11,25 @@ from hypothesis import strategies as st
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.model import Monotonic
 from worker_agent.session.interface import (
+    AbortRuns,
+    Ack,
     Action,
     Apply,
     AssignmentApplied,
+    CloseStream,
+    CollectReports,
     Dial,
     End,
-    EndRuns,
     Event,
     FindMasters,
-    GatherReports,
-    HangUp,
     Launch,
     MastersFound,
     Phase,
-    Receipt,
     Received,
     ReportsReady,
     Send,
     SendHeartbeat,
-    SessionTimes,
+    SessionTimeouts,
     Step,
     StopRequested,
     StreamEnded,
@@ -38,10 +38,10 @@ from worker_agent.session.interface import (
 from worker_agent.session.machine import WorkerSession
 
 MASTERS = ("a:1", "b:1", "c:1")
-TIMES = SessionTimes()
+TIMES = SessionTimeouts()
 LEASE_S = 10.0
 HEARTBEAT_S = 0.5
-LEASE_ENDED = EndRuns("the session lease ended")
+LEASE_ENDED = AbortRuns("the session lease ended")
 
 
 class Driver:
@@ -147,60 +147,60 @@ def test_discovery_that_is_silent_is_not_waited_for(driver: Driver) -> None:
     for _ in MASTERS:
         driver.fail()
     assert driver.wake() == (FindMasters(),)
-    assert driver.wait(TIMES.look_s) == (Dial(4, "a:1"),)
+    assert driver.wait(TIMES.discovery_s) == (Dial(4, "a:1"),)
 
 
 def test_no_known_master_costs_a_pause_and_another_question(driver: Driver) -> None:
     """A discovery that knows nobody is asked again after a pause, for ever, and the reason is kept."""
     driver.wait(0.0)
     assert driver.feed(MastersFound(())) == ()
-    assert driver.session.last_problem == "discovery knows no master"
+    assert driver.session.last_problem == "discovery returned no masters"
     assert driver.wake() == (FindMasters(),)
 
 
 def test_masters_are_tried_in_turn_without_delay(driver: Driver) -> None:
     """A master that cannot be reached is followed by the next one at once."""
     driver.dial()
-    assert driver.fail() == (HangUp(1), Dial(2, "b:1"))
-    assert driver.fail() == (HangUp(2), Dial(3, "c:1"))
+    assert driver.fail() == (CloseStream(1), Dial(2, "b:1"))
+    assert driver.fail() == (CloseStream(2), Dial(3, "c:1"))
 
 
 def test_a_connection_attempt_times_out(driver: Driver) -> None:
     """A frozen master costs less than half of the suspect time, then the next one is dialed."""
     driver.dial()
     assert driver.wait(0.7) == ()
-    assert driver.wake() == (HangUp(1), Dial(2, "b:1"))
+    assert driver.wake() == (CloseStream(1), Dial(2, "b:1"))
     assert driver.session.last_problem == "no connection to a:1 within 0.75 s"
 
 
 def test_a_master_that_never_answers_hello_times_out(driver: Driver) -> None:
     """A master that takes the connection and then says nothing is given up too."""
     driver.greet()
-    assert driver.wake() == (HangUp(1), Dial(2, "b:1"))
-    assert "gave no answer within 2 s" in driver.session.last_problem
+    assert driver.wake() == (CloseStream(1), Dial(2, "b:1"))
+    assert "did not respond within 2 s" in driver.session.last_problem
 
 
 def test_redirect_leads_straight_to_the_leader(driver: Driver) -> None:
     """The address in a Redirect is dialed before the other masters."""
     driver.greet()
     redirect = session_pb2.Redirect(leader_id="m3", leader_address="c:1", reason="a follower")
-    assert driver.say(redirect=redirect) == (HangUp(1), Dial(2, "c:1"))
+    assert driver.say(redirect=redirect) == (CloseStream(1), Dial(2, "c:1"))
 
 
 def test_redirect_without_an_address_goes_to_the_next_master(driver: Driver) -> None:
     """During an election a Redirect names nobody; the round goes on."""
     driver.greet()
-    assert driver.say(redirect=session_pb2.Redirect(reason="no leader")) == (HangUp(1), Dial(2, "b:1"))
+    assert driver.say(redirect=session_pb2.Redirect(reason="no leader")) == (CloseStream(1), Dial(2, "b:1"))
 
 
 def test_two_masters_that_name_each_other_make_no_loop(driver: Driver) -> None:
     """A Redirect to a master that was tried in this round brings it back only after the pause, but first then."""
     driver.greet()
-    assert driver.say(redirect=session_pb2.Redirect(leader_address="b:1")) == (HangUp(1), Dial(2, "b:1"))
+    assert driver.say(redirect=session_pb2.Redirect(leader_address="b:1")) == (CloseStream(1), Dial(2, "b:1"))
     driver.feed(StreamOpened(2))
-    assert driver.say(redirect=session_pb2.Redirect(leader_address="a:1")) == (HangUp(2), Dial(3, "c:1"))
+    assert driver.say(redirect=session_pb2.Redirect(leader_address="a:1")) == (CloseStream(2), Dial(3, "c:1"))
     driver.feed(StreamOpened(3))
-    assert driver.say(redirect=session_pb2.Redirect(leader_address="b:1")) == (HangUp(3),)
+    assert driver.say(redirect=session_pb2.Redirect(leader_address="b:1")) == (CloseStream(3),)
     assert driver.session.phase is Phase.WAITING
     assert driver.wake() == (FindMasters(),)
     assert driver.feed(MastersFound(MASTERS)) == (Dial(4, "b:1"),)
@@ -257,7 +257,7 @@ def test_hello_says_who_the_worker_is_and_what_it_runs(driver: Driver) -> None:
 
 def test_welcome_asks_for_all_reports_and_sends_the_first_heartbeat(driver: Driver) -> None:
     """A new session hears everything that the worker has to say, and earns a lease from the first moment."""
-    assert driver.open() == (GatherReports(everything=True), heartbeat(1, 1))
+    assert driver.open() == (CollectReports(everything=True), heartbeat(1, 1))
     assert driver.session.leader_id == "m1"
     replica = session_pb2.ReplicaReport(shard_id=4, epoch=2, progress=session_pb2.REPLICA_PROGRESS_ACCEPTED)
     launch = session_pb2.LaunchReport(job_id="loop_01")
@@ -280,7 +280,7 @@ def test_reports_without_a_session_are_left_to_the_next_welcome(driver: Driver) 
     """A report that comes while no session is open is not sent; the Welcome asks for everything again."""
     driver.greet()
     assert driver.feed(ReportsReady((), (session_pb2.LaunchReport(job_id="loop_01"),))) == ()
-    assert GatherReports(everything=True) in driver.welcome()
+    assert CollectReports(everything=True) in driver.welcome()
 
 
 def test_launch_reports_are_asked_for_again_and_again(driver: Driver) -> None:
@@ -289,7 +289,7 @@ def test_launch_reports_are_asked_for_again_and_again(driver: Driver) -> None:
     gathered_at = []
     for sequence in range(1, 25):
         driver.grant(sequence)
-        if GatherReports(everything=False) in driver.wake():
+        if CollectReports(everything=False) in driver.wake():
             gathered_at.append(round(driver.now - 100.0, 3))
     assert gathered_at == [5.0, 10.0]
 
@@ -299,7 +299,7 @@ def test_a_silent_leader_is_left(driver: Driver) -> None:
     driver.open()
     assert driver.wake() == (heartbeat(1, 2),)
     assert driver.wake() == (heartbeat(1, 3),)
-    assert driver.wake() == (HangUp(1), Dial(2, "b:1"))
+    assert driver.wake() == (CloseStream(1), Dial(2, "b:1"))
     assert driver.session.last_problem == "leader a:1 left 3 heartbeats unanswered"
 
 
@@ -311,14 +311,14 @@ def test_a_busy_leader_is_kept_until_the_lease_expires(driver: Driver) -> None:
         assert driver.session.phase is Phase.OPEN
         driver.say(launch_order=order("a"))
         driver.wake()
-    assert HangUp(1) in driver.step.actions
+    assert CloseStream(1) in driver.step.actions
 
 
 def test_a_paused_worker_reads_before_it_gives_its_leader_up(driver: Driver) -> None:
     """A process that stood still for a minute sends one heartbeat when it wakes, and keeps a leader that answers."""
     driver.open()
     driver.grant(1)
-    assert driver.wait(60.0) == (LEASE_ENDED, GatherReports(everything=False), heartbeat(1, 2))
+    assert driver.wait(60.0) == (LEASE_ENDED, CollectReports(everything=False), heartbeat(1, 2))
     assert driver.grant(2) == ()
     assert driver.session.phase is Phase.OPEN
 
@@ -327,10 +327,10 @@ def test_a_broken_session_is_followed_by_the_other_masters_first(driver: Driver)
     """After a session that worked every other master is tried before the one that failed, without any pause."""
     driver.open()
     driver.grant(1)
-    assert driver.fail() == (HangUp(1), Dial(2, "b:1"))
-    assert driver.fail() == (HangUp(2), Dial(3, "c:1"))
-    assert driver.fail() == (HangUp(3), Dial(4, "a:1"))
-    assert driver.fail() == (HangUp(4),)
+    assert driver.fail() == (CloseStream(1), Dial(2, "b:1"))
+    assert driver.fail() == (CloseStream(2), Dial(3, "c:1"))
+    assert driver.fail() == (CloseStream(3), Dial(4, "a:1"))
+    assert driver.fail() == (CloseStream(4),)
 
 
 def test_a_leader_that_steps_down_redirects(driver: Driver) -> None:
@@ -338,7 +338,7 @@ def test_a_leader_that_steps_down_redirects(driver: Driver) -> None:
     driver.open()
     driver.grant(1)
     redirect = session_pb2.Redirect(leader_id="m2", leader_address="b:1")
-    assert driver.say(redirect=redirect) == (HangUp(1), Dial(2, "b:1"))
+    assert driver.say(redirect=redirect) == (CloseStream(1), Dial(2, "b:1"))
 
 
 def test_events_of_an_old_stream_are_ignored(driver: Driver) -> None:
@@ -362,7 +362,7 @@ def test_events_of_an_old_stream_are_ignored(driver: Driver) -> None:
 def test_a_master_that_skips_the_welcome_is_left(driver: Driver, message: dict[str, object]) -> None:
     """Nothing is taken from a master that has not welcomed the worker."""
     driver.greet()
-    assert driver.say(**message) == (HangUp(1), Dial(2, "b:1"))
+    assert driver.say(**message) == (CloseStream(1), Dial(2, "b:1"))
 
 
 def test_a_message_of_a_newer_master_is_ignored(driver: Driver) -> None:
@@ -377,7 +377,7 @@ def test_a_welcome_that_makes_no_sense_is_refused(driver: Driver, heartbeat_s: f
     """A lease shorter than a heartbeat, or none, is no session."""
     driver.greet()
     welcome = session_pb2.Welcome(heartbeat_s=heartbeat_s, session_lease_s=lease_s)
-    assert driver.say(welcome=welcome) == (HangUp(1), Dial(2, "b:1"))
+    assert driver.say(welcome=welcome) == (CloseStream(1), Dial(2, "b:1"))
 
 
 # The lease
@@ -493,9 +493,9 @@ def test_receipts_are_handed_on(driver: Driver) -> None:
     """A receipt reaches the launcher, also while the worker leaves."""
     driver.open()
     receipt = session_pb2.LaunchReportReceipt(job_id="loop_01", attempt=1)
-    assert driver.say(launch_report_receipt=receipt) == (Receipt(receipt),)
+    assert driver.say(launch_report_receipt=receipt) == (Ack(receipt),)
     driver.feed(StopRequested("maintenance"))
-    assert driver.say(launch_report_receipt=receipt) == (Receipt(receipt),)
+    assert driver.say(launch_report_receipt=receipt) == (Ack(receipt),)
 
 
 # Endings
@@ -506,10 +506,10 @@ def test_goodbye_waits_for_the_farewell_and_gives_the_lease_back(driver: Driver)
     driver.open()
     driver.grant(1)
     ended, goodbye = driver.feed(StopRequested("maintenance"))
-    assert ended == EndRuns("maintenance")
+    assert ended == AbortRuns("maintenance")
     assert goodbye == Send(1, session_pb2.OpenRequest(goodbye=session_pb2.Goodbye(reason="maintenance")))
     assert not driver.session.has_lease(driver.now)
-    assert driver.say(farewell=session_pb2.Farewell(reason="bye")) == (HangUp(1), End(0, "left: bye"))
+    assert driver.say(farewell=session_pb2.Farewell(reason="bye")) == (CloseStream(1), End(0, "left: bye"))
     assert driver.session.phase is Phase.ENDED
 
 
@@ -528,13 +528,13 @@ def test_a_farewell_that_does_not_come_is_waited_for_two_seconds(driver: Driver)
     driver.open()
     driver.feed(StopRequested("maintenance"))
     assert driver.wait(1.9) == ()
-    assert driver.wake() == (HangUp(1), End(0, "left without a farewell from a:1"))
+    assert driver.wake() == (CloseStream(1), End(0, "disconnected without a reply from a:1"))
 
 
 def test_stop_without_a_session_ends_at_once(driver: Driver) -> None:
     """A worker that has no session needs no Goodbye."""
     driver.dial()
-    assert driver.feed(StopRequested("maintenance")) == (HangUp(1), End(0, "left while no session was open"))
+    assert driver.feed(StopRequested("maintenance")) == (CloseStream(1), End(0, "stopped without an open session"))
     assert driver.step.next_wake is None
     assert driver.feed(StopRequested("again")) == ()
 
@@ -544,8 +544,8 @@ def test_a_final_farewell_ends_the_worker_well(driver: Driver) -> None:
     driver.open()
     driver.grant(1)
     actions = driver.say(farewell=session_pb2.Farewell(reason="w1 has left", final=True))
-    why = "the masters ended the session for good: w1 has left"
-    assert actions == (HangUp(1), EndRuns(why), End(0, why))
+    why = "the masters closed the session permanently: w1 has left"
+    assert actions == (CloseStream(1), AbortRuns(why), End(0, why))
     assert not driver.session.has_lease(driver.now)
 
 
@@ -553,14 +553,14 @@ def test_a_final_farewell_instead_of_a_welcome_is_a_failure(driver: Driver) -> N
     """A worker of another cluster ends with exit status 1 and the master's reason."""
     driver.greet()
     actions = driver.say(farewell=session_pb2.Farewell(reason="this is cluster 'other'", final=True))
-    assert actions == (HangUp(1), End(1, "master a:1 refuses this worker: this is cluster 'other'"))
+    assert actions == (CloseStream(1), End(1, "master a:1 refuses this worker: this is cluster 'other'"))
 
 
 def test_a_farewell_that_is_not_final_is_followed_by_another_try(driver: Driver) -> None:
     """A leader that ends the session for now is dialed again, after the others."""
     driver.open()
     driver.grant(1)
-    assert driver.say(farewell=session_pb2.Farewell(reason="restarting")) == (HangUp(1), Dial(2, "b:1"))
+    assert driver.say(farewell=session_pb2.Farewell(reason="restarting")) == (CloseStream(1), Dial(2, "b:1"))
 
 
 def test_data_of_another_cluster_is_never_taken_over() -> None:

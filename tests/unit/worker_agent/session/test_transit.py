@@ -4,23 +4,23 @@ from __future__ import annotations
 
 from coordinator.api.v1 import session_pb2
 from coordinator.model import Monotonic
-from worker_agent.session.transit import MEMORY_S, Transit
+from worker_agent.session.transit import WINDOW_S, DelayEstimator
 
 AHEAD_S = 1_000.0
 """By how much the leader's clock is ahead of the worker's."""
 
 
-def start_in_ms(transit: Transit, sent_at: float, delay_s: float, wait_ms: int = 500) -> int:
+def start_in_ms(transit: DelayEstimator, sent_at: float, delay_s: float, wait_ms: int = 500) -> int:
     """What is left of the wait of an order that was on its way for so long."""
     response = session_pb2.OpenResponse(leader_clock_us=round((sent_at + AHEAD_S) * 1e6))
     response.launch_order.start_in_ms = wait_ms
-    transit.take(Monotonic(sent_at + delay_s), response)
+    transit.observe(Monotonic(sent_at + delay_s), response)
     return response.launch_order.start_in_ms
 
 
 def test_an_order_that_took_longer_than_others_starts_so_much_sooner() -> None:
     """The quickest message tells how far the clocks are apart; a delay beyond that is taken off, to the millisecond."""
-    transit = Transit()
+    transit = DelayEstimator()
     assert start_in_ms(transit, 1.0, 0.001) == 500
     assert start_in_ms(transit, 1.5, 0.081) in (420, 421)
     assert start_in_ms(transit, 1.6, 0.701) == 0
@@ -28,26 +28,26 @@ def test_an_order_that_took_longer_than_others_starts_so_much_sooner() -> None:
 
 def test_any_message_counts_as_a_quick_one() -> None:
     """Grants come all the time, orders once in a while."""
-    transit = Transit()
+    transit = DelayEstimator()
     grant = session_pb2.OpenResponse(lease_grant=session_pb2.LeaseGrant(heartbeat_sequence=1))
     grant.leader_clock_us = round((1.0 + AHEAD_S) * 1e6)
-    transit.take(Monotonic(1.001), grant)
+    transit.observe(Monotonic(1.001), grant)
     assert grant.WhichOneof("message") == "lease_grant"
     assert start_in_ms(transit, 1.2, 0.051) in (450, 451)
 
 
 def test_clocks_that_drift_apart_are_compared_anew() -> None:
     """A message that seems quick because the clocks were elsewhere then is forgotten."""
-    transit = Transit()
+    transit = DelayEstimator()
     assert start_in_ms(transit, 1.0, -0.2) == 500
     assert start_in_ms(transit, 2.0, 0.001) in (299, 300)
-    start_in_ms(transit, 2.0 + MEMORY_S, 0.001)
-    start_in_ms(transit, 3.0 + 2 * MEMORY_S, 0.001)
-    assert start_in_ms(transit, 4.0 + 2 * MEMORY_S, 0.001) == 500
+    start_in_ms(transit, 2.0 + WINDOW_S, 0.001)
+    start_in_ms(transit, 3.0 + 2 * WINDOW_S, 0.001)
+    assert start_in_ms(transit, 4.0 + 2 * WINDOW_S, 0.001) == 500
 
 
 def test_a_leader_that_does_not_say_its_clock_is_taken_at_its_word() -> None:
     """An order without a time begins to count when it comes."""
     response = session_pb2.OpenResponse(launch_order=session_pb2.LaunchOrder(start_in_ms=500))
-    Transit().take(Monotonic(1.0), response)
+    DelayEstimator().observe(Monotonic(1.0), response)
     assert response.launch_order.start_in_ms == 500

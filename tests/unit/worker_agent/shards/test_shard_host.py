@@ -49,7 +49,7 @@ ALONE = ShardView(1, 0, HASH_SPACE, 1, ReplicaRole.PRIMARY, "w1", ("w1",), (), i
 
 
 @dataclass
-class Hosting:
+class AssignmentTracker:
     """A shard of its own, and what it told."""
 
     path: Path
@@ -113,7 +113,7 @@ class Hosting:
 
 
 @pytest.fixture
-async def hosting(tmp_path: Path) -> AsyncIterator[Hosting]:
+async def hosting(tmp_path: Path) -> AsyncIterator[AssignmentTracker]:
     """A shard that has one replica, which serves it."""
     with ThreadPoolExecutor(2) as pool:
         context = ShardContext(
@@ -134,7 +134,7 @@ async def hosting(tmp_path: Path) -> AsyncIterator[Hosting]:
             on_serving=lambda shard, is_serving: made.serving.append(is_serving),
         )
         shard = Shard(ALONE, tmp_path / "1.sqlite", context, Monotonic(0.0))
-        made = Hosting(tmp_path / "1.sqlite", shard, tally=context.scrub_tally)
+        made = AssignmentTracker(tmp_path / "1.sqlite", shard, tally=context.scrub_tally)
         await shard.open()
         shard.assign(replace(ALONE, is_formed=True))
         await made.until_serving(True)
@@ -142,7 +142,7 @@ async def hosting(tmp_path: Path) -> AsyncIterator[Hosting]:
         await shard.close()
 
 
-async def test_serving_is_told_in_order(hosting: Hosting) -> None:
+async def test_serving_is_told_in_order(hosting: AssignmentTracker) -> None:
     """Whoever follows a shard hears of each beginning and each end once, the closing included."""
     assert hosting.serving == [True]
     await hosting.put("a")
@@ -155,7 +155,7 @@ async def test_serving_is_told_in_order(hosting: Hosting) -> None:
     assert hosting.serving == [True, False, True, False]
 
 
-async def test_application_does_not_own_a_restoring_shard(hosting: Hosting) -> None:
+async def test_application_does_not_own_a_restoring_shard(hosting: AssignmentTracker) -> None:
     """The application acquires a shard only when its backup is fully loaded."""
     hosting.shard.assign(replace(ALONE, is_formed=True, restoring_from="backup"))
     assert hosting.serving == [True, False]
@@ -164,7 +164,7 @@ async def test_application_does_not_own_a_restoring_shard(hosting: Hosting) -> N
     assert hosting.serving == [True, False, True]
 
 
-async def test_snapshot_does_not_see_later_writes(hosting: Hosting) -> None:
+async def test_snapshot_does_not_see_later_writes(hosting: AssignmentTracker) -> None:
     """Writes and ordinary reads continue while an export holds its snapshot."""
     await hosting.put("a")
     reader = hosting.shard.reader
@@ -175,7 +175,7 @@ async def test_snapshot_does_not_see_later_writes(hosting: Hosting) -> None:
 
 
 async def test_a_last_copy_takes_writes_again_after_a_failed_sync(
-    hosting: Hosting, monkeypatch: pytest.MonkeyPatch
+    hosting: AssignmentTracker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The store is opened again by itself, without a new process or anybody who writes, also where that fails first."""
     faults = ["it still cannot sync", "too many open files"]
@@ -235,7 +235,7 @@ async def test_what_follows_from_the_first_half_of_a_batch_is_dropped_with_the_s
         assert queue.store.position().epoch_seen == 1
 
 
-async def test_the_last_copy_stays_in_service(hosting: Hosting, caplog: pytest.LogCaptureFixture) -> None:
+async def test_the_last_copy_stays_in_service(hosting: AssignmentTracker, caplog: pytest.LogCaptureFixture) -> None:
     """Damage in the only copy is told in the log, and the shard goes on: what is sound in it is all that there is."""
     await hosting.put("a")
     await hosting.scrub()
@@ -249,7 +249,7 @@ async def test_the_last_copy_stays_in_service(hosting: Hosting, caplog: pytest.L
     assert (hosting.tally.found, hosting.tally.mended) == (1, 0)
 
 
-async def test_a_damaged_row_that_is_written_again_is_forgiven(hosting: Hosting) -> None:
+async def test_a_damaged_row_that_is_written_again_is_forgiven(hosting: AssignmentTracker) -> None:
     """A clean round of the scrub ends what the leader is told, and the copy counts as mended."""
     await hosting.put("a")
     hosting.flip()
@@ -263,7 +263,7 @@ async def test_a_damaged_row_that_is_written_again_is_forgiven(hosting: Hosting)
     assert hosting.tally.bytes > len("annavalue")
 
 
-async def test_damage_behind_the_scrub_is_not_forgiven_by_it(hosting: Hosting) -> None:
+async def test_damage_behind_the_scrub_is_not_forgiven_by_it(hosting: AssignmentTracker) -> None:
     """A row is found damaged in a round that has passed it: only the next round can say that no damage is left."""
     await hosting.put("a")
     cursor = await hosting.shard.care.scrub(b"")
@@ -275,7 +275,7 @@ async def test_damage_behind_the_scrub_is_not_forgiven_by_it(hosting: Hosting) -
     assert await hosting.damage_told() == ""
 
 
-async def test_a_damaged_last_copy_goes_when_there_is_another(hosting: Hosting) -> None:
+async def test_a_damaged_last_copy_goes_when_there_is_another(hosting: AssignmentTracker) -> None:
     """As soon as another worker is in sync the damaged copy is given up, and the files of it are not to be used."""
     await hosting.put("a")
     hosting.damage()
@@ -286,7 +286,7 @@ async def test_a_damaged_last_copy_goes_when_there_is_another(hosting: Hosting) 
     assert hosting.reports[-1].progress == session_pb2.REPLICA_PROGRESS_LOST
 
 
-async def test_a_copy_of_a_damaged_last_copy_fails_and_harms_nothing(hosting: Hosting) -> None:
+async def test_a_copy_of_a_damaged_last_copy_fails_and_harms_nothing(hosting: AssignmentTracker) -> None:
     """All rows are read before the first is sent, for which its receiver would forget an older copy."""
     for key in ("a", "b"):
         await hosting.put(key)
@@ -307,7 +307,9 @@ async def test_a_copy_of_a_damaged_last_copy_fails_and_harms_nothing(hosting: Ho
     await hosting.put("b")
 
 
-async def test_a_damaged_record_costs_a_last_copy_nothing(hosting: Hosting, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_damaged_record_costs_a_last_copy_nothing(
+    hosting: AssignmentTracker, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Who comes back and needs the record is given rows instead, and the shard goes on being served."""
     monkeypatch.setattr(follower, "TAIL_RECORDS_MAX", 0)
     for key in ("a", "b", "c", "d"):
@@ -326,7 +328,7 @@ async def test_a_damaged_record_costs_a_last_copy_nothing(hosting: Hosting, monk
     assert "log record 2 does not match" in await hosting.damage_told()
 
 
-async def test_a_disk_that_hangs_is_told(hosting: Hosting, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_disk_that_hangs_is_told(hosting: AssignmentTracker, monkeypatch: pytest.MonkeyPatch) -> None:
     """No write fails, and none ends: after a while the shard counts as one that takes none, until that write ends."""
     begun, goes_on = asyncio.Event(), threading.Event()
     loop, append = asyncio.get_running_loop(), ShardStore.append
@@ -348,7 +350,7 @@ async def test_a_disk_that_hangs_is_told(hosting: Hosting, monkeypatch: pytest.M
     assert not hosting.shard.problem
 
 
-async def test_a_damaged_last_copy_is_not_cut(hosting: Hosting) -> None:
+async def test_a_damaged_last_copy_is_not_cut(hosting: AssignmentTracker) -> None:
     """It does not stop for a cut that could not be made of it; a sound one does."""
     await hosting.put("a")
     assert not hosting.shard.note_damage(Damaged("a row"))
@@ -369,7 +371,7 @@ async def test_a_damaged_last_copy_is_not_cut(hosting: Hosting) -> None:
     await hosting.until(lambda: hosting.reports[-1].progress == session_pb2.REPLICA_PROGRESS_CEDED)
 
 
-async def test_a_write_that_fails_says_nothing_of_the_rows(hosting: Hosting) -> None:
+async def test_a_write_that_fails_says_nothing_of_the_rows(hosting: AssignmentTracker) -> None:
     """It takes along what waits behind it, also the look at a last copy that is to be copied: that is gone on with."""
     await hosting.put("a")
     queue, looked = hosting.shard._queue, asyncio.Event()
@@ -382,7 +384,7 @@ async def test_a_write_that_fails_says_nothing_of_the_rows(hosting: Hosting) -> 
     assert (hosting.shard.care.is_sure, hosting.shard.care.unfit) == (True, "")
 
 
-async def test_a_read_that_finds_damage_gives_the_copy_up(hosting: Hosting) -> None:
+async def test_a_read_that_finds_damage_gives_the_copy_up(hosting: AssignmentTracker) -> None:
     """Beside another copy the replica goes at once, not at the next scrub; a last copy stays and tells."""
     await hosting.put("a")
     assert not hosting.shard.note_damage(Damaged("a row"))
@@ -395,7 +397,7 @@ async def test_a_read_that_finds_damage_gives_the_copy_up(hosting: Hosting) -> N
     assert (hosting.tally.found, hosting.serving) == (1, [True, False])
 
 
-async def test_a_damaged_copy_beside_others_is_lost(hosting: Hosting) -> None:
+async def test_a_damaged_copy_beside_others_is_lost(hosting: AssignmentTracker) -> None:
     """Where there is another copy, a damaged one stops at once, says LOST, and is not checked any more."""
     await hosting.put("a")
     hosting.shard.assign(replace(ALONE, is_formed=True, epoch=2, in_sync=("w1", "w2")))
