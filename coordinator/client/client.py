@@ -108,22 +108,22 @@ class AsyncClusterClient:
             Overloaded: Unread events have already been dropped from the event log.
         """
         request = cluster_pb2.StreamEventsRequest(from_sequence=from_sequence, latest=latest, follow=follow, kind=kind)
-        broke_at_s: float | None = None
-        """Since when another master is searched for; None while one answers."""
+        failing_since_s: float | None = None
+        """When the stream started failing, or None while it is healthy."""
         loop = asyncio.get_running_loop()
         while True:
             link = await self._masters.any()
             try:
                 async for response in self._read_events(link, request):
-                    broke_at_s = None
+                    failing_since_s = None
                     for event in response.events:
                         request.from_sequence, request.continues = event.sequence + 1, True
                         yield event
                 if not follow:
                     return
             except CoordinatorError as error:
-                broke_at_s = loop.time() if broke_at_s is None else broke_at_s
-                if not may_retry(error) or loop.time() - broke_at_s > self._masters.timeout_s:
+                failing_since_s = loop.time() if failing_since_s is None else failing_since_s
+                if not may_retry(error) or loop.time() - failing_since_s > self._masters.timeout_s:
                     raise
             await asyncio.sleep(0.1)
 

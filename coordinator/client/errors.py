@@ -1,8 +1,7 @@
-"""gRPC failures become the exceptions of coordinator/model/errors.py again.
+"""Convert gRPC failures to the exceptions in `coordinator.model.errors`.
 
-A master that fails a call says why in an ErrorDetail (trailing metadata `coordinator-error-bin`). Without one, the
-failure comes from the connection or from grpc itself; then the status alone decides, and what may have been applied is
-never called definite.
+Servers describe a failure in an ErrorDetail (trailing metadata `coordinator-error-bin`). A failure without one comes
+from the transport and is classified by its status. A request that may have been applied never gets a definite error.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from coordinator.model.errors import (
 )
 
 ERROR_METADATA = "coordinator-error-bin"
-CLOSED = "the client was closed before the answer came"
+CLOSED = "the client was closed before the response arrived"
 
 _BY_NAME: dict[str, type[CoordinatorError]] = {
     kind.__name__: kind
@@ -48,22 +47,22 @@ _BY_NAME: dict[str, type[CoordinatorError]] = {
         errors.IndefiniteError,
     )
 }
-# A worker whose disk is full is as good as one whose queue is: later, or elsewhere, there is room.
+# Treat a full disk like a full queue: a retry may succeed later or on another worker.
 _BY_NAME["StoreFull"] = errors.Overloaded
 _NEVER_CONNECTED = "failed to connect to all addresses"
-"""What gRPC says when there was no connection to send the call on, so that nothing was sent."""
+"""gRPC's message when it had no connection, which means that nothing was sent."""
 _TOO_LARGE = "larger than max"
-"""What gRPC says, in either direction, of a message above the channel's limit."""
+"""gRPC's message when a request or response exceeds the size limit."""
 _OUT_OF_RANGE = "Value out of range: "
-"""What protobuf says of a number that a field cannot hold, before the number."""
+"""The prefix of protobuf's message when a number does not fit its field."""
 _REASON_BY_STATUS = {status: reason for reason, status in Refused.STATUS_BY_REASON.items()}
 
 
 @contextmanager
 def told_as_ours(address: str) -> Iterator[None]:
-    """Around a call to `address`: what gRPC raises becomes an exception of this project.
+    """Convert gRPC errors from a call to `address` to CoordinatorError.
 
-    Also the cancellation that gRPC makes of a closed connection, which the caller's task was never asked for.
+    This includes the CancelledError that gRPC raises for a closed channel when the caller's task was not cancelled.
     """
     try:
         yield
@@ -77,7 +76,7 @@ def told_as_ours(address: str) -> Iterator[None]:
 
 
 def error_of(failure: grpc.aio.AioRpcError, address: str) -> CoordinatorError:
-    """The exception behind a failed call to `address`."""
+    """Return the exception for a failed call to `address`."""
     detail = detail_of(failure)
     status = failure.code()
     if detail is None:
@@ -86,7 +85,7 @@ def error_of(failure: grpc.aio.AioRpcError, address: str) -> CoordinatorError:
 
 
 def error_of_detail(detail: cluster_pb2.ErrorDetail, status: str = "") -> CoordinatorError:
-    """The exception that a detail tells of; `status` is the name of the gRPC status, else the detail's own."""
+    """Return the exception for an ErrorDetail. `status` is a gRPC status name and defaults to the detail's."""
     status = status or detail.status
     if detail.code == "NotLeader":
         return NotLeader(detail.message, detail.leader_id, detail.leader_address)
@@ -99,13 +98,13 @@ def error_of_detail(detail: cluster_pb2.ErrorDetail, status: str = "") -> Coordi
     if detail.code == "ConfigError":
         return errors.ConfigError(detail.message.splitlines())
     kind = _BY_NAME.get(detail.code)
-    if kind is None:  # A master of a newer version; what it says of the outcome still counts.
+    if kind is None:  # An error type from a newer server. Its `definite` flag still applies.
         kind = errors.DefiniteError if detail.definite else CoordinatorError
     return kind(detail.message)
 
 
 def detail_of(failure: grpc.aio.AioRpcError) -> cluster_pb2.ErrorDetail | None:
-    """What the master said of the failure; None when it said nothing that can be read."""
+    """Return the server's ErrorDetail, or None if it is missing or malformed."""
     for name, value in failure.trailing_metadata() or ():
         if name == ERROR_METADATA and isinstance(value, bytes):
             try:
@@ -116,29 +115,32 @@ def detail_of(failure: grpc.aio.AioRpcError) -> cluster_pb2.ErrorDetail | None:
 
 
 def _error_of_status(status: grpc.StatusCode, details: str, address: str) -> CoordinatorError:
-    said = f" ({details})" if details else ""
+    suffix = f" ({details})" if details else ""
     match status:
         case grpc.StatusCode.DEADLINE_EXCEEDED:
             return errors.TimedOut(f"{address} did not answer within the deadline")
         case grpc.StatusCode.UNIMPLEMENTED:
-            return errors.InvalidRequest(f"{address} does not know this call{said}; is it a master of this version?")
+            return errors.InvalidRequest(
+                f"{address} does not implement this RPC{suffix}; check the address and version"
+            )
         case grpc.StatusCode.INVALID_ARGUMENT | grpc.StatusCode.OUT_OF_RANGE:
-            return errors.InvalidRequest(f"{address} refused the request{said}")
+            return errors.InvalidRequest(f"{address} refused the request{suffix}")
         case grpc.StatusCode.RESOURCE_EXHAUSTED if _TOO_LARGE in details:
-            # To ask again would give the same. Answers to changes are small, so it was a question, or the request.
-            return errors.InvalidRequest(f"{address}: a message is too large{said}; ask or send less at once")
+            # A retry would fail the same way. The error is definite: responses to writes are small, so the oversized
+            # message was a request or the response to a read.
+            return errors.InvalidRequest(f"{address}: a message is too large{suffix}; ask or send less at once")
         case grpc.StatusCode.RESOURCE_EXHAUSTED:
-            return errors.Overloaded(f"{address} has no room for the request{said}")
+            return errors.Overloaded(f"{address} is overloaded{suffix}")
         case grpc.StatusCode.UNAVAILABLE if _NEVER_CONNECTED in details:
-            return errors.Unreachable(f"{address} accepts no connection")
+            return errors.Unreachable(f"cannot connect to {address}")
         case grpc.StatusCode.UNAVAILABLE | grpc.StatusCode.CANCELLED:
-            return errors.OutcomeUnknown(f"the connection to {address} ended before the answer{said}")
+            return errors.OutcomeUnknown(f"the connection to {address} ended before the answer{suffix}")
         case _:
-            return errors.IndefiniteError(f"{address} failed with {status.name}{said}")
+            return errors.IndefiniteError(f"{address} failed with {status.name}{suffix}")
 
 
 def refusal_of(error: ValueError) -> InvalidRequest | None:
-    """What is wrong with a value that no message can carry; None where a message was not what raised this."""
+    """Convert a protobuf encoding error to InvalidRequest. Return None for any other ValueError."""
     if isinstance(error, UnicodeEncodeError) and error.reason == "surrogates not allowed":
         return InvalidRequest(f"{error.object!r} is not valid Unicode; use text that encodes as UTF-8")
     if str(error).startswith(_OUT_OF_RANGE):

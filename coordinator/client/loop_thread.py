@@ -1,7 +1,6 @@
-"""An event loop in a thread of its own, for clients whose callers have none: any thread may call, several at once.
+"""Run an event loop in a background thread for blocking callers. Any number of threads may call concurrently.
 
-A process that is forked has no such thread, and gRPC does not outlive a fork: there every call is refused, for it would
-wait for ever.
+Neither the thread nor gRPC survives a fork. Calls in a forked child are rejected because they would hang.
 """
 
 from __future__ import annotations
@@ -16,37 +15,37 @@ from typing import Any, TypeVar
 from coordinator.client.errors import CLOSED
 from coordinator.model.errors import IndefiniteError, InvalidRequest
 
-Answer = TypeVar("Answer")
+Result = TypeVar("Answer")
 CLOSE_TIMEOUT_S = 2.0
-REST_TIMEOUT_S = 0.5
-"""For what is left when the connections are closed to end by itself."""
-LOOK_S = 0.5
-"""Python hears of a Ctrl-C that comes right before it begins to wait only when that ends."""
+DRAIN_TIMEOUT_S = 0.5
+"""How long the remaining tasks may take to finish after the connections are closed."""
+POLL_S = 0.5
+"""Bounds each wait. Python handles a Ctrl-C that arrives just before a wait only when the wait ends."""
 
 FORKED = (
     "this process was forked from one that had used a client, and gRPC does not work here; fork before the first call, "
     'or start processes another way (multiprocessing: the start method "spawn")'
 )
 _process_ids: list[int] = []
-"""The process that began the first loop; empty before that."""
+"""The ID of the process that started the first loop, if any."""
 
 
 class LoopThread:
-    """Starts with the first call. Close it, or the thread ends only with the process."""
+    """An event loop thread that starts on the first call and runs until it is closed."""
 
     def __init__(self, name: str, close: Callable[[], Awaitable[None]]) -> None:
-        """`close` ends, on the loop, what the calls have opened."""
+        """Configure the thread. `close` runs on the loop at shutdown to release resources."""
         self._name = name
         self._close = close
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
-        # The collector may end an iteration in any thread, also in the one that has the lock.
+        # Reentrant, because the garbage collector may finalize an iterator in the thread that holds the lock.
         self._starting = threading.RLock()
         self._calls = set[asyncio.Task[Any]]()
-        """What other threads wait for. Belongs to the loop."""
+        """The tasks that other threads are waiting for. Accessed only on the loop."""
 
     def close(self) -> None:
-        """Ends what is open and the thread; harmless when there is none."""
+        """Release resources and stop the thread, if it is running."""
         with self._starting:
             loop, thread, self._loop, self._thread = self._loop, self._thread, None, None
         if loop is None or thread is None or _is_forked():
@@ -59,85 +58,86 @@ class LoopThread:
             loop.close()
 
     async def _shut_down(self) -> None:
-        """Ends what other threads wait for, then the connections."""
-        # Another loop may run already, for a call that came meanwhile.
+        """Cancel pending calls, then close the connections."""
+        # A concurrent call may already have started a new loop.
         calls = [call for call in self._calls if call.get_loop() is asyncio.get_running_loop()]
         for call in calls:
             call.cancel()
         await asyncio.gather(*calls, return_exceptions=True)
         await self._close()
         if rest := asyncio.all_tasks() - {asyncio.current_task()}:
-            # gRPC's own, which see cancelled calls end: their news must not come to a closed loop. Or a late call.
-            _, late = await asyncio.wait(rest, timeout=REST_TIMEOUT_S)
+            # Wait for late calls and for gRPC's internal tasks, whose completions must not reach a closed loop.
+            _, late = await asyncio.wait(rest, timeout=DRAIN_TIMEOUT_S)
             for call in late:
                 call.cancel()
             await asyncio.gather(*late, return_exceptions=True)
-        # Here and not after the thread's end: the caller may be on an event loop of its own.
+        # Do this before the thread exits, because the caller's thread may be running its own loop.
         await asyncio.get_running_loop().shutdown_asyncgens()
 
-    def run(self, call: Coroutine[Any, Any, Answer]) -> Answer:
-        """The answer of a coroutine, which runs on the loop. Raises IndefiniteError when this is closed meanwhile."""
+    def run(self, call: Coroutine[Any, Any, Result]) -> Result:
+        """Run a coroutine on the loop and return its result. Raise IndefiniteError if the loop is closed first."""
         if _is_forked():
             call.close()
             raise InvalidRequest(FORKED)
-        loop, begun = self._running_loop(), list[asyncio.Task[Any]]()
-        future: Future[Answer] | None = None
+        loop, started = self._running_loop(), list[asyncio.Task[Any]]()
+        future: Future[Result] | None = None
 
-        async def noted() -> Answer:
+        async def tracked() -> Result:
             task = asyncio.current_task()
             assert task is not None
-            begun.append(task)
+            started.append(task)
             self._calls.add(task)
             task.add_done_callback(self._calls.discard)
             return await call
 
         def drop() -> None:
-            for task in begun:
+            for task in started:
                 task.cancel()
 
         try:
-            future = asyncio.run_coroutine_threadsafe(noted(), loop)
+            future = asyncio.run_coroutine_threadsafe(tracked(), loop)
             while True:
                 try:
-                    return future.result(LOOK_S)
+                    return future.result(POLL_S)
                 except TimeoutError:
-                    if future.done():  # It is the call's own, or the answer came at the last moment.
+                    if future.done():  # The call itself timed out, or it finished just now.
                         return future.result()
-                    if loop.is_closed():  # It came when that had done its last turn.
+                    if loop.is_closed():  # The call was submitted after the loop's last iteration.
                         raise CancelledError from None
         except CancelledError:
             raise IndefiniteError(CLOSED) from None
-        except BaseException:  # Ctrl-C above all: the call must not go on behind the caller's back.
-            # It may come when the loop has the call and this has no future of it. One turn later the call has begun.
+        except BaseException:  # Usually Ctrl-C. The call must not continue in the background.
+            # The interrupt may land between submission and assigning `future`. The task starts one iteration later, so
+            # cancel it then.
             if future is None or not future.done():
                 loop.call_soon_threadsafe(loop.call_soon, drop)
             raise
 
-    def iterate(self, answers: AsyncGenerator[Answer, None]) -> Generator[Answer, None, None]:
-        """The answers of an async generator, which runs on the loop."""
-        # After Ctrl-C the answer that was waited for is cancelled, which takes its time; only then can it be closed.
+    def iterate(self, items: AsyncGenerator[Result, None]) -> Generator[Result, None, None]:
+        """Run an async generator on the loop and yield its items."""
+        # After Ctrl-C, the pending step must finish cancelling before the generator can be closed.
         turn = asyncio.Lock()
 
-        async def next_answer() -> list[Answer]:
+        async def next_item() -> list[Result]:
             async with turn:
                 try:
-                    return [await anext(answers)]
+                    return [await anext(items)]
                 except StopAsyncIteration:
                     return []
 
         async def close() -> None:
             async with turn:
-                await answers.aclose()
+                await items.aclose()
 
         try:
-            while answer := self.run(next_answer()):
+            while answer := self.run(next_item()):
                 yield answer[0]
         finally:
             loop = self._loop
             if loop is None or _is_forked():
-                pass  # The client was closed first, and the stream with it.
+                pass  # Closing the client already closed the stream.
             elif threading.current_thread() is self._thread:
-                # The collector ends what was left half-way in any thread; this one must not wait for itself.
+                # The garbage collector may finalize this on the loop's thread, which must not wait for itself.
                 asyncio.run_coroutine_threadsafe(close(), loop)
             else:
                 self.run(close())
@@ -149,7 +149,7 @@ class LoopThread:
                 loop = asyncio.new_event_loop()
                 thread = threading.Thread(target=loop.run_forever, name=self._name, daemon=True)
                 thread.start()
-                self._loop, self._thread = loop, thread  # Only now: Ctrl-C may come between any two of these lines.
+                self._loop, self._thread = loop, thread  # Assign last, in case Ctrl-C interrupts the setup.
             return self._loop
 
 

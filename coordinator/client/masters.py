@@ -1,11 +1,10 @@
-"""Asks whichever master can answer: finds one, follows hints to the leader, retries what is safe, gives up in time.
+"""Send requests to the masters, with failover, leader redirects and retries.
 
-One call goes to the master that answered last, then to the others in turn; a NotLeader that names the leader sends it
-there next. After each round without an answer it waits (retry.py). Three clocks bound it: the caller's timeout; the
-budget of retries; and, while not one master accepts a connection, `UNREACHABLE_AFTER_S`, so that a person who mistyped
-an address is told soon.
+A call tries the master that last responded, then the others. A NotLeader error that names the leader redirects the next
+attempt. The call backs off after each failed round. It is bounded by the caller's timeout and the retry budget. If no
+master accepts a connection, it fails after `UNREACHABLE_AFTER_S`, so a mistyped address is reported quickly.
 
-A connection is made before a call is sent on it, so "no connection" is known to be definite: nothing was sent.
+The client connects before it sends. A connection failure is therefore definite: nothing was sent.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ from coordinator.security.credentials import Credentials, open_channel
 CONNECT_TIMEOUT_S = 1.5
 UNREACHABLE_AFTER_S = 2.0
 ATTEMPT_S_MIN = 1.0
-"""While other masters are left to ask, one attempt takes at most half of the time left, but at least this."""
+"""With several masters, an attempt gets half of the remaining time, but at least this much."""
 
 Consistency: TypeAlias = cluster_pb2.Consistency.ValueType
 STALE = cluster_pb2.CONSISTENCY_STALE
@@ -72,11 +71,11 @@ class Link:
 
 
 Method = Callable[[Link], aio.UnaryUnaryMultiCallable[Request, Response]]
-"""Picks a call of a link, for example `lambda link: link.cluster.GetStatus`."""
+"""Selects an RPC, for example `lambda link: link.cluster.GetStatus`."""
 
 
 class Masters:
-    """The masters of one cluster, as a client sees them. Belongs to one event loop."""
+    """The connections to a cluster's masters. Bound to one event loop."""
 
     def __init__(
         self,
@@ -86,7 +85,7 @@ class Masters:
         credentials: Credentials | None = None,
         rng: random.Random | None = None,
     ) -> None:
-        """`addresses` are host:port of the masters' gRPC servers. Raises InvalidRequest when there is none."""
+        """Store the masters' gRPC addresses (host:port). Raise InvalidRequest if there are none."""
         if not addresses:
             raise InvalidRequest("a client needs the address of at least one master, as host:port")
         self.addresses = tuple(dict.fromkeys(addresses))
@@ -98,7 +97,7 @@ class Masters:
         self._preferred = self.addresses[0]
 
     async def close(self) -> None:
-        """Ends all connections."""
+        """Close all connections."""
         links = list(self._links.values())
         self._links.clear()
         await asyncio.gather(*(link.channel.close() for link in links))
@@ -106,27 +105,30 @@ class Masters:
     async def call(
         self, method: Method[Request, Response], request: Request, timeout_s: float | None = None
     ) -> Response:
-        """The answer of the first master that can give one.
+        """Return the first successful response from any master.
 
-        Raises what that master raised; Unreachable when none accepts a connection; TimedOut, NoLeader and the like when
-        the time is over. `request` must read only, or carry a request id: it may be sent more than once.
+        The request may be sent more than once, so it must be read-only or carry a request ID.
+
+        Raises:
+            Unreachable: No master accepted a connection.
+            CoordinatorError: A master's non-retryable error, or the most informative error once retries run out.
         """
         loop = asyncio.get_running_loop()
         bound_s = self.timeout_s if timeout_s is None else timeout_s
-        search = Search(self, loop.time(), bound_s, changes_something=hasattr(request, "request_id"))
+        attempts = CallAttempts(self, loop.time(), bound_s, is_mutation=hasattr(request, "request_id"))
         while True:
-            address = search.next_address()
+            address = attempts.next_address()
             try:
-                link = await self.connect(address, search.time_left_s(loop.time()))
-                response = await self._attempt(method, link, request, search.attempt_s(loop.time()))
+                link = await self.connect(address, attempts.time_left_s(loop.time()))
+                response = await self._attempt(method, link, request, attempts.attempt_s(loop.time()))
             except CoordinatorError as error:
-                await search.failed(address, error)
+                await attempts.failed(address, error)
             else:
                 self._preferred = address
                 return response
 
     async def any(self) -> Link:
-        """An open connection to a master that answers now. Raises as `call` does."""
+        """Return a connection to a responsive master. Raises the same errors as `call`."""
         await self.call(lambda link: link.cluster.GetMaster, cluster_pb2.GetMasterRequest())
         return self._links[self._preferred]
 
@@ -136,7 +138,7 @@ class Masters:
             return await method(link)(request, timeout=timeout_s)
 
     async def connect(self, address: str, timeout_s: float) -> Link:
-        """An open connection to one master. Raises Unreachable when there is none within CONNECT_TIMEOUT_S."""
+        """Connect to one master. Raise Unreachable if that fails or exceeds CONNECT_TIMEOUT_S."""
         link = self._links.get(address)
         if link is None:
             channel = open_channel(address, channel_options(), self._credentials)
@@ -146,56 +148,56 @@ class Masters:
             async with asyncio.timeout(min(CONNECT_TIMEOUT_S, max(timeout_s, 0.001))):
                 while (state := link.channel.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
                     if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
-                        raise Unreachable(f"{address} accepts no connection")
+                        raise Unreachable(f"cannot connect to {address}")
                     if state is grpc.ChannelConnectivity.SHUTDOWN:
                         raise IndefiniteError(CLOSED)
                     await link.channel.wait_for_state_change(state)
         except TimeoutError:
-            raise Unreachable(f"{address} accepted no connection in time") from None
+            raise Unreachable(f"timed out connecting to {address}") from None
         return link
 
     def order(self) -> list[str]:
-        """The addresses in the order in which they are asked: the one that answered last comes first."""
+        """Return the addresses to try, starting with the master that last responded."""
         others = [address for address in self.addresses if address != self._preferred]
         return [self._preferred, *others]
 
     def take_retry(self, now_s: float) -> bool:
-        """True when the budget has another round of retries."""
+        """Spend one token of the retry budget. Return False if none is left."""
         return self._budget.take(now_s)
 
     def backoff(self) -> Backoff:
-        """The waits of a new call."""
+        """Create the backoff for a new call."""
         return Backoff(WAIT_S_FIRST, WAIT_S_MAX, self._rng)
 
 
-class Search:
-    """One call's way from master to master."""
+class CallAttempts:
+    """The retry state of one call to the masters."""
 
-    def __init__(self, masters: Masters, now_s: float, timeout_s: float, *, changes_something: bool) -> None:
+    def __init__(self, masters: Masters, now_s: float, timeout_s: float, *, is_mutation: bool) -> None:
         self._masters = masters
-        self._changes_something = changes_something
+        self._is_mutation = is_mutation
         self._started_at_s = now_s
-        self._give_up_at_s = now_s + timeout_s
+        self._deadline_s = now_s + timeout_s
         self._timeout_s = timeout_s
         self._backoff = masters.backoff()
         self._todo: list[str] = []
-        """Addresses still to be asked in this round."""
+        """The addresses not yet tried in this round."""
         self._hint = ""
-        """The leader as the last answer named it."""
-        self._told: CoordinatorError | None = None
-        """The answer that says most so far: of a master that was reached; None while none was."""
+        """The leader address from the last response."""
+        self._best_error: CoordinatorError | None = None
+        """The most informative error so far, or None if no master has been reached."""
 
     def time_left_s(self, now_s: float) -> float:
-        """Seconds until the caller's timeout, at least 0."""
-        return max(0.0, self._give_up_at_s - now_s)
+        """Return the seconds until the deadline, or 0 after it."""
+        return max(0.0, self._deadline_s - now_s)
 
     def attempt_s(self, now_s: float) -> float:
-        """Timeout of one attempt: leaves time to ask another master when this one hangs."""
+        """Return an attempt's timeout, leaving time for another master if this one hangs."""
         left_s = self.time_left_s(now_s)
         return left_s if len(self._masters.addresses) == 1 else min(left_s, max(ATTEMPT_S_MIN, left_s / 2))
 
     def next_address(self) -> str:
-        """Whom to ask next."""
+        """Return the next address to try."""
         if self._hint:
             hint, self._hint = self._hint, ""
             return hint
@@ -204,7 +206,7 @@ class Search:
         return self._todo.pop(0)
 
     async def failed(self, address: str, error: CoordinatorError) -> None:
-        """Takes a failure in: returns when there is somebody to ask (again), raises the final error otherwise."""
+        """Record a failure and wait until the next attempt is due. Raise the final error if there is none."""
         if not may_retry(error):
             raise error
         loop = asyncio.get_running_loop()
@@ -215,7 +217,7 @@ class Search:
             raise self._final()
         if self._todo or (self._hint and self._masters.take_retry(loop.time())):
             return
-        if self._told is None and loop.time() - self._started_at_s >= UNREACHABLE_AFTER_S:
+        if self._best_error is None and loop.time() - self._started_at_s >= UNREACHABLE_AFTER_S:
             raise self._final()
         wait_s = self._backoff.next_s()
         if wait_s >= self.time_left_s(loop.time()) or not self._masters.take_retry(loop.time()):
@@ -223,15 +225,15 @@ class Search:
         await asyncio.sleep(wait_s)
 
     def _remember(self, error: CoordinatorError) -> None:
-        """A change that may have been applied stays so, whatever the masters that were asked later say."""
-        is_doubtful = self._changes_something and self._told is not None and not self._told.DEFINITE
-        if not isinstance(error, Unreachable) and not is_doubtful:
-            self._told = error
+        """Record an error. A write's indefinite outcome is never replaced by a later error."""
+        is_indefinite = self._is_mutation and self._best_error is not None and not self._best_error.DEFINITE
+        if not isinstance(error, Unreachable) and not is_indefinite:
+            self._best_error = error
 
     def _final(self) -> CoordinatorError:
         tried = ", ".join(self._masters.addresses)
-        if self._told is None:
-            return Unreachable(f"no master answers; tried {tried}")
-        if isinstance(self._told, TimedOut):
-            return TimedOut(f"no answer within {self._timeout_s:g} s; asked {tried}")
-        return self._told
+        if self._best_error is None:
+            return Unreachable(f"no master is reachable; tried {tried}")
+        if isinstance(self._best_error, TimedOut):
+            return TimedOut(f"timed out after {self._timeout_s:g} s; tried {tried}")
+        return self._best_error

@@ -1,11 +1,11 @@
-"""What waits to go over one stream: it leaves in parts, so that many messages share the cost of one write.
+"""A stream's send queue. It batches messages into parts so that they share the cost of one write.
 
-gRPC's own flow control counts bytes. It takes thousands of small parts at once, and hands the reader one for each turn
-of its event loop: before a reader that is busier than its writer they would queue up for seconds. So parts are
-numbered, the reader gives receipts for them, and only `UNREAD_MAX` go ahead of those; what comes meanwhile gathers.
+gRPC's flow control counts bytes. It accepts thousands of small parts but delivers one per event loop iteration, so they
+could queue for seconds at a busy reader. Parts are therefore numbered and acknowledged, and at most `UNREAD_MAX` are
+unacknowledged. Messages that arrive meanwhile join the next part.
 
-A receipt travels with what the reader has to say anyway. It goes alone just before the writer would have to wait, and
-needs no room itself: so two sides never wait for each other. A reader that never gave one is not waited for.
+Acks are piggybacked on the reader's own messages. A standalone ack is sent just before the writer would block. It does
+not count against the window, so the two sides cannot deadlock. The window applies only after the first ack.
 """
 
 from __future__ import annotations
@@ -17,31 +17,31 @@ from typing import Generic, TypeVar
 from google.protobuf.message import Message
 
 PART_BYTES = 4 << 20
-"""A part takes messages until it is so large; the largest single one is below gRPC's limit beside it."""
+"""The size limit of a part. A larger message is sent alone and still fits gRPC's limit."""
 UNREAD_MAX = 4
 RECEIPT_AFTER_PARTS = 3
-"""What the protocols promise; below `UNREAD_MAX` of any writer."""
+"""Part of the protocol. Must be less than every writer's `UNREAD_MAX`."""
 
 Sent = TypeVar("Sent", bound=Message)
 
 
 class Outbox(Generic[Sent]):
-    """Messages in their order. Belongs to one event loop."""
+    """A FIFO queue of outgoing messages. Bound to one event loop."""
 
     def __init__(self) -> None:
         self.bytes = 0
-        """Of the messages that wait."""
+        """The total size of the queued messages."""
         self.is_over = False
-        """True once it was ended: nothing more is taken in or given out."""
+        """Whether the outbox has stopped accepting and returning messages."""
         self._waiting: deque[tuple[int, Sent]] = deque()
         self._changed = asyncio.Event()
-        self._sent_part = self._receipted_part = 0
-        """Of this direction."""
-        self._read_part = self._told_part = 0
-        """Of the other one."""
+        self._sent_part = self._acked_part = 0
+        """Part numbers in the outgoing direction."""
+        self._read_part = self._ack_sent_part = 0
+        """Part numbers in the incoming direction."""
 
     def put(self, message: Sent) -> None:
-        """Adds a message; at the end it is dropped."""
+        """Queue a message, or drop it if the outbox has ended."""
         if not self.is_over:
             size = message.ByteSize()
             self._waiting.append((size, message))
@@ -49,58 +49,58 @@ class Outbox(Generic[Sent]):
             self._changed.set()
 
     def end(self) -> None:
-        """Lets `take` return None."""
+        """End the outbox, making `take` return None."""
         self.is_over = True
         self._changed.set()
 
     def rest(self) -> list[Sent]:
-        """What was never given out."""
+        """Return the unsent messages."""
         return [message for _, message in self._waiting]
 
     async def take(self) -> list[Sent] | None:
-        """The next part, as soon as one may leave; an empty one when only a receipt is due; None at the end."""
+        """Wait for the next sendable part. Return [] if only an ack is due, or None once the outbox has ended."""
         while not self.is_over:
             if not self.is_empty and self._has_room:
                 return self._part()
-            if self._owes_receipt:
+            if self._is_ack_due:
                 return []
             self._changed.clear()
             await self._changed.wait()
         return None
 
     def number_part(self) -> int:
-        """The number of a part that is written now."""
+        """Allocate the number of the part being written."""
         self._sent_part += 1
         return self._sent_part
 
     def note_receipt(self, part: int) -> None:
-        """The other side has read up to this part."""
-        self._receipted_part = max(self._receipted_part, part)
+        """Record that the peer has read everything up to `part`."""
+        self._acked_part = max(self._acked_part, part)
         if not self.is_empty:
             self._changed.set()
 
     def note_read(self, part: int) -> None:
-        """This part of the other side was read; 0 for one without a number."""
+        """Record that the peer's `part` was read. Unnumbered parts are 0."""
         self._read_part = max(self._read_part, part)
-        if self._owes_receipt:
+        if self._is_ack_due:
             self._changed.set()
 
     def give_receipt(self) -> int:
-        """The latest part that was read, for what is written now."""
-        self._told_part = self._read_part
-        return self._told_part
+        """Return the ack to include in the message being written, and mark it as sent."""
+        self._ack_sent_part = self._read_part
+        return self._ack_sent_part
 
     @property
     def _has_room(self) -> bool:
-        return not self._receipted_part or self._sent_part - self._receipted_part < UNREAD_MAX
+        return not self._acked_part or self._sent_part - self._acked_part < UNREAD_MAX
 
     @property
-    def _owes_receipt(self) -> bool:
-        return self._read_part - self._told_part >= RECEIPT_AFTER_PARTS
+    def _is_ack_due(self) -> bool:
+        return self._read_part - self._ack_sent_part >= RECEIPT_AFTER_PARTS
 
     @property
     def is_empty(self) -> bool:
-        """True when nothing waits."""
+        """Whether no messages are queued."""
         return not self._waiting
 
     def _part(self) -> list[Sent]:

@@ -1,12 +1,10 @@
-"""Operations on users' state over one stream to each worker, which costs less than a call for each.
+"""Multiplex state operations over one stream per worker, which is cheaper than one RPC each.
 
-What is asked while a message is being written, or while the worker has several yet to read (outbox.py), goes with the
-next one: the busier either is, the less each operation costs them. Answers come in any order: none that was sent waits
-for another one.
+Operations submitted during a write, or while the window is full (see outbox.py), are batched into the next message. The
+cost per operation therefore falls as load rises. Responses arrive in any order, without head-of-line blocking.
 
-What is known when a stream ends: an operation that was never written was definitely not begun; of one that was nobody
-knows, unless it was answered. A worker that stops in peace answers everything first. The next operation opens a new
-stream.
+When a stream ends, unsent operations fail definitely. Sent but unanswered operations have an unknown outcome. A worker
+that shuts down gracefully responds to all of them first. The next operation opens a new stream.
 """
 
 from __future__ import annotations
@@ -39,40 +37,43 @@ _log = logging.getLogger(__name__)
 Call = aio.StreamStreamCall[state_pb2.PipelineRequest, state_pb2.PipelineResponse]
 
 OPERATION_BYTES_MAX = MESSAGE_BYTES_MAX - 1_024
-"""A larger message would end the stream, for everybody who waits."""
+"""A larger message would break the stream for all pending operations."""
 TIMEOUT_S_MAX = 3_600.0
-"""Said to the worker at most; there it ends sooner anyway, and whoever waits for longer asks again."""
+"""The longest timeout sent to a worker. Workers apply a shorter limit, after which the client retries."""
 CLOSE_TIMEOUT_S = 0.5
-"""For a worker to end a stream whose client asks no more; then it is cut."""
+"""How long a worker has to finish a half-closed stream before it is cancelled."""
 UNSENT_BYTES_MAX = 64 << 20
-"""Of operations that a worker does not read; more are refused."""
+"""The limit on operations queued for a slow worker. Further ones are rejected."""
 
 
 class Pipeline:
-    """The stream to one worker; `open_call` begins a new one. Belongs to one event loop."""
+    """The stream to one worker, reopened on demand with `open_call`. Bound to one event loop."""
 
     def __init__(self, address: str, open_call: Callable[[], Call]) -> None:
         self._address = address
         self._open_call = open_call
         self._stream: _Stream | None = None
-        """The one that takes operations."""
+        """The stream that accepts new operations."""
         self._streams: set[_Stream] = set()
-        """Also those that only wait for answers."""
+        """All streams, including those that only await responses."""
 
     def ask(
         self, operation: state_pb2.Operation, timeout_s: float, shard_id: int, epoch: int
     ) -> asyncio.Future[Response]:
-        """The answer to come, or the error that the worker tells; TimedOut after `timeout_s`.
+        """Submit an operation and return a future for its response. `epoch` is the shard's latest known epoch.
 
-        `epoch` is the latest of the shard that the caller knows. Cancelling the future gives up waiting. Raises
-        InvalidRequest for what is too large, Overloaded when the worker has let too much wait.
+        The future fails with the worker's error, or with TimedOut after `timeout_s`. Cancel it to stop waiting.
+
+        Raises:
+            InvalidRequest: The operation is too large.
+            Overloaded: The send queue is full.
         """
         if (size := operation.ByteSize()) > OPERATION_BYTES_MAX:
-            raise InvalidRequest(f"one operation has at most {OPERATION_BYTES_MAX} bytes, this one has {size}")
+            raise InvalidRequest(f"operation of {size} bytes exceeds the limit of {OPERATION_BYTES_MAX} bytes")
         return self._open_stream().ask(operation, timeout_s, shard_id, epoch)
 
     def open(self) -> None:
-        """Begins the stream unless there is one, so that the first operation need not wait for that."""
+        """Open the stream in advance, if it is not already open."""
         self._open_stream()
 
     def _open_stream(self) -> _Stream:
@@ -83,12 +84,12 @@ class Pipeline:
         return self._stream
 
     async def close(self) -> None:
-        """Ends the stream; who still waits hears that the client was closed."""
+        """Close all streams and fail their pending operations."""
         await asyncio.gather(*(stream.close() for stream in list(self._streams)))
 
 
 class _Stream:
-    """One call, and who waits for an answer over it."""
+    """One streaming RPC and its pending operations."""
 
     def __init__(self, address: str, call: Call) -> None:
         self._address = address
@@ -96,22 +97,22 @@ class _Stream:
         self._loop = asyncio.get_running_loop()
         self._numbers = itertools.count(1)
         self._waiting: dict[int, tuple[asyncio.Future[Response], float]] = {}
-        """By number, with the time at which it is given up."""
+        """Operation number to its future and deadline."""
         self._outbox: Outbox[state_pb2.NumberedOperation] = Outbox()
-        self._is_taken = asyncio.Event()
-        """Set once the worker takes operations. None is sent before, so that a refusal is a definite one."""
+        self._is_accepted = asyncio.Event()
+        """Set once the worker accepts the stream. Nothing is sent earlier, so a rejection is definite."""
         self.task = asyncio.create_task(self._run(), name=f"state pipeline to {address}")
 
     @property
     def is_over(self) -> bool:
-        """True when nothing can be asked over it any more."""
+        """Whether the stream has stopped accepting operations."""
         return self._outbox.is_over
 
     def ask(
         self, operation: state_pb2.Operation, timeout_s: float, shard_id: int, epoch: int
     ) -> asyncio.Future[Response]:
         if self._outbox.bytes > UNSENT_BYTES_MAX:
-            raise Overloaded(f"{self._address} does not read what it is asked; try again later")
+            raise Overloaded(f"the send queue for {self._address} is full; try again later")
         number, future = next(self._numbers), self._loop.create_future()
         self._waiting[number] = (future, self._loop.time() + timeout_s)
         timer = self._loop.call_later(timeout_s, self._time_out, number)
@@ -136,8 +137,8 @@ class _Stream:
     async def close(self) -> None:
         self._end(IndefiniteError(CLOSED))
         try:
-            # In peace: gRPC tells of a cancelled call's end only later, to a loop that may be closed by then, and that
-            # prints a traceback in whichever other loop the process has.
+            # Prefer a graceful close. gRPC reports a cancellation later, possibly after this loop has closed, which
+            # prints a traceback on another loop in the process.
             await asyncio.wait([self.task], timeout=CLOSE_TIMEOUT_S)
         finally:
             self._call.cancel()
@@ -148,41 +149,41 @@ class _Stream:
         writer.add_done_callback(self._on_written)
         problem: CoordinatorError = OutcomeUnknown(f"the connection to {self._address} ended before the answer")
         try:
-            # Not by `read`, which at the end of a call passes over what has come and was not read yet.
+            # Avoid `read()`, which drops buffered responses when the call ends.
             async for response in self._call:
-                self._is_taken.set()
+                self._is_accepted.set()
                 self._outbox.note_receipt(response.read_part)
                 for numbered in response.outcomes:
                     self._take(numbered)
         except aio.AioRpcError as failure:
-            # A write that fails has grpc replace the status that tells why, so only a refusal is worth believing.
-            told = error_of(failure, self._address)
-            problem = told if told.DEFINITE and not self._is_taken.is_set() else problem
+            # gRPC overwrites the status after a failed write, so trust only a rejection of the stream itself.
+            reported = error_of(failure, self._address)
+            problem = reported if reported.DEFINITE and not self._is_accepted.is_set() else problem
         except asyncio.CancelledError:
-            # Also what the call raises when it was cancelled, here or there.
+            # gRPC also raises this when either side cancels the RPC.
             if self.task.cancelling():
                 problem = IndefiniteError(CLOSED)
                 raise
         finally:
             self._end(problem)
             self._call.cancel()
-            # The writer ends by itself. Word of its last write may be overtaken by that of the call's end, where
-            # another loop's thread hands it on, and must find this loop still open.
+            # Let the writer finish. If another loop's thread delivers its last completion, that can arrive after the
+            # call has ended, and this loop must still be open.
             with suppress(TimeoutError):
                 await asyncio.wait_for(asyncio.gather(writer, return_exceptions=True), CLOSE_TIMEOUT_S)
 
     def _on_written(self, writer: asyncio.Task[None]) -> None:
-        """Without a writer nobody would ever be answered: the call ends, and the next operation opens another one."""
+        """Cancel the call if the writer crashed, so that pending operations fail and a new stream is opened."""
         if not writer.cancelled() and (error := writer.exception()) is not None:
             _log.error("bug in the stream to %s", self._address, exc_info=error)
             self._call.cancel()
 
     async def _write(self) -> None:
-        # An error of a write is the end of the call, which the reading side sees.
+        # A write error ends the call, and the reader reports it.
         with suppress(aio.AioRpcError, aio.InternalError, asyncio.InvalidStateError):
-            await self._is_taken.wait()
+            await self._is_accepted.wait()
             while (part := await self._outbox.take()) is not None:
-                # What waited here for long may have been given up, and must not be done behind its caller's back.
+                # Skip operations that expired or were cancelled in the queue. They must not be applied.
                 now_s, operations = self._loop.time(), []
                 for numbered in part:
                     _, end_s = self._waiting.get(numbered.number, (None, now_s))
@@ -196,7 +197,7 @@ class _Stream:
 
     def _take(self, numbered: state_pb2.NumberedOutcome) -> None:
         if not numbered.number:
-            self._ask_no_more()
+            self._stop_sending()
             return
         future, _ = self._waiting.pop(numbered.number, (None, 0.0))
         if future is None or future.done():
@@ -207,15 +208,15 @@ class _Stream:
         else:
             future.set_result(answer)
 
-    def _ask_no_more(self, refusal: CoordinatorError | None = None) -> None:
-        """What was not written will not be."""
+    def _stop_sending(self, refusal: CoordinatorError | None = None) -> None:
+        """Stop accepting operations and fail the unsent ones."""
         self._outbox.end()
         unsent = refusal or Unreachable(f"the connection to {self._address} ended before this was sent")
         for numbered in self._outbox.rest():
             self._fail(numbered.number, unsent)
 
     def _end(self, problem: CoordinatorError) -> None:
-        self._ask_no_more(problem if problem.DEFINITE else None)
-        self._is_taken.set()  # Nothing is left to send but the end.
+        self._stop_sending(problem if problem.DEFINITE else None)
+        self._is_accepted.set()  # Let the writer half-close the stream.
         for number in list(self._waiting):
             self._fail(number, problem)

@@ -1,8 +1,7 @@
-"""When a call is tried again: how long to wait, and how often at all. Pure: time and randomness are handed in.
+"""The retry policy: which errors to retry, when, and how often. Time and randomness are injected.
 
-Waits grow by doubling and are drawn evenly below their bound ("full jitter", Brooker 2015), so that clients that failed
-together do not come back together. A budget bounds the retries of one client: when a cluster is in trouble for long,
-retries must not become most of its load.
+Exponential backoff with full jitter (Brooker 2015) keeps clients from retrying in lockstep. A per-client budget keeps
+retries from dominating the load during a long outage.
 """
 
 from __future__ import annotations
@@ -14,14 +13,14 @@ WAIT_S_FIRST = 0.05
 WAIT_S_MAX = 1.0
 BUDGET_TOKENS = 20.0
 BUDGET_TOKENS_PER_S = 2.0
-"""A retry costs one token: 20 at once, 2 a second for long."""
+"""A retry costs one token: bursts of 20, and 2 per second sustained."""
 
 
 def may_retry(error: CoordinatorError) -> bool:
-    """True when asking again can help and cannot do harm.
+    """Return whether a retry is safe and may succeed.
 
-    Every request of this client that changes something has a request id, which the machine applies once; so an unknown
-    outcome may be asked about again. A refusal stays a refusal.
+    Every mutation carries a request ID and is applied at most once, so unknown outcomes are retryable. Refusals are
+    not.
     """
     return isinstance(
         error,
@@ -38,7 +37,7 @@ def may_retry(error: CoordinatorError) -> bool:
 
 
 class RetryBudget:
-    """The retries that one client may still make. Invariant: 0 <= tokens <= tokens_max."""
+    """A token bucket that limits a client's retries. Invariant: 0 <= tokens <= tokens_max."""
 
     def __init__(self, tokens_max: float = BUDGET_TOKENS, tokens_per_s: float = BUDGET_TOKENS_PER_S) -> None:
         self._tokens_max = tokens_max
@@ -47,7 +46,7 @@ class RetryBudget:
         self._counted_at_s: float | None = None
 
     def take(self, now_s: float) -> bool:
-        """True when one more retry may be made; counts it."""
+        """Spend one token. Return False if none is left."""
         if self._counted_at_s is not None:
             earned = max(0.0, now_s - self._counted_at_s) * self._tokens_per_s
             self._tokens = min(self._tokens_max, self._tokens + earned)

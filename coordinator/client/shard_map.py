@@ -1,9 +1,9 @@
-"""Where users live, as a client knows it: a table made of what the masters say, fetched once and again when it is old.
+"""The client's cache of the shard map.
 
-A table is used until a call shows that it is old: a worker that does not answer, or says that it is not the primary.
-Then it is fetched again, once for all calls that wait for it, and not too often. A worker that passes a call on costs
-no fetch: who answered is noted in the table. A table of an older generation never takes the place of a newer one. While
-no master leads, any master's table will do: workers that were changed since say so themselves.
+The cached table is used until a worker fails to respond or reports that it is not the primary. Refreshes are shared
+between callers and rate-limited. A forwarded request needs no refresh: the table records which worker responded. An
+older generation never replaces a newer one. Without a leader, any master's table is acceptable, because workers detect
+stale routing themselves.
 """
 
 from __future__ import annotations
@@ -28,54 +28,54 @@ from coordinator.model.errors import (
 
 LEADER_TIMEOUT_S = 0.5
 FETCH_TIMEOUT_S = 2.0
-"""How long the masters may take: to answer with a leader, and any of them after that."""
+"""The timeouts for a linearizable fetch and for the stale fetch that follows if it fails."""
 FETCH_PAUSE_S = 0.05
 SHARDS_PER_PAUSE_S = 20_000
-"""Between two fetches: 50 ms, and 50 ms more for every 1,000 shards, whose table has about 100 kB."""
+"""Fetches are at least 50 ms apart, plus 50 ms per 1,000 shards (about 100 kB)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """Where one user lives."""
+    """The location of a user's shard."""
 
     shard_id: int
     epoch: int
     primary: str
-    """Id of a worker; empty when the shard has no primary."""
+    """The primary's worker ID, or empty if there is no primary."""
     primary_address: str
-    """Empty when it is not known."""
-    passed_on_to: str
-    """A later primary, to which a call for the shard was passed on; empty when none was."""
+    """Empty if unknown."""
+    redirect_address: str
+    """The address of a newer primary, learned from a forwarded request, or empty."""
     addresses: tuple[str, ...]
-    """Of all in-sync replicas whose addresses are known."""
+    """The known addresses of the in-sync replicas."""
 
     @property
     def address(self) -> str:
-        """Where to ask; empty when that is not known."""
-        return self.passed_on_to or self.primary_address
+        """The address to send requests to, or empty if unknown."""
+        return self.redirect_address or self.primary_address
 
 
 class ShardTable:
-    """All shards as of one generation, and where workers have passed calls on to since. Else immutable."""
+    """One generation of the shard map. Immutable except for the redirects learned from forwarded requests."""
 
     def __init__(self, shards: Sequence[types_pb2.Shard], addresses: Mapping[str, str], generation: int) -> None:
         ordered = sorted(shards, key=lambda shard: shard.lo)
         self._lows = [shard.lo for shard in ordered]
         self._shards = ordered
         self._addresses = dict(addresses)
-        self._passed_on: dict[int, str] = {}
-        """By shard, the address of a later primary than that of this generation."""
+        self._redirects: dict[int, str] = {}
+        """Shard ID to the address of a primary that is newer than this generation."""
         self.generation = generation
 
     def __len__(self) -> int:
         return len(self._shards)
 
     def locate(self, user: str) -> Target:
-        """Where the user lives. Raises NotPrimary when the cluster has no shards yet, InvalidRequest for a bad name."""
+        """Find a user's shard. Raise NotPrimary if there are no shards yet, or InvalidRequest for an invalid name."""
         try:
             place = key_hash(user)
         except InvalidRequest:
-            check_key(user, "user")  # Says it in the words of whoever asks.
+            check_key(user, "user")  # Raises the same error, but naming the "user" argument.
             raise
         return self.locate_hash(place)
 
@@ -91,26 +91,26 @@ class ShardTable:
             shard.epoch,
             shard.primary,
             self._addresses.get(shard.primary, ""),
-            self._passed_on.get(shard.id, ""),
+            self._redirects.get(shard.id, ""),
             tuple(address for address in known if address),
         )
 
-    def pass_on(self, shard_id: int, address: str) -> bool:
-        """Calls for this shard go to that worker from now on. False when they went to another one already.
+    def redirect(self, shard_id: int, address: str) -> bool:
+        """Route a shard's requests to `address`. Return False if that replaces a different redirect.
 
-        Then the shard was moved again, or cut: its halves, of which this table knows nothing, may be at two workers.
+        In that case the table is stale: the shard moved again, or it was split and its halves are on different workers.
         """
-        before = self._passed_on.get(shard_id, address)
-        self._passed_on[shard_id] = address
+        before = self._redirects.get(shard_id, address)
+        self._redirects[shard_id] = address
         return before == address
 
-    def forget_passed_on(self) -> None:
-        """Calls go where the masters have said."""
-        self._passed_on.clear()
+    def clear_redirects(self) -> None:
+        """Discard all redirects."""
+        self._redirects.clear()
 
 
 class ShardMap:
-    """The table that is in use. Belongs to one event loop."""
+    """Holds and refreshes the current table. Bound to one event loop."""
 
     def __init__(self, masters: Masters) -> None:
         self._masters = masters
@@ -118,40 +118,41 @@ class ShardMap:
         self._fetch: asyncio.Task[ShardTable] | None = None
         self._fetched_at_s = -1e9
         self.fetches = 0
-        """Tables that were asked for since the start."""
+        """The number of fetches so far."""
 
     async def close(self) -> None:
-        """Ends what is on its way."""
+        """Cancel any fetch in progress."""
         if self._fetch is not None:
             self._fetch.cancel()
             await asyncio.gather(self._fetch, return_exceptions=True)
 
     async def table(self, timeout_s: float) -> ShardTable:
-        """The table, fetched when there is none yet. Raises as Masters.call does."""
-        return self._table if self._table is not None else await self.renew(timeout_s)
+        """Return the cached table, fetching it on first use. Raises the same errors as `Masters.call`."""
+        return self._table if self._table is not None else await self.refresh(timeout_s)
 
-    async def renew(self, timeout_s: float) -> ShardTable:
-        """A table that was asked for after this call began, or at most FETCH_PAUSE_S before."""
-        fetch = self.renew_soon()
+    async def refresh(self, timeout_s: float) -> ShardTable:
+        """Fetch a new table, or wait for the fetch that is already in progress."""
+        fetch = self.start_refresh()
         try:
             async with asyncio.timeout(max(timeout_s, 0.001)):
                 return await asyncio.shield(fetch)
         except TimeoutError:
-            raise TimedOut("no master told in time where the shards are") from None
+            masters = ", ".join(self._masters.addresses)
+            raise TimedOut(f"timed out after {timeout_s:g} s fetching the shard map from {masters}") from None
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if not fetch.cancelled() or (task is not None and task.cancelling()):
                 raise
             raise IndefiniteError("the client was closed") from None
 
-    def renew_soon(self) -> asyncio.Task[ShardTable]:
-        """Begins to fetch, unless that is on its way."""
+    def start_refresh(self) -> asyncio.Task[ShardTable]:
+        """Start a fetch unless one is in progress."""
         if self._fetch is None or self._fetch.done():
-            self._fetch = asyncio.create_task(self._renew())
-            self._fetch.add_done_callback(_look)
+            self._fetch = asyncio.create_task(self._refresh())
+            self._fetch.add_done_callback(_consume_exception)
         return self._fetch
 
-    async def _renew(self) -> ShardTable:
+    async def _refresh(self) -> ShardTable:
         loop = asyncio.get_running_loop()
         shards = 0 if self._table is None else len(self._table)
         pause_s = self._fetched_at_s + FETCH_PAUSE_S + shards / SHARDS_PER_PAUSE_S - loop.time()
@@ -159,14 +160,14 @@ class ShardMap:
             await asyncio.sleep(pause_s)
         self._fetched_at_s = loop.time()
         try:
-            table = await self._ask(cluster_pb2.CONSISTENCY_LINEARIZABLE, LEADER_TIMEOUT_S)
+            table = await self._fetch_table(cluster_pb2.CONSISTENCY_LINEARIZABLE, LEADER_TIMEOUT_S)
         except (NoLeader, NotLeader, TimedOut, Unreachable):
-            table = await self._ask(cluster_pb2.CONSISTENCY_STALE, FETCH_TIMEOUT_S)
+            table = await self._fetch_table(cluster_pb2.CONSISTENCY_STALE, FETCH_TIMEOUT_S)
         if self._table is None or table.generation >= self._table.generation:
             self._table = table
         return self._table
 
-    async def _ask(self, consistency: cluster_pb2.Consistency.ValueType, timeout_s: float) -> ShardTable:
+    async def _fetch_table(self, consistency: cluster_pb2.Consistency.ValueType, timeout_s: float) -> ShardTable:
         self.fetches += 1
         shards, nodes = await asyncio.gather(
             self._masters.call(
@@ -184,7 +185,7 @@ class ShardMap:
         return ShardTable(shards.shards, addresses, shards.generation)
 
 
-def _look(fetch: asyncio.Task[ShardTable]) -> None:
-    """Whoever waited for it may have gone: then its error is nobody's."""
+def _consume_exception(fetch: asyncio.Task[ShardTable]) -> None:
+    """Retrieve the exception so that asyncio does not log it when all waiters have left."""
     if not fetch.cancelled():
         fetch.exception()

@@ -1,24 +1,23 @@
 """The client namespace for user state.
 
-Every method takes `timeout_s`, which bounds it with all its retries. Writes carry a request id, so that a retry applies
-once, also across a failover; give your own to make a retry of *yours* safe, after a crash for example. Methods raise
-the exceptions of coordinator/model/errors.py; those whose `DEFINITE` is true changed nothing.
+`timeout_s` bounds a call including its retries. Writes carry a request ID, so a retry applies at most once, even across
+a failover. Pass your own ID to retry safely yourself. Methods raise the exceptions in `coordinator.model.errors`:
 
-    VersionConflict   a key has another version than expected: `key`, `found_version`
-    Refused           the user would keep more than is allowed
-    TimedOut, OutcomeUnknown   the write may be applied: ask again with the same request id
+    VersionConflict            A key's version differs from the expected one. Nothing changed.
+    Refused                    The write would exceed the user's limits. Nothing changed.
+    TimedOut, OutcomeUnknown   The write may have been applied. Retry with the same request ID.
 """
 
 from __future__ import annotations
 
 import asyncio
-import uuid
 from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
 from typing import Any
 
 from coordinator.api.v1 import state_pb2, types_pb2
 from coordinator.client.blocking import Blocking, blocking, blocking_iterator
 from coordinator.client.errors import told_as_ours
+from coordinator.client.masters import new_request_id
 from coordinator.client.retry import may_retry
 from coordinator.client.state_batch import Batch
 from coordinator.client.state_calls import StateCalls
@@ -59,7 +58,7 @@ class AsyncStateClient:
     # Reading
 
     async def get(self, user: str, key: str, *, stale: bool = False, timeout_s: float | None = None) -> Entry | None:
-        """One key of a user; None when it does not exist.
+        """Return a key's entry, or None if it does not exist.
 
         >>> entry = await state.get("ann", "name")
         >>> entry.value, entry.version
@@ -71,7 +70,7 @@ class AsyncStateClient:
     async def get_many(
         self, user: str, keys: Iterable[str], *, stale: bool = False, timeout_s: float | None = None
     ) -> dict[str, Entry]:
-        """Some keys of a user, as of one moment; those that do not exist are left out.
+        """Read several keys atomically. Missing keys are omitted.
 
         >>> found = await state.get_many("ann", ["name", "nickname"])
         >>> sorted(found)
@@ -83,13 +82,13 @@ class AsyncStateClient:
     async def read(
         self, user: str, keys: Sequence[str], *, stale: bool = False, timeout_s: float | None = None
     ) -> Entries:
-        """Some keys of a user, 1,000 at most, as of one moment. With `stale` any replica may answer, and says how old.
+        """Read up to 1,000 keys atomically. With `stale`, any replica may respond and reports its staleness.
 
         >>> (await state.read("ann", ["name"], stale=True)).age_s
         0.0
         """
         request = read_message(user, keys, stale=stale)
-        return entries_of(await self._calls.call(request, self._time(timeout_s), any_replica=stale))
+        return entries_of(await self._calls.call(request, self._timeout_s(timeout_s), any_replica=stale))
 
     async def scan(
         self,
@@ -101,9 +100,9 @@ class AsyncStateClient:
         stale: bool = False,
         timeout_s: float | None = None,
     ) -> AsyncGenerator[Entry, None]:
-        """The user's keys in the order of their bytes, fetched page by page; `timeout_s` is for each page.
+        """Yield a user's entries in byte order of their keys. `timeout_s` applies to each page.
 
-        Each page is as of one moment, the scan as a whole is not.
+        Each page is a consistent snapshot, but the scan as a whole is not.
 
         >>> [entry.key async for entry in state.scan("ann", prefix="na")]
         ['name']
@@ -118,18 +117,18 @@ class AsyncStateClient:
                 return
 
     async def scan_page(self, scan: Scan, *, timeout_s: float | None = None) -> Page:
-        """One page of a user's keys, and where the next one begins."""
-        return page_of(await self._calls.call(scan_message(scan), self._time(timeout_s), any_replica=scan.stale))
+        """Return one page of entries and the key that starts the next page."""
+        return page_of(await self._calls.call(scan_message(scan), self._timeout_s(timeout_s), any_replica=scan.stale))
 
     async def describe_user(self, user: str, *, timeout_s: float | None = None) -> UserDescription:
-        """How much a user keeps and may keep, and in which shard.
+        """Return a user's storage usage, limits and shard.
 
         >>> about = await state.describe_user("ann")
         >>> about.keys, about.bytes, about.keys_max
         (1, 7, 10000)
         """
         request = describe_message(user)
-        return description_of(await self._calls.call(request, self._time(timeout_s)))
+        return description_of(await self._calls.call(request, self._timeout_s(timeout_s)))
 
     # Writing
 
@@ -143,7 +142,7 @@ class AsyncStateClient:
         request_id: str = "",
         timeout_s: float | None = None,
     ) -> Written:
-        """Stores a value; with `expected_version` only if the key has that version now, 0 for one that does not exist.
+        """Store a value. If given, `expected_version` must match the key's version (0 for a missing key).
 
         >>> (await state.put("ann", "name", b"Ann")).version
         1
@@ -165,7 +164,7 @@ class AsyncStateClient:
         request_id: str = "",
         timeout_s: float | None = None,
     ) -> Written:
-        """Removes a key; one that does not exist is no error, unless `expected_version` says that it does.
+        """Delete a key. A missing key is not an error unless `expected_version` is positive.
 
         >>> (await state.delete("ann", "nickname")).version
         2
@@ -176,13 +175,13 @@ class AsyncStateClient:
     async def write(
         self, user: str, mutations: Sequence[Mutation], *, request_id: str = "", timeout_s: float | None = None
     ) -> Written:
-        """Changes several keys of one user, all or none; they all get the same version.
+        """Apply several mutations to one user atomically. All of them get the same version.
 
         >>> (await state.write("bob", [Put("name", b"Bob"), Put("city", b"Bern"), Delete("draft")])).version
         3
         """
-        request = write_message(Write(user, mutations), request_id or uuid.uuid4().hex)
-        return written_of(await self._calls.call(request, self._time(timeout_s)))
+        request = write_message(Write(user, mutations), request_id or new_request_id())
+        return written_of(await self._calls.call(request, self._timeout_s(timeout_s)))
 
     async def delete_user(self, user: str, *, request_id: str = "", timeout_s: float | None = None) -> Written:
         """Delete all keys of a user atomically. Deleting an unknown user succeeds.
@@ -190,9 +189,9 @@ class AsyncStateClient:
         Raises:
             Refused: The user has more than 16,384 keys.
         """
-        request = write_message(Write(user, ()), request_id or uuid.uuid4().hex)
+        request = write_message(Write(user, ()), request_id or new_request_id())
         request.delete_user = True
-        return written_of(await self._calls.call(request, self._time(timeout_s)))
+        return written_of(await self._calls.call(request, self._timeout_s(timeout_s)))
 
     # Many users
 
@@ -207,7 +206,7 @@ class AsyncStateClient:
             return await link.state.ListUsers(request, timeout=attempt_s)
 
         while True:
-            page = await self._calls.call_primary(request.from_hash, fetch, self._time(timeout_s))
+            page = await self._calls.call_primary(request.from_hash, fetch, self._timeout_s(timeout_s))
             for user in page.users:
                 yield user
             if not page.HasField("next"):
@@ -217,22 +216,22 @@ class AsyncStateClient:
     async def execute(
         self, operations: Iterable[Request], *, timeout_s: float | None = None
     ) -> list[Result | CoordinatorError]:
-        """Independent operations of any users, sent to their workers side by side; no order among them.
+        """Run independent operations for any users concurrently, in no particular order.
 
-        Each has an outcome of its own: its result, or the error that it would have raised alone.
+        Returns a result or an exception for each operation, in input order.
 
         >>> wrote, read = await state.execute([Write("cid", [Put("name", b"Cid")]), Read("bob", ["city"])])
         >>> wrote.version, read.entries[0].value
         (4, b'Bern')
         """
-        made = [_made(operation) for operation in operations]
-        messages = [one for one in made if isinstance(one, state_pb2.Operation)]
+        encoded = [_encode(operation) for operation in operations]
+        messages = [one for one in encoded if isinstance(one, state_pb2.Operation)]
         results: Iterator[Result | CoordinatorError] = iter(())
         if messages:
-            time_s = self._time(timeout_s)
+            time_s = self._timeout_s(timeout_s)
             clock = self._calls.clock(time_s)
             results = iter(await Batch(self._calls, messages, clock).run(await self._calls.map.table(time_s)))
-        return [one if isinstance(one, CoordinatorError) else next(results) for one in made]
+        return [one if isinstance(one, CoordinatorError) else next(results) for one in encoded]
 
     # Backups (operator role); `coordinator.backup` builds on these
 
@@ -249,11 +248,11 @@ class AsyncStateClient:
             stream = link.state.ExportUsers(state_pb2.ExportUsersRequest(from_hash=from_hash))
             return link.address, stream, await _read_export(link.address, stream, attempt_s)
 
-        address, stream, batch = await self._calls.call_primary(from_hash, start, self._time(timeout_s))
+        address, stream, batch = await self._calls.call_primary(from_hash, start, self._timeout_s(timeout_s))
         try:
             while batch:
                 yield batch
-                batch = await _read_export(address, stream, self._time(timeout_s))
+                batch = await _read_export(address, stream, self._timeout_s(timeout_s))
         except CoordinatorError as error:
             if may_retry(error):
                 raise OutcomeUnknown(f"export interrupted: {error}") from None
@@ -269,10 +268,12 @@ class AsyncStateClient:
             shard_id=shard.id, from_hash=shard.lo, backup_id=shard.restoring_from, users=users
         )
         await self._calls.call_primary(
-            shard.lo, lambda link, attempt_s: link.state.ImportUsers(request, timeout=attempt_s), self._time(timeout_s)
+            shard.lo,
+            lambda link, attempt_s: link.state.ImportUsers(request, timeout=attempt_s),
+            self._timeout_s(timeout_s),
         )
 
-    def _time(self, timeout_s: float | None) -> float:
+    def _timeout_s(self, timeout_s: float | None) -> float:
         return self.timeout_s if timeout_s is None else timeout_s
 
 
@@ -305,9 +306,9 @@ async def _read_export(address: str, stream: Any, timeout_s: float) -> Any:
         raise TimedOut(f"worker at {address} sent nothing for {timeout_s:.1f} s") from None
 
 
-def _made(operation: Request) -> state_pb2.Operation | CoordinatorError:
-    """The message of an operation, or why there is none."""
-    request_id = (operation.request_id or uuid.uuid4().hex) if isinstance(operation, Write) else ""
+def _encode(operation: Request) -> state_pb2.Operation | CoordinatorError:
+    """Encode an operation, or return the error if it is invalid."""
+    request_id = (operation.request_id or new_request_id()) if isinstance(operation, Write) else ""
     try:
         return operation_of(operation, request_id)
     except InvalidRequest as error:

@@ -1,6 +1,6 @@
-"""Many operations on users' state at once: split by worker, asked side by side, each with an outcome of its own.
+"""Run a batch of independent state operations, grouped by worker and sent concurrently.
 
-What fails and may be retried goes into the next round with whatever else is left, sent to where it belongs by then.
+Operations that fail with a retryable error are routed again in the next round.
 """
 
 from __future__ import annotations
@@ -11,29 +11,29 @@ from dataclasses import dataclass
 
 from coordinator.api.v1 import state_pb2
 from coordinator.client.shard_map import ShardTable, Target
-from coordinator.client.state_calls import Clockwork, StateCalls, Tries
+from coordinator.client.state_calls import Attempts, Deadline, StateCalls
 from coordinator.client.state_types import Message, Result, answered_by, result_of
 from coordinator.model.errors import CoordinatorError, IndefiniteError, NotPrimary
 
 CHUNK_OPERATIONS = 500
 CHUNK_BYTES = 4 << 20
-"""One call to a worker has at most so much: a message has at most 16 MiB, and several calls go side by side."""
+"""The limits per RPC. They keep messages below 16 MiB and let several RPCs run concurrently."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Part:
-    """One operation that has not ended."""
+    """An unfinished operation."""
 
     index: int
     operation: state_pb2.Operation
     message: Message
-    """The operation's own."""
-    tries: Tries
+    """The request inside `operation`."""
+    attempts: Attempts
 
 
 @dataclass(frozen=True, slots=True)
-class _Aimed:
-    """One operation in one round."""
+class _Routed:
+    """An operation with its destination for the current round."""
 
     part: _Part
     target: Target
@@ -43,54 +43,54 @@ class _Aimed:
 class Batch:
     """One call of `AsyncStateClient.execute`."""
 
-    def __init__(self, calls: StateCalls, operations: Sequence[state_pb2.Operation], clock: Clockwork) -> None:
+    def __init__(self, calls: StateCalls, operations: Sequence[state_pb2.Operation], clock: Deadline) -> None:
         self._calls = calls
         self._clock = clock
         self._results: list[Result | CoordinatorError | None] = [None] * len(operations)
         self._left: list[_Part] = []
         for index, operation in enumerate(operations):
             message = getattr(operation, operation.WhichOneof("operation") or "write")
-            self._left.append(_Part(index, operation, message, Tries(message)))
+            self._left.append(_Part(index, operation, message, Attempts(message)))
 
     async def run(self, table: ShardTable) -> list[Result | CoordinatorError]:
-        """The outcomes, in the order of the operations."""
+        """Return a result or an error for each operation, in input order."""
         while True:
-            chunks = list(_chunks(self._aim(table)))
-            await asyncio.gather(*(self._ask(chunk, table) for chunk in chunks))
+            chunks = list(_chunks(self._route(table)))
+            await asyncio.gather(*(self._send(chunk, table) for chunk in chunks))
             self._left = [part for part in self._left if self._results[part.index] is None]
             if not self._left:
                 return [result for result in self._results if result is not None]
-            is_pointed = all(part.tries.hint for part in self._left)
-            if not await self._calls.wait(self._clock, at_once=is_pointed):
+            is_redirected = all(part.attempts.hint for part in self._left)
+            if not await self._calls.wait(self._clock, at_once=is_redirected):
                 for part in self._left:
-                    self._results[part.index] = part.tries.final()
+                    self._results[part.index] = part.attempts.final()
                 return [result for result in self._results if result is not None]
-            if not is_pointed:
-                table = await self._calls.newer(self._clock, table)
+            if not is_redirected:
+                table = await self._calls.refresh_or_keep(self._clock, table)
 
-    def _aim(self, table: ShardTable) -> list[_Aimed]:
-        """Where each operation goes in this round; what can go nowhere fails."""
-        aimed = []
+    def _route(self, table: ShardTable) -> list[_Routed]:
+        """Route the unfinished operations, recording a failure for those without a destination."""
+        routed = []
         for part in self._left:
             try:
                 target = table.locate(part.message.user)
-                if not (address := part.tries.hint or target.address):
+                if not (address := part.attempts.hint or target.address):
                     raise NotPrimary(f"shard {target.shard_id} has no primary at the moment", shard_id=target.shard_id)
             except CoordinatorError as error:
                 self._failed(part, error, "")
             else:
-                aimed.append(_Aimed(part, target, address))
-        return aimed
+                routed.append(_Routed(part, target, address))
+        return routed
 
-    async def _ask(self, chunk: list[_Aimed], table: ShardTable) -> None:
-        """One call to one worker."""
+    async def _send(self, chunk: list[_Routed], table: ShardTable) -> None:
+        """Send one chunk to its worker and record the outcomes."""
         address = chunk[0].address
         request = state_pb2.ExecuteRequest(operations=[one.part.operation for one in chunk])
         try:
             link = await self._calls.connect(address, self._clock)
             call = link.state.Execute(request, timeout=self._clock.attempt_s())
-            aims = [(one.part.message.user, one.target) for one in chunk]
-            response: state_pb2.ExecuteResponse = await self._calls.watched(call, link, aims)
+            targets = [(one.part.message.user, one.target) for one in chunk]
+            response: state_pb2.ExecuteResponse = await self._calls.watched(call, link, targets)
             if len(response.outcomes) != len(chunk):
                 raise IndefiniteError(f"{address} answered {len(response.outcomes)} of {len(chunk)} operations")
         except CoordinatorError as error:
@@ -106,17 +106,17 @@ class Batch:
                 self._results[one.part.index] = result
 
     def _failed(self, part: _Part, error: CoordinatorError, address: str) -> None:
-        if not part.tries.failed(error, address):
-            self._results[part.index] = part.tries.final()
+        if not part.attempts.failed(error, address):
+            self._results[part.index] = part.attempts.final()
 
 
-def _chunks(aimed: list[_Aimed]) -> Iterator[list[_Aimed]]:
-    """The operations by address, in calls of bearable size."""
-    by_address: dict[str, list[_Aimed]] = {}
-    for one in aimed:
+def _chunks(routed: list[_Routed]) -> Iterator[list[_Routed]]:
+    """Group operations by address into chunks within the RPC limits."""
+    by_address: dict[str, list[_Routed]] = {}
+    for one in routed:
         by_address.setdefault(one.address, []).append(one)
     for group in by_address.values():
-        chunk: list[_Aimed] = []
+        chunk: list[_Routed] = []
         size = 0
         for one in group:
             added = one.part.operation.ByteSize()

@@ -1,15 +1,14 @@
-"""Brings operations on users' state to the workers that answer them, again and again within the caller's time.
+"""Route state operations to workers and retry them until the caller's deadline.
 
-An attempt goes to the primary of the shard map, or to where the last answer pointed. After one that failed the map is
-fetched again, and the next comes after a short, random wait. Retries are limited in number per second; over the limit
-they wait, they do not fail; the first one after a "not here" is free. What is retried can do no harm: reads, and writes
-with a request id.
+An attempt goes to the primary in the shard map, or to the address in the last redirect. A failure triggers a map
+refresh and a short random delay. Retries are rate-limited; excess retries wait instead of failing. The first retry
+after a redirect is exempt. Retrying is safe because every operation is a read or carries a request ID.
 
-An attempt that stays silent is watched: every WATCH_S the map is fetched, and when it has another primary the attempt
-is given up for that one. So a frozen worker costs its clients no more than a killed one.
+While an attempt is unanswered, the map is refreshed every WATCH_S. If the primary has changed, the attempt is
+abandoned. A frozen worker therefore delays clients no longer than a crashed one.
 
-Doubt: once a write's attempt has ended with an unknown outcome, a later error that says "not applied" is no longer
-believed, unless it holds for the earlier attempt too: that one may still be on its way.
+After a write attempt with an unknown outcome, a later definite error is reported as definite only if it also rules out
+the earlier attempt, which may still be in flight.
 """
 
 from __future__ import annotations
@@ -45,86 +44,88 @@ Response = TypeVar("Response")
 
 WATCH_S = 0.5
 ATTEMPT_S_MIN = 1.0
-"""One attempt takes at most half of the time left, but at least this."""
+"""An attempt gets half of the remaining time, but at least this much."""
 WAIT_S_MAX = 0.25
-RETRIES_AT_ONCE = 200.0
+RETRY_BURST = 200.0
 RETRIES_PER_S = 100.0
 
 
-class Tries:
-    """What is known of one operation that may take several attempts."""
+class Attempts:
+    """The failure history of one operation."""
 
     def __init__(self, message: Any) -> None:
         self._message = message
         self._is_write = isinstance(message, state_pb2.WriteRequest)
-        self._doubt: CoordinatorError | None = None
+        self._indefinite_error: CoordinatorError | None = None
         self._last: CoordinatorError | None = None
         self._count = 0
         self.hint = ""
-        """Where the last answer pointed; empty for nowhere."""
+        """The redirect address from the last response, or empty."""
 
     def failed(self, error: CoordinatorError, address: str = "") -> bool:
-        """Takes an attempt's end in; False when the operation has ended with it."""
+        """Record a failed attempt. Return whether the operation may be retried."""
         self._count += 1
         self.hint = ""
         if isinstance(error, NotPrimary) and error.primary_address != address:
             self.hint = error.primary_address
         if self._is_write and not error.DEFINITE:
-            self._doubt = error
-        # "Accepts no connection", or no answer, says less than what a worker has said before.
+            self._indefinite_error = error
+        # An earlier error from a worker is more informative than a connection failure or timeout.
         if self._last is None or not isinstance(error, Unreachable | TimedOut):
             self._last = error
         return may_retry(error)
 
     @property
-    def is_sent_on(self) -> bool:
-        """True when it was turned away once: a worker that stops does that to all its clients, and means no harm."""
+    def is_first_redirect(self) -> bool:
+        """Whether the only failure was a redirect or refused connection, as during a graceful shutdown."""
         return self._count == 1 and isinstance(self._last, NotPrimary | Unreachable)
 
     def final(self) -> CoordinatorError:
-        """What the caller is told."""
-        last = self._last or TimedOut("the time was over before anything was done")
-        if isinstance(last, Unreachable):  # Which is said of masters: without them nothing is found at all.
+        """Return the error to report to the caller."""
+        last = self._last or TimedOut("timed out before the first attempt")
+        if isinstance(last, Unreachable):  # To callers, Unreachable means that no master is reachable.
             last = NotPrimary(f"{last}, and the shard has no other primary yet; see `clusterctl nodes list`")
-        if self._doubt is None or not last.DEFINITE or self._is_certain(last):
+        if self._indefinite_error is None or not last.DEFINITE or self._is_certain(last):
             return last
-        return OutcomeUnknown(f"{self._doubt}; and: {last}")
+        return OutcomeUnknown(f"{self._indefinite_error}; the retry also failed: {last}")
 
     def _is_certain(self, error: CoordinatorError) -> bool:
-        """True when the error also says that no earlier attempt was or will be applied.
+        """Return whether the error proves that no earlier attempt was or will be applied.
 
-        An applied one would have been recognised by its request id. One that is still on its way would be judged later:
-        by then it is still faulty, and a version that has passed does not come back. But a key may be deleted, and room
-        be made.
+        An applied attempt would have been recognized by its request ID. An attempt in flight is evaluated later: an
+        invalid request stays invalid, and an old version never returns. But a key may be deleted and space may be
+        freed.
         """
         if isinstance(error, VersionConflict):
-            return all(mutation.expected_version != 0 for mutation in self._message.mutations if _has(mutation))
+            return all(
+                mutation.expected_version != 0 for mutation in self._message.mutations if _is_conditional(mutation)
+            )
         return isinstance(error, InvalidRequest | Forbidden | Unauthenticated)
 
 
-def _has(mutation: state_pb2.Mutation) -> bool:
+def _is_conditional(mutation: state_pb2.Mutation) -> bool:
     return mutation.HasField("expected_version")
 
 
-class Clockwork:
-    """The time of one call: its deadline, its waits."""
+class Deadline:
+    """The deadline and backoff of one call."""
 
     def __init__(self, timeout_s: float, rng: random.Random) -> None:
         self._loop = asyncio.get_running_loop()
-        self._give_up_at_s = self._loop.time() + timeout_s
+        self._deadline_s = self._loop.time() + timeout_s
         self._backoff = Backoff(WAIT_S_FIRST, WAIT_S_MAX, rng)
 
     def left_s(self) -> float:
-        """Seconds that are left, at least 0."""
-        return max(0.0, self._give_up_at_s - self._loop.time())
+        """Return the seconds until the deadline, or 0 after it."""
+        return max(0.0, self._deadline_s - self._loop.time())
 
     def attempt_s(self) -> float:
-        """How long one attempt may take."""
+        """Return the timeout for the next attempt."""
         left_s = self.left_s()
         return min(left_s, max(ATTEMPT_S_MIN, left_s / 2))
 
     async def pause(self, budget: RetryBudget, *, at_once: bool, is_free: bool = False) -> bool:
-        """Waits before the next attempt; False when there is no time for one. A free one costs the budget nothing."""
+        """Wait for the next attempt, or return False if no time is left. `is_free` bypasses the budget."""
         wait_s = 0.0 if at_once else self._backoff.next_s()
         while not is_free and not budget.take(self._loop.time()):
             wait_s = max(wait_s, self._backoff.next_s())
@@ -139,19 +140,19 @@ class Clockwork:
 
 
 class StateCalls:
-    """The calls of one client. Belongs to one event loop."""
+    """Routes and retries one client's state operations. Bound to one event loop."""
 
     def __init__(self, masters: Masters, links: WorkerLinks, rng: random.Random) -> None:
         self._rng = rng
-        self._budget = RetryBudget(RETRIES_AT_ONCE, RETRIES_PER_S)
+        self._budget = RetryBudget(RETRY_BURST, RETRIES_PER_S)
         self.map = ShardMap(masters)
         self._links = links
         self._following: dict[int, asyncio.Task[None]] = {}
-        """By shard, what is done about calls that were passed on."""
+        """Shard ID to the task that is connecting to its new primary."""
         self._is_closed = False
 
     async def close(self) -> None:
-        """Ends all connections to workers, and with them every call."""
+        """Stop background tasks and reject further attempts. The owner of the connections closes them."""
         self._is_closed = True
         following = list(self._following.values())
         for task in following:
@@ -159,44 +160,44 @@ class StateCalls:
         await asyncio.gather(*following, return_exceptions=True)
         await self.map.close()
 
-    async def connect(self, address: str, clock: Clockwork) -> WorkerLink:
-        """An open connection to a worker. Raises Unreachable, and IndefiniteError once the client is closed."""
+    async def connect(self, address: str, clock: Deadline) -> WorkerLink:
+        """Connect to a worker. Raise Unreachable on failure, or IndefiniteError if the client is closed."""
         if self._is_closed:
-            raise IndefiniteError("the client was closed")  # Which nobody retries.
+            raise IndefiniteError("the client was closed")  # Not retryable.
         return await self._links.connect(address, clock.left_s())
 
     def follow(self, table: ShardTable, shard_id: int, answered_by: str) -> None:
-        """Sees to it that later calls for a shard go straight to the worker to which one was passed on; "" for none."""
+        """Route a shard's later requests directly to `answered_by`, which is empty unless a request was forwarded."""
         if answered_by and shard_id not in self._following and not self._is_closed:
             if self._links.is_open(answered_by):
-                self._pass_on(table, shard_id, answered_by)
+                self._redirect(table, shard_id, answered_by)
                 return
             task = self._following[shard_id] = asyncio.create_task(self._follow(table, shard_id, answered_by))
             task.add_done_callback(lambda _: self._following.pop(shard_id))
 
     async def _follow(self, table: ShardTable, shard_id: int, address: str) -> None:
-        # First the connection: until there is one calls are passed on, and none waits for a handshake.
+        # Connect first. Forwarding continues meanwhile, so no request waits for the handshake.
         with suppress(CoordinatorError):
             await self._links.connect(address, CONNECT_TIMEOUT_S)
-            self._pass_on(table, shard_id, address)
+            self._redirect(table, shard_id, address)
 
-    def _pass_on(self, table: ShardTable, shard_id: int, address: str) -> None:
-        if not table.pass_on(shard_id, address):
-            self.map.renew_soon()
+    def _redirect(self, table: ShardTable, shard_id: int, address: str) -> None:
+        if not table.redirect(shard_id, address):
+            self.map.start_refresh()
 
-    def clock(self, timeout_s: float) -> Clockwork:
-        """The time of a new call."""
-        return Clockwork(timeout_s, self._rng)
+    def clock(self, timeout_s: float) -> Deadline:
+        """Start the deadline for a new call."""
+        return Deadline(timeout_s, self._rng)
 
     async def call(self, message: Message, timeout_s: float, *, any_replica: bool = False) -> Any:
-        """The worker's answer to one operation. Raises an error of model/errors.py."""
-        clock, tries = self.clock(timeout_s), Tries(message)
+        """Send one operation, with retries, and return the response. Raises CoordinatorError."""
+        clock, attempts = self.clock(timeout_s), Attempts(message)
         table = await self.map.table(timeout_s)
         while True:
             address = ""
             try:
                 target = table.locate(message.user)
-                address = tries.hint or self._address(target, any_replica)
+                address = attempts.hint or self._address(target, any_replica)
                 if not address:
                     raise NotPrimary(f"shard {target.shard_id} has no primary at the moment", shard_id=target.shard_id)
                 link = await self.connect(address, clock)
@@ -205,52 +206,55 @@ class StateCalls:
                 self.follow(table, target.shard_id, response.answered_by)
                 return response
             except CoordinatorError as error:
-                if not tries.failed(error, address):
-                    raise tries.final() from None
-            table = await self.next_table(clock, tries, table)
+                if not attempts.failed(error, address):
+                    raise attempts.final() from None
+            table = await self.next_table(clock, attempts, table)
 
     async def call_primary(
         self, key_hash: int, attempt: Callable[[WorkerLink, float], Awaitable[Response]], timeout_s: float
     ) -> Response:
         """Run the idempotent `attempt(link, timeout_s)` on the primary for a key hash, with retries."""
-        clock, tries = self.clock(timeout_s), Tries(None)
+        clock, attempts = self.clock(timeout_s), Attempts(None)
         table = await self.map.table(timeout_s)
         while True:
             address = ""
             try:
                 target = table.locate_hash(key_hash)
-                address = tries.hint or target.address
+                address = attempts.hint or target.address
                 if not address:
                     raise NotPrimary(f"shard {target.shard_id} has no primary at the moment", shard_id=target.shard_id)
                 with told_as_ours(address):
                     return await attempt(await self.connect(address, clock), clock.attempt_s())
             except CoordinatorError as error:
-                if not tries.failed(error, address):
-                    raise tries.final() from None
-            table = await self.next_table(clock, tries, table)
+                if not attempts.failed(error, address):
+                    raise attempts.final() from None
+            table = await self.next_table(clock, attempts, table)
 
-    async def next_table(self, clock: Clockwork, tries: Tries, table: ShardTable) -> ShardTable:
+    async def next_table(self, clock: Deadline, attempts: Attempts, table: ShardTable) -> ShardTable:
         """Waits for the next attempt, and for a new table where nobody said where to ask. Raises the final error."""
-        if not await self.wait(clock, at_once=bool(tries.hint), is_free=tries.is_sent_on):
-            raise tries.final() if not self._is_closed else IndefiniteError("the client was closed")
-        return table if tries.hint else await self.newer(clock, table)
+        if not await self.wait(clock, at_once=bool(attempts.hint), is_free=attempts.is_sent_on):
+            raise attempts.final() if not self._is_closed else IndefiniteError("the client was closed")
+        return table if attempts.hint else await self.refresh_or_keep(clock, table)
 
-    async def wait(self, clock: Clockwork, *, at_once: bool, is_free: bool = False) -> bool:
-        """Waits before a retry; False when there is no time for one."""
+    async def wait(self, clock: Deadline, *, at_once: bool, is_free: bool = False) -> bool:
+        """Wait before a retry. Return False if no time is left or the client is closed."""
         if at_once and not self._is_closed:
-            self.map.renew_soon()
+            self.map.start_refresh()
         if self._is_closed or not await clock.pause(self._budget, at_once=at_once, is_free=is_free):
             return False
         return not self._is_closed
 
-    async def newer(self, clock: Clockwork, table: ShardTable) -> ShardTable:
-        """A new table; the old one when no master tells: shards go on without them, and what is in doubt stays so."""
+    async def refresh_or_keep(self, clock: Deadline, table: ShardTable) -> ShardTable:
+        """Refresh the table, or keep the old one if no master responds.
+
+        Shards keep serving without the masters, and a master's error must not mask a write's unknown outcome.
+        """
         try:
-            return await self.map.renew(clock.left_s())
+            return await self.map.refresh(clock.left_s())
         except CoordinatorError:
             if self._is_closed:
                 raise
-            table.forget_passed_on()
+            table.clear_redirects()
             return table
 
     def _address(self, target: Target, any_replica: bool) -> str:
@@ -258,9 +262,9 @@ class StateCalls:
             return self._rng.choice(target.addresses)
         return target.address
 
-    async def watched(self, call: Any, link: WorkerLink, aims: Sequence[tuple[str, Target]]) -> Any:
-        """The answer to a call that was begun, given up once one of the users that it is about has another primary."""
-        watch = _Watch(self.map, call, link.address, aims)
+    async def watched(self, call: Any, link: WorkerLink, targets: Sequence[tuple[str, Target]]) -> Any:
+        """Await a call, abandoning it if the primary of any of its users changes."""
+        watch = _Watch(self.map, call, link.address, targets)
         with told_as_ours(link.address):
             try:
                 return await call
@@ -273,46 +277,46 @@ class StateCalls:
 
 
 class _Watch:
-    """Looks after a silent call."""
+    """Cancels an unanswered call when its primary changes."""
 
-    def __init__(self, shards: ShardMap, call: Any, address: str, aims: Sequence[tuple[str, Target]]) -> None:
+    def __init__(self, shards: ShardMap, call: Any, address: str, targets: Sequence[tuple[str, Target]]) -> None:
         self._shards = shards
         self._call = call
         self._address = address
-        self._aims = aims
+        self._targets = targets
         self._task: asyncio.Task[None] | None = None
         self._timer = asyncio.get_running_loop().call_later(WATCH_S, self._begin)
         self._caught_up: set[str] = set()
-        """Users of whom the masters have said that they are where the call went."""
+        """The users for whom the masters have confirmed the called worker as primary."""
         self.has_moved = False
 
     def stop(self) -> None:
-        """The call has ended."""
+        """Stop watching."""
         self._timer.cancel()
         if self._task is not None:
             self._task.cancel()
 
     def _begin(self) -> None:
-        self._task = asyncio.create_task(self._look())
+        self._task = asyncio.create_task(self._poll())
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         while True:
             try:
-                table = await self._shards.renew(WATCH_S * 4)
+                table = await self._shards.refresh(WATCH_S * 4)
             except CoordinatorError:
-                pass  # Nobody knows better than that the call still may be answered.
+                pass  # Without a newer map, keep waiting for the response.
             else:
-                if any(self._is_elsewhere(table, user, target) for user, target in self._aims):
+                if any(self._is_elsewhere(table, user, target) for user, target in self._targets):
                     self.has_moved = True
                     self._call.cancel()
                     return
             await asyncio.sleep(WATCH_S)
 
     def _is_elsewhere(self, table: ShardTable, user: str, target: Target) -> bool:
-        """True when the masters name another primary than that which was asked."""
+        """Return whether the masters report a primary other than the called worker."""
         primary_address = table.locate(user).primary_address
         if primary_address == self._address:
             self._caught_up.add(user)
-        # One that was sent where an answer pointed may be ahead of the masters, who still name the one before.
+        # A redirect may be newer than the masters' map, which then still names the previous primary.
         is_ahead = primary_address == target.primary_address and user not in self._caught_up
         return primary_address not in ("", self._address) and not is_ahead

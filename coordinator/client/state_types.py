@@ -1,4 +1,4 @@
-"""What the state client takes and gives: frozen values, made from and to the messages of state.proto. Pure."""
+"""Immutable request and result types for user state, and their protobuf conversions."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from coordinator.api.v1 import cluster_pb2, state_pb2
 from coordinator.client.errors import error_of_detail, refusal_of
 from coordinator.model.errors import CoordinatorError, IndefiniteError, InvalidRequest
 
-# What is asked for
+# Requests
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,12 +21,12 @@ class Put:
     key: str
     value: bytes
     expected_version: int | None = None
-    """Only if the key has this version, 0: only if it does not exist. None: in any case."""
+    """The version the key must have. 0 means that it must not exist; None disables the check."""
 
 
 @dataclass(frozen=True, slots=True)
 class Delete:
-    """Remove a key; one that is not there is no error."""
+    """Delete a key. A missing key is not an error."""
 
     key: str
     expected_version: int | None = None
@@ -38,17 +38,17 @@ Mutation = Put | Delete
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """Changes of one user, all or none."""
+    """An atomic set of mutations for one user."""
 
     user: str
     mutations: Sequence[Mutation]
     request_id: str = ""
-    """Makes a retry of yours apply once; one is made when it is left out."""
+    """Deduplicates retries. Generated if empty."""
 
 
 @dataclass(frozen=True, slots=True)
 class Read:
-    """Some keys of one user, as of one moment."""
+    """An atomic read of several keys of one user."""
 
     user: str
     keys: Sequence[str]
@@ -63,16 +63,16 @@ class Scan:
     from_key: str = ""
     prefix: str = ""
     limit: int = 0
-    """Items at most; 0 means 100, 1,000 at most. A page with values of more than 8 MiB ends earlier."""
+    """The page size, up to 1,000 (0 means 100). A page also ends once its values exceed 8 MiB."""
     stale: bool = False
 
 
-# What comes back
+# Results
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One key."""
+    """A key with its value and version."""
 
     key: str
     value: bytes
@@ -81,26 +81,26 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class Written:
-    """A write is committed."""
+    """The result of a committed write."""
 
     version: int
-    """Of everything that it wrote."""
+    """The new version of every key written."""
     is_repeated: bool
-    """True when the request had been applied before."""
+    """Whether the request was a duplicate of one already applied."""
 
 
 @dataclass(frozen=True, slots=True)
 class Entries:
-    """The keys that exist, in the order in which they were asked for."""
+    """The entries found by a read, in request order."""
 
     entries: tuple[Entry, ...]
     age_s: float
-    """Of a stale read: how long ago the replica last knew itself to have all that was committed; else 0."""
+    """For a stale read, the time since the replica was last known to be up to date. Otherwise 0."""
 
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """Keys in order."""
+    """One page of a scan, in key order."""
 
     entries: tuple[Entry, ...]
     next_key: str
@@ -111,7 +111,7 @@ class Page:
 
 @dataclass(frozen=True, slots=True)
 class UserDescription:
-    """How much a user keeps, and may keep."""
+    """A user's storage usage and limits."""
 
     keys: int
     bytes: int
@@ -125,26 +125,26 @@ Request = Write | Read | Scan
 Result = Written | Entries | Page
 Response = state_pb2.WriteResponse | state_pb2.ReadResponse | state_pb2.ScanResponse
 Message = state_pb2.WriteRequest | state_pb2.ReadRequest | state_pb2.ScanRequest | state_pb2.DescribeUserRequest
-Given = ParamSpec("Given")
-Made = TypeVar("Made")
+P = ParamSpec("P")
+Encoded = TypeVar("Encoded")
 
 
-def refusing(make: Callable[Given, Made]) -> Callable[Given, Made]:
-    """Has what no message can carry refused with InvalidRequest: half a character, a number of more than 64 bits."""
+def validated(make: Callable[P, Encoded]) -> Callable[P, Encoded]:
+    """Make an encoder raise InvalidRequest for unencodable values, such as lone surrogates or oversized integers."""
 
     @wraps(make)
-    def made(*arguments: Given.args, **named: Given.kwargs) -> Made:
+    def wrapper(*arguments: P.args, **named: P.kwargs) -> Encoded:
         try:
             return make(*arguments, **named)
         except ValueError as error:
             raise refusal_of(error) or error from None
 
-    return made
+    return wrapper
 
 
-@refusing
+@validated
 def write_message(write: Write, request_id: str) -> state_pb2.WriteRequest:
-    """The message of a write."""
+    """Encode a write."""
     return state_pb2.WriteRequest(
         user=write.user, mutations=[_mutation(one) for one in write.mutations], request_id=request_id
     )
@@ -158,9 +158,9 @@ def _mutation(mutation: Mutation) -> state_pb2.Mutation:
             return state_pb2.Mutation(key=key, delete=True, expected_version=expected)
 
 
-@refusing
+@validated
 def operation_of(request: Request, request_id: str) -> state_pb2.Operation:
-    """The message of one operation among many. Raises InvalidRequest for what is none."""
+    """Encode one operation of a batch. Raise InvalidRequest for an unsupported type."""
     match request:
         case Write():
             return state_pb2.Operation(write=write_message(request, request_id))
@@ -169,41 +169,41 @@ def operation_of(request: Request, request_id: str) -> state_pb2.Operation:
         case Scan():
             return state_pb2.Operation(scan=scan_message(request))
         case _:
-            raise InvalidRequest(f"{request!r} is no operation; use Write, Read or Scan")
+            raise InvalidRequest(f"{request!r} is not an operation; use Write, Read or Scan")
 
 
-@refusing
+@validated
 def read_message(user: str, keys: Iterable[str], *, stale: bool) -> state_pb2.ReadRequest:
-    """The message of a read."""
+    """Encode a read."""
     return state_pb2.ReadRequest(user=user, keys=keys, stale=stale)
 
 
-@refusing
+@validated
 def describe_message(user: str) -> state_pb2.DescribeUserRequest:
-    """The message that asks how much a user keeps."""
+    """Encode a request for a user's storage usage."""
     return state_pb2.DescribeUserRequest(user=user)
 
 
-@refusing
+@validated
 def scan_message(scan: Scan) -> state_pb2.ScanRequest:
-    """The message of a scan."""
+    """Encode a scan."""
     return state_pb2.ScanRequest(
         user=scan.user, from_key=scan.from_key, prefix=scan.prefix, limit=scan.limit, stale=scan.stale
     )
 
 
 def written_of(response: state_pb2.WriteResponse) -> Written:
-    """The value of an answer."""
+    """Decode a write response."""
     return Written(response.version, response.is_repeated)
 
 
 def entries_of(response: state_pb2.ReadResponse) -> Entries:
-    """The value of an answer."""
+    """Decode a read response."""
     return Entries(tuple(map(_entry, response.items)), response.age_s)
 
 
 def page_of(response: state_pb2.ScanResponse) -> Page:
-    """The value of an answer."""
+    """Decode a scan response."""
     return Page(tuple(map(_entry, response.items)), response.next_key, response.age_s)
 
 
@@ -212,7 +212,7 @@ def _entry(item: state_pb2.Item) -> Entry:
 
 
 def description_of(response: state_pb2.DescribeUserResponse) -> UserDescription:
-    """The value of an answer."""
+    """Decode a DescribeUser response."""
     return UserDescription(
         response.keys,
         response.bytes,
@@ -224,7 +224,7 @@ def description_of(response: state_pb2.DescribeUserResponse) -> UserDescription:
 
 
 def response_of(outcome: state_pb2.OperationOutcome) -> Response | CoordinatorError:
-    """The worker's answer to one operation, or the error that it tells."""
+    """Extract the response or error from an operation's outcome."""
     match outcome.WhichOneof("outcome"):
         case "write":
             return outcome.write
@@ -235,16 +235,16 @@ def response_of(outcome: state_pb2.OperationOutcome) -> Response | CoordinatorEr
         case "error":
             return error_of_detail(cluster_pb2.ErrorDetail.FromString(outcome.error))
         case _:
-            return IndefiniteError("the worker's answer has an outcome that this client does not know")
+            return IndefiniteError("the worker returned an unknown outcome type; upgrade the client")
 
 
 def answered_by(outcome: state_pb2.OperationOutcome) -> str:
-    """The worker to which the operation was passed on; empty when it was not."""
+    """Return the address that the operation was forwarded to, or ""."""
     return outcome.write.answered_by or outcome.read.answered_by or outcome.scan.answered_by
 
 
 def result_of(outcome: state_pb2.OperationOutcome) -> Result | CoordinatorError:
-    """What became of one operation among many."""
+    """Decode an operation's outcome to a result or an error."""
     match response_of(outcome):
         case state_pb2.WriteResponse() as response:
             return written_of(response)

@@ -1,7 +1,7 @@
-"""Connections to workers, one for each address, kept between calls; for clients and for workers that pass calls on.
+"""A pool with one connection per worker, used by clients and by workers that forward requests.
 
-A connection is made before a call is sent on it, so "no connection" is known to be definite: nothing was sent. One
-that was not used for long is closed: workers come and go.
+The pool connects before a request is sent. A connection failure is therefore definite: nothing was sent. Idle
+connections are closed because workers come and go.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from coordinator.security.credentials import Credentials, open_channel
 
 CONNECT_TIMEOUT_S = 1.5
 IDLE_S = 600.0
-"""Longer than any call may take, but for a stream that is followed."""
+"""Longer than any call except an open-ended stream."""
 SHARD_METADATA = "coordinator-shard"
-"""Metadata "ID:EPOCH" of a call: a shard, and the epoch of it that the sender knows."""
+"""The metadata key for "ID:EPOCH": the target shard and the sender's latest known epoch."""
 
 
 @dataclass(slots=True)
@@ -36,16 +36,16 @@ class WorkerLink:
     channel: aio.Channel
     state: state_pb2_grpc.StateServiceAsyncStub
     pipeline: Pipeline
-    """Of users' state."""
+    """Carries state operations."""
     launches: launch_pb2_grpc.LaunchServiceAsyncStub
     used_at_s: float
     streams: int = 0
-    """Those that go on for as long as their caller likes."""
+    """The number of open-ended streams, which keep the connection from being closed as idle."""
 
     def ask(self, request: Message, timeout_s: float, shard_id: int, epoch: int) -> Any:
-        """One attempt, which can be awaited and cancelled; `epoch` is the latest of the shard that the caller knows.
+        """Start one attempt and return a cancellable awaitable. `epoch` is the shard's latest known epoch.
 
-        Fails as `Pipeline.ask` does, or with gRPC's own error.
+        Fails with the errors of `Pipeline.ask` or with a gRPC error.
         """
         match request:
             case state_pb2.WriteRequest():
@@ -54,13 +54,13 @@ class WorkerLink:
                 operation = state_pb2.Operation(read=request)
             case state_pb2.ScanRequest():
                 operation = state_pb2.Operation(scan=request)
-            case state_pb2.DescribeUserRequest():  # Asked seldom, and also by who may not read what users keep.
+            case state_pb2.DescribeUserRequest():  # A separate RPC: it is rare, and open to more roles.
                 metadata = ((SHARD_METADATA, f"{shard_id}:{epoch}"),)
                 return self.state.DescribeUser(request, timeout=timeout_s, metadata=metadata)
         return self.pipeline.ask(operation, timeout_s, shard_id, epoch)
 
     async def close(self) -> None:
-        """Ends it."""
+        """Close the pipeline and the channel."""
         try:
             await self.pipeline.close()
         finally:
@@ -68,7 +68,7 @@ class WorkerLink:
 
 
 class WorkerLinks:
-    """The connections of one client or worker. Belongs to one event loop."""
+    """A pool of worker connections. Bound to one event loop."""
 
     def __init__(self, credentials: Credentials | None) -> None:
         self._credentials = credentials
@@ -76,22 +76,22 @@ class WorkerLinks:
         self._closing: set[asyncio.Task[None]] = set()
 
     async def close(self) -> None:
-        """Ends all connections."""
+        """Close all connections."""
         links = list(self._links.values())
         self._links.clear()
         await asyncio.gather(*(link.close() for link in links), *self._closing)
 
     def is_open(self, address: str) -> bool:
-        """True when a call to that worker need not wait for a connection."""
+        """Return whether the connection to a worker is ready."""
         link = self._links.get(address)
         return link is not None and link.channel.get_state() is grpc.ChannelConnectivity.READY
 
     def expect(self, address: str) -> None:
-        """Begins to connect: an operation for that worker may come soon, and shall find its stream open."""
+        """Open the stream to a worker in advance, so that the first operation does not wait for it."""
         self._link(address).pipeline.open()
 
     async def connect(self, address: str, timeout_s: float) -> WorkerLink:
-        """An open connection. Raises Unreachable when there is none within CONNECT_TIMEOUT_S."""
+        """Connect to a worker. Raise Unreachable if that fails or exceeds CONNECT_TIMEOUT_S."""
         link = self._link(address)
         if link.channel.get_state() is grpc.ChannelConnectivity.READY:
             return link
@@ -99,10 +99,10 @@ class WorkerLinks:
             async with asyncio.timeout(min(CONNECT_TIMEOUT_S, max(timeout_s, 0.001))):
                 while (state := link.channel.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
                     if state in (grpc.ChannelConnectivity.TRANSIENT_FAILURE, grpc.ChannelConnectivity.SHUTDOWN):
-                        raise Unreachable(f"worker at {address} accepts no connection")
+                        raise Unreachable(f"cannot connect to worker at {address}")
                     await link.channel.wait_for_state_change(state)
         except TimeoutError:
-            raise Unreachable(f"worker at {address} accepted no connection in time") from None
+            raise Unreachable(f"timed out connecting to worker at {address}") from None
         return link
 
     def _link(self, address: str) -> WorkerLink:

@@ -1,4 +1,4 @@
-"""Reads what a run printed from the worker that ran it, and follows it until its end, across lost connections."""
+"""Read or follow a run's output from its worker, resuming after connection failures."""
 
 from __future__ import annotations
 
@@ -13,34 +13,34 @@ from coordinator.client.workers import WorkerLinks
 from coordinator.model.errors import CoordinatorError, RefusalReason, Refused, Unreachable, WorkerUnreachable
 
 LOOK_S = 0.3
-"""How often the masters are asked while a launch that is followed has not begun, or its worker does not answer."""
-_GOES_ON = (types_pb2.LAUNCH_STATE_WAITING, types_pb2.LAUNCH_STATE_COMMITTED, types_pb2.LAUNCH_STATE_RUNNING)
+"""The polling interval while a followed launch has not started or its worker is unreachable."""
+_UNFINISHED = (types_pb2.LAUNCH_STATE_WAITING, types_pb2.LAUNCH_STATE_COMMITTED, types_pb2.LAUNCH_STATE_RUNNING)
 
 FindLaunch = Callable[[], Coroutine[Any, Any, types_pb2.Launch]]
 FindAddress = Callable[[str], Coroutine[Any, Any, str]]
 
 
 def worker_of(launch: types_pb2.Launch, attempt: int) -> str:
-    """Who has, or had, this attempt; empty when nobody had."""
+    """Return the ID of the worker assigned to an attempt, or "" if there is none."""
     if attempt == launch.attempt:
         return launch.worker
     return next((past.worker for past in launch.earlier_attempts if past.attempt == attempt), "")
 
 
 class RunOutputReader:
-    """One reading of one attempt."""
+    """Reads the output of one attempt."""
 
     def __init__(
         self, links: WorkerLinks, find_launch: FindLaunch, find_address: FindAddress, timeout_s: float
     ) -> None:
-        """`find_launch` asks the masters how the launch stands, `find_address` where a worker answers."""
+        """Create a reader. `find_launch` fetches the current launch, and `find_address` a worker's address."""
         self._links = links
         self._find_launch = find_launch
         self._find_address = find_address
         self._timeout_s = timeout_s
 
     async def read(self, attempt: int, *, follow: bool) -> AsyncGenerator[launch_pb2.ReadOutputResponse, None]:
-        """The pieces of an attempt (0 for the latest), with `follow` until it has ended. Raises CoordinatorError."""
+        """Yield an attempt's output (0 means the latest), with `follow` until it ends. Raises CoordinatorError."""
         launch = await self._begun(attempt, follow=follow)
         is_latest, attempt = not attempt, attempt or launch.attempt
         loop = asyncio.get_running_loop()
@@ -48,7 +48,7 @@ class RunOutputReader:
             job_id=launch.job_id, scheduled_at_unix_ms=launch.scheduled_at_unix_ms, attempt=attempt, follow=follow
         )
         broke_at_s: float | None = None
-        """Since when the worker is looked for again; None while it answers."""
+        """When the stream started failing, or None while it is healthy."""
         while True:
             try:
                 async for piece in self._attempt(worker_of(launch, attempt), request):
@@ -57,28 +57,28 @@ class RunOutputReader:
                     yield piece
                 return
             except CoordinatorError as error:
-                # An order may be on its way, and a worker be away for a moment.
+                # The dispatch may still be in flight, or the worker may be briefly unavailable.
                 can_help = may_retry(error) or (isinstance(error, Refused) and error.reason is RefusalReason.NOT_FOUND)
                 broke_at_s = loop.time() if broke_at_s is None else broke_at_s
                 if not follow or not can_help or loop.time() - broke_at_s > self._timeout_s:
                     raise
                 launch = await self._find_launch()
                 if is_latest and not request.offset_bytes and (launch.attempt > attempt or not launch.worker):
-                    # It was declined, or lost before it printed anything: the next one is the latest.
+                    # The attempt was declined or lost before it produced output. Follow the next one.
                     launch = await self._begun(0, follow=follow)
                     request.attempt = attempt = launch.attempt
                     broke_at_s = None
-                elif launch.state not in _GOES_ON or launch.attempt != attempt or not launch.worker:
+                elif launch.state not in _UNFINISHED or launch.attempt != attempt or not launch.worker:
                     raise
             await asyncio.sleep(LOOK_S)
 
     async def _begun(self, attempt: int, *, follow: bool) -> types_pb2.Launch:
-        """The launch, once the attempt has a worker."""
+        """Return the launch once the attempt is assigned to a worker."""
         while True:
             launch = await self._find_launch()
             if worker_of(launch, attempt or launch.attempt):
                 return launch
-            if not follow or launch.state not in _GOES_ON:
+            if not follow or launch.state not in _UNFINISHED:
                 which = f"attempt {attempt}" if attempt else "launch"
                 raise Refused(RefusalReason.NOT_FOUND, f"this {which} of {launch.job_id} did not run: {_why(launch)}")
             await asyncio.sleep(LOOK_S)

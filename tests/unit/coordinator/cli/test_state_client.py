@@ -27,7 +27,7 @@ from coordinator.client import (
     state_calls,
 )
 from coordinator.client.shard_map import ShardTable
-from coordinator.client.state_calls import Tries
+from coordinator.client.state_calls import Attempts
 from coordinator.client.state_types import Entries, Page
 from coordinator.config.settings import StateSettings
 from coordinator.model import HASH_SPACE, errors, key_hash
@@ -138,13 +138,13 @@ async def test_who_went_ahead_of_the_masters_is_left_in_peace(monkeypatch: pytes
         await slow.has_barriers(1)
         fetches = calls.map.fetches
         while calls.map.fetches < fetches + 3:
-            await calls.map.renew(1.0)
+            await calls.map.refresh(1.0)
         assert not reading.done()
         assert slow.barriers == 1
         # Once they have caught up, the old one counts like any other.
         c.world.move("w2")
         while calls.map.fetches < fetches + 9:
-            await calls.map.renew(1.0)
+            await calls.map.refresh(1.0)
         promote(c, to=0)
         assert await reading is not None
 
@@ -222,7 +222,7 @@ async def test_who_waits_for_the_masters_hears_that_the_client_was_closed() -> N
             is_asked.set()
             await asyncio.get_running_loop().create_future()
 
-        c.client._calls.map._renew = never  # type: ignore[method-assign, assignment]
+        c.client._calls.map._refresh = never  # type: ignore[method-assign, assignment]
         reading = asyncio.create_task(c.client.get(ANN, "a"))
         await is_asked.wait()
         await c.connection.close()
@@ -350,7 +350,7 @@ def test_an_older_table_never_replaces_a_newer_one() -> None:
             shards = c.client._calls.map
             c.world.generation = 0
             c.world.shards = []
-            assert len(await shards.renew(1.0)) == 1
+            assert len(await shards.refresh(1.0)) == 1
 
     asyncio.run(check())
 
@@ -370,10 +370,10 @@ def test_a_table_locates_every_hash() -> None:
 
 
 def doubtful(request: Any, *failures: CoordinatorError) -> CoordinatorError:
-    tries = Tries(request)
+    attempts = Attempts(request)
     for failure in failures:
-        tries.failed(failure)
-    return tries.final()
+        attempts.failed(failure)
+    return attempts.final()
 
 
 @pytest.mark.parametrize(

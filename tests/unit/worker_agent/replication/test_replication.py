@@ -121,7 +121,7 @@ async def test_a_peer_that_has_nothing_to_say_gives_receipts(is_answer: bool) ->
             await reader.until_received(shard_id)
         queue = writer.streams._incoming["w1"] if is_answer else writer.streams._outgoing["w2"]._queue
         assert queue is not None
-        assert queue._receipted_part >= 30 - UNREAD_MAX
+        assert queue._acked_part >= 30 - UNREAD_MAX
 
 
 async def test_a_stream_that_is_given_up_stays_closed() -> None:

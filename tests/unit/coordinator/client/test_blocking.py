@@ -1,0 +1,72 @@
+"""The blocking API derived from the asyncio API."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import AsyncGenerator
+from contextlib import closing
+from typing import Any, assert_type, get_args
+
+import pytest
+
+from coordinator.client import AsyncClusterClient, ClusterClient
+from coordinator.client.blocking import Blocking, blocking, blocking_handle, blocking_iterator
+from coordinator.client.loop_thread import LoopThread
+
+
+class AsyncHandle:
+    async def result(self, *, default: int) -> int:
+        return default
+
+    async def stream(self) -> AsyncGenerator[int | None, None]:
+        yield None
+        yield 1
+
+
+class AsyncQueue:
+    async def submit(self) -> AsyncHandle:
+        return AsyncHandle()
+
+    async def close(self) -> None:
+        pass
+
+
+class Handle(Blocking[AsyncHandle]):
+    result = blocking(AsyncHandle.result)
+    stream = blocking_iterator(AsyncHandle.stream)
+
+
+class Queue(Blocking[AsyncQueue]):
+    submit = blocking_handle(AsyncQueue.submit, Handle)
+    close = blocking(AsyncQueue.close)
+
+
+def test_handles_are_blocking_and_typed() -> None:
+    """A returned handle blocks too, mypy checks its arguments and results, and None does not end a stream."""
+    queue = AsyncQueue()
+    with closing(LoopThread("test", queue.close)) as loop:
+        handle = assert_type(Queue(queue, loop).submit(), Handle)
+        assert assert_type(handle.result(default=7), int) == 7
+        assert list(handle.stream()) == [None, 1]
+        with pytest.raises(TypeError):
+            handle.result()  # type: ignore[call-arg]
+
+
+def public(value: object) -> set[str]:
+    """Return an object's public attribute names."""
+    return {name for name in dir(value) if not name.startswith("_")}
+
+
+@pytest.mark.parametrize("view", Blocking.__subclasses__())
+def test_every_method_has_a_blocking_form(view: Any) -> None:
+    """Each blocking class has the methods and signatures of its asyncio class."""
+    [wrapped] = get_args(view.__orig_bases__[0])
+    assert public(view) == public(wrapped)
+    for name, method in inspect.getmembers(wrapped, inspect.isfunction):
+        if not name.startswith("_"):
+            assert inspect.signature(getattr(view, name)) == inspect.signature(method)
+
+
+def test_both_clients_have_the_same_namespaces() -> None:
+    """A namespace added to one client must be added to the other."""
+    assert public(ClusterClient(["m1:1"])) == public(AsyncClusterClient(["m1:1"]))

@@ -1,0 +1,95 @@
+"""Cluster discovery, shared by `connect()` and clusterctl."""
+
+from __future__ import annotations
+
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from coordinator.cli.main import run
+from coordinator.client import connect, load_credentials
+from coordinator.client.locator import CERTIFICATES_VARIABLE, CONFIG_VARIABLE, ClusterLocator, quickstart_config
+from coordinator.model.errors import ConfigError, Unreachable
+
+LOCAL = Path("cluster.toml")
+
+
+def write_config(path: Path, port: int = 1) -> None:
+    """Write a configuration with one master."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(
+        f'[masters.m1]\ngrpc_address = "127.0.0.1:{port}"\npeer_address = "127.0.0.1:2"\nhttp_address = "127.0.0.1:3"\n'
+    )
+
+
+@pytest.fixture(autouse=True)
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run in an empty home directory."""
+    for variable in (CONFIG_VARIABLE, CERTIFICATES_VARIABLE):
+        monkeypatch.delenv(variable, raising=False)
+    for variable in ("HOME", "USERPROFILE", "XDG_STATE_HOME"):
+        monkeypatch.setenv(variable, str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def quickstart() -> Iterator[socket.socket]:
+    """Listen on the port of a quickstart's master."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        write_config(quickstart_config(), listener.getsockname()[1])
+        yield listener
+
+
+@pytest.mark.parametrize("directory", ["certificates", "~/certificates", Path("~/certificates")])
+def test_credentials_path_may_be_a_string_or_use_tilde(directory: str | Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every way of naming the certificate directory accepts these forms."""
+    assert run(["certs", "init", "--name", "fleet"]) == run(["certs", "issue", "--role=operator", "--id=ann"]) == 0
+    loaded = load_credentials(directory)
+    for credentials in (directory, loaded):
+        with connect("127.0.0.1:1", credentials=credentials, timeout_s=0.05) as cluster:
+            with pytest.raises(Unreachable, match=r"tried 127\.0\.0\.1:1$"):
+                cluster.status()
+    monkeypatch.setenv(CERTIFICATES_VARIABLE, str(directory))
+    assert ClusterLocator().credentials() == loaded
+
+
+@pytest.mark.usefixtures("quickstart")
+def test_precedence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Arguments override the environment, which overrides the quickstart."""
+    assert ClusterLocator().found_config() == quickstart_config()
+    monkeypatch.setenv(CONFIG_VARIABLE, "~/a.toml")
+    assert ClusterLocator().found_config() == tmp_path / "a.toml"
+    assert ClusterLocator("~/b.toml").found_config() == tmp_path / "b.toml"
+
+
+def test_only_a_running_quickstart_overrides_the_reference_file(quickstart: socket.socket) -> None:
+    """A ./cluster.toml without certificates does not hide a running quickstart."""
+    write_config(LOCAL)
+    assert ClusterLocator().found_config() == quickstart_config()
+    quickstart.close()
+    assert ClusterLocator().found_config() == LOCAL
+
+
+@pytest.mark.usefixtures("quickstart")
+def test_quickstart_does_not_capture_another_clusters_commands() -> None:
+    """Certificates are created for ./cluster.toml, and commands then go to that cluster."""
+    write_config(LOCAL)
+    assert run(["certs", "init"]) == 0
+    assert ClusterLocator().found_config() == LOCAL
+
+
+def test_no_cluster() -> None:
+    """The error says how to select a cluster."""
+    with pytest.raises(ConfigError, match=CONFIG_VARIABLE):
+        connect()
+
+
+def test_client_imports_no_controllers() -> None:
+    """A feature's client can be imported first, and loads no server code."""
+    code = "import sys, coordinator.cron.client; print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert not {"coordinator.control", "coordinator.server", "coordinator.cron.scheduler"} & set(modules)
