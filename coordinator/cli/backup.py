@@ -141,7 +141,7 @@ def restore(
             raise click.UsageError("--load is a separate step and takes only FILE and --config")
         _load(session, file)
         return
-    path = session.found_config(offline=True)
+    path = session.find_config(offline=True)
     if path is None:
         raise ConfigError(["a restore needs the new cluster's configuration; name it with --config FILE"])
     config = load(path)

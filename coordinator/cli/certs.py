@@ -46,9 +46,9 @@ def _directory(session: Session, named: Path | None) -> Path:
     """Return the certificate directory: the given one, the configured one, or ./certificates."""
     if named is not None:
         return named
-    if (found := session.found_certificates()) is not None:
+    if (found := session.find_certificates()) is not None:
         return found
-    path = session.found_config(offline=True)
+    path = session.find_config(offline=True)
     return Path(load(path).security.directory) if path is not None else Path(DIRECTORY_NAME)
 
 
@@ -228,7 +228,7 @@ def _days_left(info: CertificateInfo, now: datetime.datetime) -> int:
 
 
 def _cluster_name(session: Session) -> str:
-    path = session.found_config(offline=True)
+    path = session.find_config(offline=True)
     if path is None:
         raise ConfigError(["cannot determine the cluster name; use --name CLUSTER or --config FILE"])
     return load(path).name

@@ -13,7 +13,7 @@ from coordinator.cli.session import Session
 from coordinator.client import ClusterClient
 from coordinator.model.errors import CoordinatorError
 
-ANSWER_WITHIN_S = 0.7
+COMPLETION_TIMEOUT_S = 0.7
 """Keeps the shell responsive when the cluster is unreachable."""
 
 
@@ -28,9 +28,9 @@ else:
 class ClusterName(TextType):
     """A parameter whose completions come from the cluster."""
 
-    def __init__(self, name: str, ask: Callable[[ClusterClient], Iterable[str]]) -> None:
+    def __init__(self, name: str, fetch: Callable[[ClusterClient], Iterable[str]]) -> None:
         self.name = name
-        self._ask = ask
+        self._fetch = fetch
 
     def shell_complete(
         self, context: click.Context, parameter: click.Parameter, incomplete: str
@@ -39,13 +39,13 @@ class ClusterName(TextType):
         session = Session(
             root.params.get("config"),
             tuple(root.params.get("address") or ()),
-            timeout_s=ANSWER_WITHIN_S,
+            timeout_s=COMPLETION_TIMEOUT_S,
             certificate_directory=root.params.get("certificate_directory"),
             identity_name=root.params.get("identity_name") or "",
         )
         # An error message would corrupt the command line being typed.
         with contextlib.suppress(CoordinatorError, OSError), contextlib.closing(session):
-            return [CompletionItem(name) for name in self._ask(session.client()) if name.startswith(incomplete)]
+            return [CompletionItem(name) for name in self._fetch(session.client()) if name.startswith(incomplete)]
         return []
 
 

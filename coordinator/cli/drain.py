@@ -20,7 +20,7 @@ from coordinator.model.errors import RefusalReason, Refused
 
 SETTLE_S = 1.5
 """Launches are committed up to a second early by the leader's clock. The rest allows for clock skew."""
-LOOK_EVERY_S = 5.0
+REFRESH_S = 5.0
 """How often to list runs while their count is unchanged. Listing is expensive because it queries every job."""
 LAUNCHES_MAX = 10_000
 """The most launches a master returns in one response."""
@@ -33,14 +33,14 @@ class Run:
 
     job_id: str
     since_unix_ms: int
-    starts_over: bool
+    is_retried: bool
     """Whether the launch is retried if its worker stops now."""
 
     def __str__(self) -> str:
         return f"{self.job_id} since {local_time(self.since_unix_ms)}"
 
 
-def ask_node(client: ClusterClient, node_id: str) -> cluster_pb2.NodeView:
+def get_node(client: ClusterClient, node_id: str) -> cluster_pb2.NodeView:
     """Fetch one worker. Raise Refused if it does not exist."""
     for view in client.nodes.list(node_id=node_id).nodes:
         if view.node.id == node_id:
@@ -67,7 +67,7 @@ def runs_on(client: ClusterClient, node_id: str) -> list[Run]:
     return sorted(found, key=lambda run: run.since_unix_ms)
 
 
-class Emptying:
+class DrainMonitor:
     """Reports what remains on a draining worker. With `force`, it does not wait for cron runs."""
 
     def __init__(
@@ -81,11 +81,11 @@ class Emptying:
         self._runs: list[Run] = []
         self._count = 0
         """The worker's run count at the last refresh. Includes runs of deleted jobs."""
-        self._looked_at_s = float("-inf")
+        self._refreshed_at_s = float("-inf")
 
     def left(self) -> str | None:
         """Describe what the drain is waiting for, or return None if it is complete."""
-        view, now_s = ask_node(self._client, self._node_id), self._now()
+        view, now_s = get_node(self._client, self._node_id), self._now()
         if moving := _moving_text(view):
             self._jobless_since_s = None
             return f"{self._node_id}: {moving}"
@@ -94,8 +94,8 @@ class Emptying:
         if self._jobless_since_s is None:
             self._jobless_since_s = now_s
         count = runs_of(view)
-        if not count or count != self._count or now_s >= self._looked_at_s + LOOK_EVERY_S:
-            self._look(count)
+        if not count or count != self._count or now_s >= self._refreshed_at_s + REFRESH_S:
+            self._refresh(count)
         if runs := self._runs_text():
             return f"{self._node_id}: {runs}"
         is_settled = now_s >= self._jobless_since_s + SETTLE_S
@@ -103,16 +103,16 @@ class Emptying:
 
     def left_behind(self) -> str:
         """Describe what remains and what stopping the worker would do to its runs. Return "" if it is empty."""
-        view = ask_node(self._client, self._node_id)
-        self._look(runs_of(view))
+        view = get_node(self._client, self._node_id)
+        self._refresh(runs_of(view))
         parts = [_moving_text(view), self._runs_text()]
         if self._runs:
-            ends = [f"{run.job_id} {'starts over elsewhere' if run.starts_over else 'is lost'}" for run in self._runs]
+            ends = [f"{run.job_id} {'starts over elsewhere' if run.is_retried else 'is lost'}" for run in self._runs]
             parts.append(f"if {self._node_id} is stopped now, {', '.join(dict.fromkeys(ends))}")
         return "; ".join(filter(None, parts))
 
-    def _look(self, count: int) -> None:
-        self._runs, self._count, self._looked_at_s = runs_on(self._client, self._node_id), count, self._now()
+    def _refresh(self, count: int) -> None:
+        self._runs, self._count, self._refreshed_at_s = runs_on(self._client, self._node_id), count, self._now()
 
     def _runs_text(self) -> str:
         names = [str(run) for run in self._runs]

@@ -14,7 +14,7 @@ import psutil
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.cli.completion import NODE
-from coordinator.cli.drain import Emptying
+from coordinator.cli.drain import DrainMonitor
 from coordinator.cli.formatting import duration, percent
 from coordinator.cli.progress import Progress, wait_until
 from coordinator.cli.session import Command, Session, pass_session
@@ -67,7 +67,7 @@ def join(
     if worker.config.exists() and worker.joined_id() is None:
         raise LocalError(f"joining would overwrite {worker.config}; choose another --dir")
     # The cluster's file may have changed since the last join, so it takes precedence over the worker's copy.
-    is_implicit = not session.config_path and session.found_config() == quickstart_config()
+    is_implicit = not session.config_path and session.find_config() == quickstart_config()
     cluster, source = _connect(session, worker, prefer_saved=is_implicit)
     config = worker.build_config(cluster, **options)
     view, process = _find_node(session.client(), node), worker.process(source)
@@ -80,7 +80,7 @@ def join(
     else:
         try:
             if cluster.security.mode != PLAINTEXT:
-                certificates = session.found_certificates() or Path(cluster.security.directory)
+                certificates = session.find_certificates() or Path(cluster.security.directory)
                 worker.ensure_certificate(cluster.name, certificates)
             worker.save_config(config)
             process = worker.start()
@@ -160,7 +160,7 @@ def _connect(session: Session, worker: LocalWorker, *, prefer_saved: bool) -> tu
 
     With `prefer_saved`, the worker's own copy is used if it exists.
     """
-    source = worker.config if prefer_saved and worker.config.is_file() else session.found_config()
+    source = worker.config if prefer_saved and worker.config.is_file() else session.find_config()
     if source is None:
         raise LocalError("no cluster configuration found; pass its cluster.toml with --config")
     session.say(f"using the configuration in {source}")
@@ -168,7 +168,7 @@ def _connect(session: Session, worker: LocalWorker, *, prefer_saved: bool) -> tu
     if worker.joined_id() and (joined := load(worker.config).name) != config.name:
         raise LocalError(f"{worker.directory} belongs to cluster {joined!r}, not {config.name!r}; check --config")
     if Path(config.security.directory).resolve() == worker.certificates.resolve():
-        session.certificate_directory = session.found_certificates() or worker.operator_certificates()
+        session.certificate_directory = session.find_certificates() or worker.operator_certificates()
     if config.discovery.backend == "consul":
         consul_get(config.discovery.consul, "/v1/status/leader")
     if (actual := session.client().status().cluster_name) != config.name:
@@ -232,7 +232,7 @@ def _wait_for_share(session: Session, worker: LocalWorker, process: psutil.Proce
 
 def wait_drained(client: ClusterClient, node: str, timeout_s: float, force: bool) -> str:
     """Wait until a worker has no shards, no jobs and (unless forced) no runs. Return a summary."""
-    drain = Emptying(client, node, force)
+    drain = DrainMonitor(client, node, force)
     advice = "the drain continues; repeat the command, or add --force to terminate the runs"
     summary = f"{node} drained in {_wait(drain.left, timeout_s, lambda: f'{drain.left_behind()}; {advice}')}"
     return f"{summary}; {remaining}" if force and (remaining := drain.left_behind()) else summary

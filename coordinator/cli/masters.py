@@ -44,11 +44,11 @@ def masters_table(masters: Iterable[cluster_pb2.Master]) -> str:
         if master.problem:
             problems.append(paragraph(master.problem, f"{master.id}: "))
         if master.clock_is_off or master.refuses_to_lead:
-            problems.append(paragraph(clock_words(master), f"{master.id}: "))
+            problems.append(paragraph(clock_skew_text(master), f"{master.id}: "))
     return "\n".join([table(COLUMNS, rows), *problems])
 
 
-def clock_words(master: cluster_pb2.Master) -> str:
+def clock_skew_text(master: cluster_pb2.Master) -> str:
     """Describe a master's clock skew."""
     what = f"its wall clock is {offset_words(master.clock_offset_ms / 1_000)} the other masters'"
     return f"{what}, so it refuses to lead" if master.refuses_to_lead else what
@@ -71,8 +71,8 @@ def list_masters(session: Session) -> None:
       clusterctl masters list
       clusterctl masters list -o json | jq -r '.masters[] | select(.role == "leader") | .id'
     """
-    answer = session.client().masters.list()
-    session.show(answer, lambda: masters_table(answer.masters))
+    response = session.client().masters.list()
+    session.show(response, lambda: masters_table(response.masters))
 
 
 @masters.command("transfer")
@@ -89,8 +89,8 @@ def transfer(session: Session, master: str) -> None:
       clusterctl masters transfer
       clusterctl masters transfer m2
     """
-    answer = session.client().masters.transfer(master)
-    session.show(answer, lambda: f"{answer.leader_id} leads in term {answer.term}")
+    response = session.client().masters.transfer(master)
+    session.show(response, lambda: f"{response.leader_id} leads in term {response.term}")
 
 
 @masters.command("replace")
@@ -114,5 +114,5 @@ def replace(session: Session, master: str, address: str) -> None:
       clusterctl masters replace m2
       clusterctl masters replace m2 --with 10.0.0.7:7152
     """
-    answer = session.client().masters.replace(master, address)
-    session.show(answer, lambda: f"{master} promoted to voter (disk {answer.disk_id})")
+    response = session.client().masters.replace(master, address)
+    session.show(response, lambda: f"{master} promoted to voter (disk {response.disk_id})")

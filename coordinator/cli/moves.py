@@ -66,7 +66,7 @@ def copy_text(progress: cluster_pb2.MoveProgress | None) -> str:
 def moves_table(moves: Iterable[types_pb2.Move], progress: Iterable[cluster_pb2.MoveProgress] = ()) -> str:
     """Format moves as a table."""
     now_ms = now_unix_ms()
-    of_move = {item.move_id: item for item in progress}
+    by_move = {item.move_id: item for item in progress}
     rows = [
         [
             str(move.id),
@@ -76,9 +76,9 @@ def moves_table(moves: Iterable[types_pb2.Move], progress: Iterable[cluster_pb2.
             move.target or NOTHING,
             word(types_pb2.MovePhase.DESCRIPTOR, move.phase),
             age(move.phase_since_unix_ms, now_ms),
-            copied(of_move.get(move.id)),
-            rate(of_move.get(move.id)),
-            left(of_move.get(move.id)),
+            copied(by_move.get(move.id)),
+            rate(by_move.get(move.id)),
+            left(by_move.get(move.id)),
             f"{move.reason}; {move.outcome}" if move.outcome else move.reason,
         ]
         for move in moves
@@ -143,8 +143,8 @@ def list_moves(session: Session, include_ended: bool) -> None:
       clusterctl moves list
       clusterctl moves list --all -o json | jq '.moves[] | select(.phase == "aborted")'
     """
-    answer = session.client().moves.list(include_ended=include_ended, with_progress=True)
-    session.show(answer, lambda: moves_table(answer.moves, answer.progress))
+    response = session.client().moves.list(include_ended=include_ended, with_progress=True)
+    session.show(response, lambda: moves_table(response.moves, response.progress))
 
 
 @moves.command("show")
@@ -157,11 +157,11 @@ def show_move(session: Session, move: int) -> None:
     Example:
       clusterctl moves show 17
     """
-    answer = session.client().moves.list(include_ended=True, move_id=move, with_progress=True)
-    found = next((item for item in answer.moves if item.id == move), None)
+    response = session.client().moves.list(include_ended=True, move_id=move, with_progress=True)
+    found = next((item for item in response.moves if item.id == move), None)
     if found is None:
         raise Refused(RefusalReason.NOT_FOUND, f"unknown move {move}; see `clusterctl moves list --all`")
-    progress = next(iter(answer.progress), None)
+    progress = next(iter(response.progress), None)
     plain = {**to_plain(found), "progress": to_plain(progress) if progress is not None else None}
     session.show(plain, lambda: move_text(found, progress))
 
@@ -179,5 +179,5 @@ def abort(session: Session, move: int, reason: str) -> None:
     Example:
       clusterctl moves abort 17 --reason "w2 is about to be replaced"
     """
-    answer = session.client().moves.abort(move, reason)
-    session.show(answer, lambda: f"move {move} is rolled back")
+    response = session.client().moves.abort(move, reason)
+    session.show(response, lambda: f"move {move} is rolled back")

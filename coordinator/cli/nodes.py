@@ -9,7 +9,7 @@ import click
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.cli.completion import NODE
-from coordinator.cli.drain import Emptying, ask_node, runs_of
+from coordinator.cli.drain import DrainMonitor, get_node, runs_of
 from coordinator.cli.formatting import NOTHING, age, duration, local_time, percent, size, word
 from coordinator.cli.join_leave import join, leave
 from coordinator.cli.moves import planned_moves_table
@@ -47,7 +47,7 @@ def _still_runs(view: cluster_pb2.NodeView) -> str:
     return f", {runs} run{'s' if runs == 1 else ''}" if runs else ""
 
 
-def heard_text(view: cluster_pb2.NodeView) -> str:
+def heartbeat_age_text(view: cluster_pb2.NodeView) -> str:
     """Format the age of the last heartbeat."""
     return NOTHING if view.heartbeat_age_ms < 0 or not view.connected else duration(view.heartbeat_age_ms / 1_000)
 
@@ -67,7 +67,7 @@ def nodes_table(views: Iterable[cluster_pb2.NodeView]) -> str:
             percent(view.key_share),
             f"{view.metrics.cpu_percent:.0f}%" if view.connected else NOTHING,
             f"{view.metrics.memory_percent:.0f}%" if view.connected else NOTHING,
-            heard_text(view),
+            heartbeat_age_text(view),
         ]
         for view in views
     ]
@@ -88,7 +88,7 @@ def node_text(view: cluster_pb2.NodeView) -> str:
         ("labels", ", ".join(f"{name}={node.labels[name]}" for name in sorted(node.labels)) or NOTHING),
         ("registered", local_time(node.registered_unix_ms)),
         ("process", f"{node.incarnation or NOTHING}, {'connected' if view.connected else 'not connected'}"),
-        ("last seen", f"{heard_text(view)} ago" if heard_text(view) != NOTHING else NOTHING),
+        ("last seen", f"{heartbeat_age_text(view)} ago" if heartbeat_age_text(view) != NOTHING else NOTHING),
         ("assigned", f"{view.primaries} primaries, {view.replicas} replicas, {view.joining} joining, {view.jobs} jobs"),
         ("key space", f"{percent(view.key_share)} as primary"),
     ]
@@ -110,7 +110,7 @@ def node_text(view: cluster_pb2.NodeView) -> str:
     return facts(pairs)
 
 
-def moves_in_short(moves: Sequence[cluster_pb2.PlannedMove]) -> str:
+def summarize_moves(moves: Sequence[cluster_pb2.PlannedMove]) -> str:
     """Summarize moves by target: "5 moves (2 at once): 3 to w2, 2 to w3"."""
     targets = Counter(move.target or "be dropped" for move in moves)
     if not targets:
@@ -142,8 +142,8 @@ def list_nodes(session: Session) -> None:
       clusterctl nodes list
       clusterctl nodes list -o json | jq -r '.nodes[] | select(.node.state == "active") | .node.id'
     """
-    answer = session.client().nodes.list()
-    session.show(answer, lambda: nodes_table(answer.nodes))
+    response = session.client().nodes.list()
+    session.show(response, lambda: nodes_table(response.nodes))
 
 
 @nodes.command("show")
@@ -156,7 +156,7 @@ def show_node(session: Session, node: str) -> None:
     Example:
       clusterctl nodes show w1
     """
-    view = ask_node(session.client(), node)
+    view = get_node(session.client(), node)
     session.show(view, lambda: node_text(view))
 
 
@@ -186,25 +186,25 @@ def drain(
     if force and not wait:
         raise click.UsageError("--force requires --wait")
     client = session.client()
-    answer = client.nodes.drain(node, dry_run=dry_run)
+    response = client.nodes.drain(node, dry_run=dry_run)
 
     def text() -> str:
-        lines = [paragraph(problem, "warning: ") for problem in answer.problems]
+        lines = [paragraph(problem, "warning: ") for problem in response.problems]
         if dry_run:
-            what = f"{node} can be drained" if answer.safe else f"{node} cannot be drained now"
-            lines.append(paragraph(f"{what}: {moves_in_short(answer.moves)}"))
-            if show_moves and answer.moves:
-                lines += ["", planned_moves_table(answer.moves)]
+            what = f"{node} can be drained" if response.safe else f"{node} cannot be drained now"
+            lines.append(paragraph(f"{what}: {summarize_moves(response.moves)}"))
+            if show_moves and response.moves:
+                lines += ["", planned_moves_table(response.moves)]
         elif not wait:
             lines.append(f"{node} is being drained; `clusterctl nodes show {node}` shows the progress")
         return "\n".join(lines)
 
-    session.show(answer, text)
+    session.show(response, text)
     if wait and not dry_run:
-        emptying = Emptying(client, node, force)
+        monitor = DrainMonitor(client, node, force)
         with Progress() as progress:
-            is_empty = wait_until(emptying.left, wait_timeout, progress)
-        after, behind = duration(progress.elapsed_s), "" if is_empty and not force else emptying.left_behind()
+            is_empty = wait_until(monitor.left, wait_timeout, progress)
+        after, behind = duration(progress.elapsed_s), "" if is_empty and not force else monitor.left_behind()
         if not is_empty:
             problem = f"{node} is not empty after {after}: {behind}. The drain continues"
             click.echo(paragraph(problem, "error: "), err=True)
@@ -213,7 +213,7 @@ def drain(
             session.say(paragraph(f"{node} has no shards and no jobs, after {after}; {behind}"))
         else:
             session.say(f"{node} is empty, after {after}; it can be stopped")
-    return 0 if answer.safe or not dry_run else 1
+    return 0 if response.safe or not dry_run else 1
 
 
 @nodes.command("undrain")
@@ -226,8 +226,8 @@ def undrain(session: Session, node: str) -> None:
     Example:
       clusterctl nodes undrain w1
     """
-    answer = session.client().nodes.undrain(node)
-    session.show(answer, lambda: f"{node} is no longer draining")
+    response = session.client().nodes.undrain(node)
+    session.show(response, lambda: f"{node} is no longer draining")
 
 
 @nodes.command("remove")
@@ -242,8 +242,8 @@ def remove(session: Session, node: str) -> None:
     Example:
       clusterctl nodes remove w9
     """
-    answer = session.client().nodes.remove(node)
-    session.show(answer, lambda: f"{node} was removed")
+    response = session.client().nodes.remove(node)
+    session.show(response, lambda: f"{node} was removed")
 
 
 @nodes.command("set-weight")
@@ -259,5 +259,5 @@ def set_weight(session: Session, node: str, weight: float) -> None:
     Example:
       clusterctl nodes set-weight w1 2
     """
-    answer = session.client().nodes.set_weight(node, weight)
-    session.show(answer, lambda: f"{node} has weight {weight:g} now; `clusterctl rebalance` shows the moves")
+    response = session.client().nodes.set_weight(node, weight)
+    session.show(response, lambda: f"{node} has weight {weight:g} now; `clusterctl rebalance` shows the moves")

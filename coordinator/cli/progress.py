@@ -27,7 +27,7 @@ class Progress:
         self._spinner = console.status("") if self._stream.isatty() and console.is_interactive else None
         self._last = ""
         self._last_s = float("-inf")
-        self._begun_s = now()
+        self._started_s = now()
 
     def __enter__(self) -> Progress:
         return self
@@ -41,7 +41,7 @@ class Progress:
     @property
     def elapsed_s(self) -> float:
         """Seconds since the operation started."""
-        return self._now() - self._begun_s
+        return self._now() - self._started_s
 
     def update(self, line: str) -> None:
         """Display `line` if it differs from the previous one."""
@@ -58,13 +58,13 @@ class Progress:
 
 
 def wait_until(
-    ask: Callable[[], str | None],
+    fetch: Callable[[], str | None],
     deadline_s: float,
     progress: Progress,
     sleep: Callable[[float], None] = time.sleep,
 ) -> bool:
     """Poll and display a status until it is None. Return False if `progress.elapsed_s` reaches `deadline_s` first."""
-    while (left := ask()) is not None:
+    while (left := fetch()) is not None:
         progress.update(left)
         if progress.elapsed_s >= deadline_s:
             return False

@@ -59,7 +59,7 @@ def plan_text(plan: cluster_pb2.PlanRebalanceResponse) -> str:
     return "\n".join([*lines, "", loads_table(plan.loads)])
 
 
-def going_on_text(plan: cluster_pb2.PlanRebalanceResponse, moves: cluster_pb2.ListMovesResponse) -> str:
+def activity_text(plan: cluster_pb2.PlanRebalanceResponse, moves: cluster_pb2.ListMovesResponse) -> str:
     """Format the current balance and the active moves."""
     lines = [paragraph(refusal, "not possible: ") for refusal in plan.refusals]
     lines += [
@@ -74,9 +74,9 @@ def going_on_text(plan: cluster_pb2.PlanRebalanceResponse, moves: cluster_pb2.Li
 
 def settings_text(settings: types_pb2.Settings) -> str:
     """Format the rebalancing settings."""
-    said = "paused: only repairs and drains start" if settings.rebalance_paused else "on"
+    message = "paused: only repairs and drains start" if settings.rebalance_paused else "on"
     rate = f"{size(settings.copy_bytes_per_s)}/s per worker" if settings.copy_bytes_per_s else "not limited"
-    return f"rebalancing is {said}; each shard gets {settings.replicas} replicas; the copy rate is {rate}"
+    return f"rebalancing is {message}; each shard gets {settings.replicas} replicas; the copy rate is {rate}"
 
 
 def left_to_move(client: ClusterClient) -> str | None:
@@ -133,10 +133,10 @@ def rebalance(
         )
     client = session.client()
     if changes_something:
-        answer = client.change_settings(
+        response = client.change_settings(
             rebalance_paused=None if paused is None else paused == "yes", copy_bytes_per_s=copy_rate, replicas=replicas
         )
-        session.show(answer, lambda: settings_text(answer.settings))
+        session.show(response, lambda: settings_text(response.settings))
     if wait:
         with Progress() as progress:
             if not wait_until(lambda: left_to_move(client), wait_timeout, progress):
@@ -150,5 +150,5 @@ def rebalance(
         session.show(plan, lambda: plan_text(plan))
     elif not changes_something:
         plan, moves = client.shards.plan_rebalance(), client.moves.list(with_progress=True)
-        session.show({"plan": to_plain(plan), **to_plain(moves)}, lambda: going_on_text(plan, moves))
+        session.show({"plan": to_plain(plan), **to_plain(moves)}, lambda: activity_text(plan, moves))
     return 0

@@ -38,14 +38,14 @@ class Session(ClusterLocator):
             self._client.close()
             self._client = None
 
-    def show(self, answer: Message | Plain, text: Callable[[], str]) -> None:
+    def show(self, response: Message | Plain, text: Callable[[], str]) -> None:
         """Print a response as JSON or YAML, or print `text()` for table output."""
         if self.output == "table":
-            said = text()
-            if said:
-                click.echo(said)
+            message = text()
+            if message:
+                click.echo(message)
             return
-        plain = to_plain(answer) if isinstance(answer, Message) else answer
+        plain = to_plain(response) if isinstance(response, Message) else response
         if self.output == "json":
             click.echo(json.dumps(plain, indent=2, ensure_ascii=False))
         else:

@@ -8,7 +8,7 @@ import click
 
 from coordinator.api.v1 import cluster_pb2, session_pb2, types_pb2
 from coordinator.cli.completion import NODE, IntegerType
-from coordinator.cli.drain import ask_node
+from coordinator.cli.drain import get_node
 from coordinator.cli.formatting import NOTHING, age, hash_text, local_time, names, percent, range_text, share, size
 from coordinator.cli.recovery import describe_copy, discard, recover
 from coordinator.cli.session import Group, Session, now_unix_ms, pass_session
@@ -140,7 +140,7 @@ def list_shards(session: Session, node: str) -> None:
     """
     answer = session.client().shards.list(node_id=node, with_figures=True)
     if node and not answer.shards:
-        ask_node(session.client(), node)  # Report a mistyped ID instead of printing an empty list.
+        get_node(session.client(), node)  # Report a mistyped ID instead of printing an empty list.
     session.show(answer, lambda: shards_table(answer.shards, answer.figures))
 
 

@@ -12,7 +12,7 @@ import click
 
 from coordinator.cli.formatting import hash_text, size
 from coordinator.cli.session import Group, Session, pass_session
-from coordinator.cli.structure import Plain, hex_texts
+from coordinator.cli.structure import Plain, hex_fields
 from coordinator.cli.table import GAP, WIDTH, Column, facts, table
 from coordinator.client.state_types import Entry, Scan, UserDescription
 from coordinator.model.errors import RefusalReason, Refused
@@ -262,7 +262,7 @@ def describe_user(session: Session, user: str) -> None:
         "bytes": about.bytes,
         "bytes_max": about.bytes_max,
     }
-    session.show(answer | hex_texts(answer), lambda: description_text(user, about))
+    session.show(answer | hex_fields(answer), lambda: description_text(user, about))
 
 
 def _content(value: str | None, path: Path | None) -> bytes:

@@ -14,33 +14,36 @@ from coordinator.model.errors import IndefiniteError, NoLeader, NotLeader
 STALE = cluster_pb2.CONSISTENCY_STALE
 
 
-def status_text(answer: cluster_pb2.GetStatusResponse) -> str:
+def status_text(response: cluster_pb2.GetStatusResponse) -> str:
     """Format the status, with warnings first."""
-    warnings = [paragraph(problem, "warning: ") for problem in answer.problems]
-    states = ", ".join(f"{count} {state}" for state, count in sorted(answer.nodes_by_state.items()) if count)
-    shards = f"{answer.shards}, {answer.settings.replicas} replicas each"
-    if answer.shards_short_of_replicas:
-        shards += f"; {answer.shards_short_of_replicas} under-replicated"
-    if answer.shards_unavailable:
-        shards += f"; {answer.shards_unavailable} unavailable"
-    jobs = f"{answer.jobs}, {answer.launches_in_progress} launches in progress"
-    if answer.jobs_without_owner:
-        jobs += f"; {answer.jobs_without_owner} without an owner"
-    if answer.settings.cron_paused:
+    warnings = [paragraph(problem, "warning: ") for problem in response.problems]
+    states = ", ".join(f"{count} {state}" for state, count in sorted(response.nodes_by_state.items()) if count)
+    shards = f"{response.shards}, {response.settings.replicas} replicas each"
+    if response.shards_short_of_replicas:
+        shards += f"; {response.shards_short_of_replicas} under-replicated"
+    if response.shards_unavailable:
+        shards += f"; {response.shards_unavailable} unavailable"
+    jobs = f"{response.jobs}, {response.launches_in_progress} launches in progress"
+    if response.jobs_without_owner:
+        jobs += f"; {response.jobs_without_owner} without an owner"
+    if response.settings.cron_paused:
         jobs += "; schedules are paused"
-    moves = f"{answer.moves} in progress" + ("; rebalancing is paused" if answer.settings.rebalance_paused else "")
+    moves = f"{response.moves} in progress" + ("; rebalancing is paused" if response.settings.rebalance_paused else "")
     pairs = [
-        ("cluster", f"{answer.cluster_name} ({answer.cluster_id})" if answer.cluster_id else answer.cluster_name),
-        ("health", f"{len(answer.problems)} problems, see above" if answer.problems else "good, no problems"),
-        ("leader", f"{answer.leader_id or 'none'}, term {answer.term}, index {answer.index}"),
-        ("version", f"cluster version {answer.cluster_version}"),
+        (
+            "cluster",
+            f"{response.cluster_name} ({response.cluster_id})" if response.cluster_id else response.cluster_name,
+        ),
+        ("health", f"{len(response.problems)} problems, see above" if response.problems else "good, no problems"),
+        ("leader", f"{response.leader_id or 'none'}, term {response.term}, index {response.index}"),
+        ("version", f"cluster version {response.cluster_version}"),
         ("workers", states or "none"),
         ("shards", shards),
         ("moves", moves),
         ("cron jobs", jobs),
-        ("time", local_time(answer.time_unix_ms)),
+        ("time", local_time(response.time_unix_ms)),
     ]
-    parts = [*warnings, *([""] if warnings else []), facts(pairs), "", masters_table(answer.masters)]
+    parts = [*warnings, *([""] if warnings else []), facts(pairs), "", masters_table(response.masters)]
     return "\n".join(parts)
 
 
@@ -58,9 +61,9 @@ def status(session: Session) -> int:
     """
     client = session.client()
     try:
-        answer, exit_status = client.status(), 0
+        response, exit_status = client.status(), 0
     except (NoLeader, NotLeader, IndefiniteError) as error:
-        answer, exit_status = client.status(consistency=STALE), 1
-        answer.problems.insert(0, f"{error}; showing one master's view, which may be stale")
-    session.show(answer, lambda: status_text(answer))
+        response, exit_status = client.status(consistency=STALE), 1
+        response.problems.insert(0, f"{error}; showing one master's view, which may be stale")
+    session.show(response, lambda: status_text(response))
     return exit_status

@@ -35,10 +35,10 @@ def to_plain(message: Message) -> dict[str, Plain]:
             result[field.name] = [_single(field, item) for item in value]
         elif not field.has_presence or message.HasField(field.name):
             result[field.name] = _single(field, value)
-    return result | hex_texts(result)
+    return result | hex_fields(result)
 
 
-def hex_texts(plain: dict[str, Plain]) -> dict[str, Plain]:
+def hex_fields(plain: dict[str, Plain]) -> dict[str, Plain]:
     """Return the key hash fields as fixed-width hexadecimal strings, which sort numerically."""
     found: dict[str, Plain] = {}
     for name in ("key_hash", "lo", "hi", "median_hash"):

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from coordinator.api.v1 import cluster_pb2
 from coordinator.client.blocking import Blocking, blocking
-from coordinator.client.errors import told_as_ours
+from coordinator.client.errors import translate_rpc_errors
 from coordinator.client.masters import LINEARIZABLE, Consistency, Masters, new_request_id
 
 
@@ -23,7 +23,7 @@ class AsyncMastersClient:
     async def get(self, address: str) -> cluster_pb2.Master:
         """Fetch the stats of the master at `address` directly, without retries."""
         link = await self._masters.connect(address, self._masters.timeout_s)
-        with told_as_ours(address):
+        with translate_rpc_errors(address):
             response = await link.cluster.GetMaster(cluster_pb2.GetMasterRequest(), timeout=self._masters.timeout_s)
         return response.master
 

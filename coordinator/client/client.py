@@ -16,7 +16,7 @@ from typing import Self
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.client import admin
 from coordinator.client.blocking import Blocking, blocking, blocking_iterator
-from coordinator.client.errors import told_as_ours
+from coordinator.client.errors import translate_rpc_errors
 from coordinator.client.locator import ClusterLocator, StrPath
 from coordinator.client.loop_thread import LoopThread
 from coordinator.client.masters import LINEARIZABLE, Consistency, Link, Masters, new_request_id
@@ -133,7 +133,7 @@ class AsyncClusterClient:
         timeout_s = None if request.follow else self._masters.timeout_s
         stream = link.cluster.StreamEvents(request, timeout=timeout_s)
         try:
-            with told_as_ours(link.address):
+            with translate_rpc_errors(link.address):
                 async for response in stream:
                     yield response
         finally:
@@ -151,7 +151,7 @@ class AsyncClusterClient:
         stream = link.cluster.Backup(cluster_pb2.BackupRequest())
         parts = aiter(stream)
         try:
-            with told_as_ours(link.address):
+            with translate_rpc_errors(link.address):
                 while True:
                     async with asyncio.timeout(self._masters.timeout_s):
                         part = await anext(parts, None)

@@ -59,7 +59,7 @@ _REASON_BY_STATUS = {status: reason for reason, status in Refused.STATUS_BY_REAS
 
 
 @contextmanager
-def told_as_ours(address: str) -> Iterator[None]:
+def translate_rpc_errors(address: str) -> Iterator[None]:
     """Convert gRPC errors from a call to `address` to CoordinatorError.
 
     This includes the CancelledError that gRPC raises for a closed channel when the caller's task was not cancelled.

@@ -37,7 +37,7 @@ class ClusterLocator:
     certificate_directory: StrPath | None = None
     identity_name: str = ""
 
-    def found_config(self, *, offline: bool = False) -> Path | None:
+    def find_config(self, *, offline: bool = False) -> Path | None:
         """Return the path of the configuration file, or None if there is none.
 
         Args:
@@ -50,11 +50,11 @@ class ClusterLocator:
             return local if local.is_file() else None
         if not local.is_file():
             return quickstart
-        if offline or self.found_certificates() or not _lacks_certificates(local):
+        if offline or self.find_certificates() or not _lacks_certificates(local):
             return local
         return quickstart if _is_running(quickstart) else local
 
-    def found_certificates(self) -> Path | None:
+    def find_certificates(self) -> Path | None:
         """Return the certificate directory given as an argument or in the environment, if any."""
         return _explicit_path(self.certificate_directory, CERTIFICATES_VARIABLE)
 
@@ -62,7 +62,7 @@ class ClusterLocator:
         """Return the masters' addresses and a description of their source for error messages."""
         if self.addresses:
             return self.addresses, "--address"
-        path = self.found_config()
+        path = self.find_config()
         if path is None:
             return QUICKSTART_ADDRESSES, "the quickstart's ports, because no configuration was found"
         config = load(path)
@@ -72,7 +72,7 @@ class ClusterLocator:
 
     def credentials(self) -> Credentials | None:
         """Load the client's credentials. Return None for a plaintext cluster."""
-        directory, path = self.found_certificates(), self.found_config()
+        directory, path = self.find_certificates(), self.find_config()
         if path is not None and not (directory is not None and self.addresses):
             return of_client(load(path), self.identity_name, directory)
         if directory is None:

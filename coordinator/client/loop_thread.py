@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 from coordinator.client.errors import CLOSED
 from coordinator.model.errors import IndefiniteError, InvalidRequest
 
-Result = TypeVar("Answer")
+Result = TypeVar("Result")
 CLOSE_TIMEOUT_S = 2.0
 DRAIN_TIMEOUT_S = 0.5
 """How long the remaining tasks may take to finish after the connections are closed."""

@@ -21,7 +21,7 @@ from grpc import aio
 
 from coordinator.api.v1 import cluster_pb2, cluster_pb2_grpc
 from coordinator.client.channels import channel_options
-from coordinator.client.errors import CLOSED, told_as_ours
+from coordinator.client.errors import CLOSED, translate_rpc_errors
 from coordinator.client.retry import WAIT_S_FIRST, WAIT_S_MAX, RetryBudget, may_retry
 from coordinator.model.errors import (
     CoordinatorError,
@@ -134,7 +134,7 @@ class Masters:
 
     @staticmethod
     async def _attempt(method: Method[Request, Response], link: Link, request: Request, timeout_s: float) -> Response:
-        with told_as_ours(link.address):
+        with translate_rpc_errors(link.address):
             return await method(link)(request, timeout=timeout_s)
 
     async def connect(self, address: str, timeout_s: float) -> Link:

@@ -19,7 +19,7 @@ from google.protobuf.message import Message
 PART_BYTES = 4 << 20
 """The size limit of a part. A larger message is sent alone and still fits gRPC's limit."""
 UNREAD_MAX = 4
-RECEIPT_AFTER_PARTS = 3
+ACK_AFTER_PARTS = 3
 """Part of the protocol. Must be less than every writer's `UNREAD_MAX`."""
 
 Sent = TypeVar("Sent", bound=Message)
@@ -73,7 +73,7 @@ class Outbox(Generic[Sent]):
         self._sent_part += 1
         return self._sent_part
 
-    def note_receipt(self, part: int) -> None:
+    def record_ack(self, part: int) -> None:
         """Record that the peer has read everything up to `part`."""
         self._acked_part = max(self._acked_part, part)
         if not self.is_empty:
@@ -85,7 +85,7 @@ class Outbox(Generic[Sent]):
         if self._is_ack_due:
             self._changed.set()
 
-    def give_receipt(self) -> int:
+    def take_ack(self) -> int:
         """Return the ack to include in the message being written, and mark it as sent."""
         self._ack_sent_part = self._read_part
         return self._ack_sent_part
@@ -96,7 +96,7 @@ class Outbox(Generic[Sent]):
 
     @property
     def _is_ack_due(self) -> bool:
-        return self._read_part - self._ack_sent_part >= RECEIPT_AFTER_PARTS
+        return self._read_part - self._ack_sent_part >= ACK_AFTER_PARTS
 
     @property
     def is_empty(self) -> bool:

@@ -152,7 +152,7 @@ class _Stream:
             # Avoid `read()`, which drops buffered responses when the call ends.
             async for response in self._call:
                 self._is_accepted.set()
-                self._outbox.note_receipt(response.read_part)
+                self._outbox.record_ack(response.read_part)
                 for numbered in response.outcomes:
                     self._take(numbered)
         except aio.AioRpcError as failure:

@@ -16,7 +16,7 @@ from typing import Any
 
 from coordinator.api.v1 import state_pb2, types_pb2
 from coordinator.client.blocking import Blocking, blocking, blocking_iterator
-from coordinator.client.errors import told_as_ours
+from coordinator.client.errors import translate_rpc_errors
 from coordinator.client.masters import new_request_id
 from coordinator.client.retry import may_retry
 from coordinator.client.state_batch import Batch
@@ -299,7 +299,7 @@ class StateClient(Blocking[AsyncStateClient]):
 async def _read_export(address: str, stream: Any, timeout_s: float) -> Any:
     """Return the next batch, or gRPC's falsy EOF at the end. A timeout cancels the stream."""
     try:
-        with told_as_ours(address):
+        with translate_rpc_errors(address):
             async with asyncio.timeout(timeout_s):
                 return await stream.read()
     except TimeoutError:

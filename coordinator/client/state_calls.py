@@ -20,7 +20,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from coordinator.api.v1 import state_pb2
-from coordinator.client.errors import told_as_ours
+from coordinator.client.errors import translate_rpc_errors
 from coordinator.client.masters import Masters
 from coordinator.client.retry import WAIT_S_FIRST, RetryBudget, may_retry
 from coordinator.client.shard_map import ShardMap, ShardTable, Target
@@ -223,7 +223,7 @@ class StateCalls:
                 address = attempts.hint or target.address
                 if not address:
                     raise NotPrimary(f"shard {target.shard_id} has no primary at the moment", shard_id=target.shard_id)
-                with told_as_ours(address):
+                with translate_rpc_errors(address):
                     return await attempt(await self.connect(address, clock), clock.attempt_s())
             except CoordinatorError as error:
                 if not attempts.failed(error, address):
@@ -231,8 +231,8 @@ class StateCalls:
             table = await self.next_table(clock, attempts, table)
 
     async def next_table(self, clock: Deadline, attempts: Attempts, table: ShardTable) -> ShardTable:
-        """Waits for the next attempt, and for a new table where nobody said where to ask. Raises the final error."""
-        if not await self.wait(clock, at_once=bool(attempts.hint), is_free=attempts.is_sent_on):
+        """Wait to retry, refreshing the table unless redirected. Raise the final error if no time is left."""
+        if not await self.wait(clock, at_once=bool(attempts.hint), is_free=attempts.is_first_redirect):
             raise attempts.final() if not self._is_closed else IndefiniteError("the client was closed")
         return table if attempts.hint else await self.refresh_or_keep(clock, table)
 
@@ -265,7 +265,7 @@ class StateCalls:
     async def watched(self, call: Any, link: WorkerLink, targets: Sequence[tuple[str, Target]]) -> Any:
         """Await a call, abandoning it if the primary of any of its users changes."""
         watch = _Watch(self.map, call, link.address, targets)
-        with told_as_ours(link.address):
+        with translate_rpc_errors(link.address):
             try:
                 return await call
             except asyncio.CancelledError:

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine
 from typing import Any
 
 from coordinator.api.v1 import launch_pb2, types_pb2
-from coordinator.client.errors import told_as_ours
+from coordinator.client.errors import translate_rpc_errors
 from coordinator.client.retry import may_retry
 from coordinator.client.workers import WorkerLinks
 from coordinator.model.errors import CoordinatorError, RefusalReason, Refused, Unreachable, WorkerUnreachable
@@ -94,7 +94,7 @@ class RunOutputReader:
         link.streams += 1
         stream = link.launches.ReadOutput(request, timeout=None if request.follow else self._timeout_s)
         try:
-            with told_as_ours(link.address):
+            with translate_rpc_errors(link.address):
                 async for piece in stream:
                     yield piece
         finally:

@@ -146,13 +146,13 @@ def _put(queue: PeerOutbox, message: ShardMessage) -> bool:
 
 def _pack(messages: list[ShardMessage], queue: PeerOutbox) -> Frame:
     """The frame for what was taken from the queue."""
-    return Frame(messages=messages, part=queue.number_part() if messages else 0, read_part=queue.give_receipt())
+    return Frame(messages=messages, part=queue.number_part() if messages else 0, read_part=queue.take_ack())
 
 
 def _unpack(frame: Frame, queue: PeerOutbox) -> Sequence[ShardMessage]:
     """The messages of a frame that came; `queue` is that of the same stream's other direction."""
     queue.note_read(frame.part)
-    queue.note_receipt(frame.read_part)
+    queue.record_ack(frame.read_part)
     return frame.messages
 
 

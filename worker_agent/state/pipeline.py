@@ -92,7 +92,7 @@ class Pipeline:
 
     async def _write(self, write: Write) -> None:
         while (outcomes := await self._outbox.take()) is not None:
-            await write(state_pb2.PipelineResponse(outcomes=outcomes, read_part=self._outbox.give_receipt()))
+            await write(state_pb2.PipelineResponse(outcomes=outcomes, read_part=self._outbox.take_ack()))
             self._open -= len(outcomes)
             self._written.set()
             self._written = asyncio.Event()

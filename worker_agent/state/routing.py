@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
-from coordinator.client.errors import CLOSED, told_as_ours
+from coordinator.client.errors import CLOSED, translate_rpc_errors
 from coordinator.client.workers import WorkerLink, WorkerLinks
 from coordinator.model.errors import (
     CoordinatorError,
@@ -232,7 +232,7 @@ class Router:
         self.forwarded += 1
         request.is_forwarded = True
         try:
-            with told_as_ours(link.address):
+            with translate_rpc_errors(link.address):
                 response = await link.ask(request, left_s, known.shard_id, known.epoch)
         except IndefiniteError as error:
             if str(error) != CLOSED:

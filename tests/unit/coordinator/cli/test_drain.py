@@ -11,7 +11,7 @@ from click.testing import CliRunner, Result
 from coordinator.api.v1 import cluster_pb2, cron_pb2, types_pb2
 from coordinator.cli import drain as emptying
 from coordinator.cli import main as cli_main
-from coordinator.cli.drain import LOOK_EVERY_S, SETTLE_S, Emptying
+from coordinator.cli.drain import REFRESH_S, SETTLE_S, DrainMonitor
 from coordinator.cli.formatting import local_time
 from coordinator.cli.join_leave import wait_drained
 from coordinator.cli.nodes import nodes_table
@@ -85,13 +85,13 @@ def drain(cluster: PlayedCluster, *options: str) -> Result:
 def test_a_worker_is_empty_once_its_runs_have_ended() -> None:
     """Shards come first, then the runs by name and since when; one of a deleted job counts though nobody names it."""
     cluster, now_s = PlayedCluster("nightly", shards=3), [0.0]
-    waiting = Emptying(cluster, "w1", now=lambda: now_s[0])  # type: ignore[arg-type]
+    waiting = DrainMonitor(cluster, "w1", now=lambda: now_s[0])  # type: ignore[arg-type]
     assert waiting.left() == "w1: 3 shards and 0 jobs left, 0 as primary"
     cluster.shards = 0
     assert waiting.left() == f"w1: runs left: nightly since {BEGAN}"
     now_s[0] += SETTLE_S
     cluster.running, cluster.counted = [], 1
-    now_s[0] += LOOK_EVERY_S
+    now_s[0] += REFRESH_S
     assert waiting.left() == "w1: runs left: 1 more reported by the worker"
     cluster.counted = 0
     assert waiting.left() is None
@@ -100,7 +100,7 @@ def test_a_worker_is_empty_once_its_runs_have_ended() -> None:
 def test_a_run_that_was_committed_ahead_is_waited_for() -> None:
     """A worker whose last job has just gone may hold a launch that is not due yet: nobody tells it as a run."""
     cluster, now_s = PlayedCluster(), [0.0]
-    waiting = Emptying(cluster, "w1", now=lambda: now_s[0])  # type: ignore[arg-type]
+    waiting = DrainMonitor(cluster, "w1", now=lambda: now_s[0])  # type: ignore[arg-type]
     assert "a run may be about to begin" in str(waiting.left())
     now_s[0] += 1.0
     cluster.running = ["tick"]
@@ -113,11 +113,11 @@ def test_a_run_that_was_committed_ahead_is_waited_for() -> None:
 def test_a_long_run_costs_the_masters_little() -> None:
     """Who runs what is asked for all jobs, so only every few seconds while the worker counts as many runs as before."""
     cluster, now_s = PlayedCluster("nightly"), [0.0]
-    waiting = Emptying(cluster, "w1", now=lambda: now_s[0])  # type: ignore[arg-type]
+    waiting = DrainMonitor(cluster, "w1", now=lambda: now_s[0])  # type: ignore[arg-type]
     for _ in range(400):
         assert waiting.left() is not None
         now_s[0] += 0.25
-    assert cluster.looks == 100 / LOOK_EVERY_S
+    assert cluster.looks == 100 / REFRESH_S
 
 
 def test_drain_says_what_is_left_and_what_becomes_of_it() -> None:

@@ -119,7 +119,8 @@ async def test_what_is_refused_is_told_in_one_line(
         await c.workers[0].stop()
         status, printed = await terminal.run("get", "ann", "seen")
         assert status == 1
-        assert b"accepts no connection, and the shard has no other primary yet" in printed
+        assert b"cannot connect to worker at" in printed
+        assert b", and the shard has no other primary yet" in printed
 
 
 @pytest.mark.parametrize(

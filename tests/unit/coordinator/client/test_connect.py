@@ -60,18 +60,18 @@ def test_credentials_path_may_be_a_string_or_use_tilde(directory: str | Path, mo
 @pytest.mark.usefixtures("quickstart")
 def test_precedence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Arguments override the environment, which overrides the quickstart."""
-    assert ClusterLocator().found_config() == quickstart_config()
+    assert ClusterLocator().find_config() == quickstart_config()
     monkeypatch.setenv(CONFIG_VARIABLE, "~/a.toml")
-    assert ClusterLocator().found_config() == tmp_path / "a.toml"
-    assert ClusterLocator("~/b.toml").found_config() == tmp_path / "b.toml"
+    assert ClusterLocator().find_config() == tmp_path / "a.toml"
+    assert ClusterLocator("~/b.toml").find_config() == tmp_path / "b.toml"
 
 
 def test_only_a_running_quickstart_overrides_the_reference_file(quickstart: socket.socket) -> None:
     """A ./cluster.toml without certificates does not hide a running quickstart."""
     write_config(LOCAL)
-    assert ClusterLocator().found_config() == quickstart_config()
+    assert ClusterLocator().find_config() == quickstart_config()
     quickstart.close()
-    assert ClusterLocator().found_config() == LOCAL
+    assert ClusterLocator().find_config() == LOCAL
 
 
 @pytest.mark.usefixtures("quickstart")
@@ -79,7 +79,7 @@ def test_quickstart_does_not_capture_another_clusters_commands() -> None:
     """Certificates are created for ./cluster.toml, and commands then go to that cluster."""
     write_config(LOCAL)
     assert run(["certs", "init"]) == 0
-    assert ClusterLocator().found_config() == LOCAL
+    assert ClusterLocator().find_config() == LOCAL
 
 
 def test_no_cluster() -> None:

@@ -111,12 +111,12 @@ async def test_an_outbox_waits_for_receipts_but_not_to_give_one() -> None:
         outbox.put(item)
         assert await outbox.take() == [item]
         outbox.number_part()
-    outbox.note_receipt(UNREAD_MAX)
+    outbox.record_ack(UNREAD_MAX)
     outbox.put(item)
     outbox.note_read(UNREAD_MAX)
-    assert (await outbox.take(), outbox.give_receipt()) == ([], UNREAD_MAX)
+    assert (await outbox.take(), outbox.take_ack()) == ([], UNREAD_MAX)
     outbox.put(item)
-    outbox.note_receipt(UNREAD_MAX + 1)
+    outbox.record_ack(UNREAD_MAX + 1)
     assert await outbox.take() == [item, item]
 
 
@@ -262,7 +262,7 @@ async def test_an_operation_that_is_too_large_harms_nobody_else() -> None:
         shard.is_held = True
         writing = client.ask(write(), 5.0, 1, 1)
         await shard.has_submitted.wait()
-        with pytest.raises(InvalidRequest, match="one operation has at most"):
+        with pytest.raises(InvalidRequest, match="bytes exceeds the limit of"):
             client.ask(write(bytes(OPERATION_BYTES_MAX)), 5.0, 1, 1)
         shard.apply_next()
         assert await writing == state_pb2.WriteResponse(version=1)

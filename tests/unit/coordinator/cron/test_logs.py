@@ -96,7 +96,7 @@ async def test_a_worker_that_is_away_is_named() -> None:
     with pytest.raises(WorkerUnreachable) as caught:
         _ = [piece async for piece in reader.read(0, follow=False)]
     await links.close()
-    said = "w1 has the output and cannot be reached: worker at 127.0.0.1:9 accepts no connection"
+    said = "w1 has the output and cannot be reached: cannot connect to worker at 127.0.0.1:9"
     assert explain(caught.value, Session()) == (said, EXIT_FAILED)
 
 

@@ -531,7 +531,7 @@ async def test_a_primary_that_is_gone_is_not_a_reason_to_fail_at_once(monkeypatc
     async with played_workers(host) as [worker]:
         shard.is_primary = shard.is_serving = False
         shard.primary = Place("w9", "127.0.0.1:9")
-        with pytest.raises(NotPrimary, match="accepts no connection; it is w9, primary of shard 1"):
+        with pytest.raises(NotPrimary, match=r"cannot connect to worker at \S+; it is w9, primary of shard 1"):
             await worker.core.read(get("a"), scope())
         monkeypatch.setattr(routing, "NEWS_WAIT_S", 5.0)
         host.waits.clear()

@@ -106,7 +106,7 @@ async def test_no_master_at_all_is_one_line_with_all_addresses() -> None:
     async with AsyncClusterClient(addresses, timeout_s=30.0) as client:
         with pytest.raises(Unreachable) as caught:
             await client.status()
-    assert str(caught.value) == f"no master answers; tried {', '.join(addresses)}"
+    assert str(caught.value) == f"no master is reachable; tried {', '.join(addresses)}"
     assert time.monotonic() - began_s < 10.0
 
 

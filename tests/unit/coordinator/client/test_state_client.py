@@ -202,7 +202,7 @@ async def test_a_frozen_primary_costs_no_more_than_a_killed_one(monkeypatch: pyt
 
 async def test_a_worker_that_stops_turns_everybody_away_for_free(monkeypatch: pytest.MonkeyPatch) -> None:
     """All its clients' operations go to its successor at once: the first retry after "not here" needs no budget."""
-    monkeypatch.setattr(state_calls, "RETRIES_AT_ONCE", 0.0)
+    monkeypatch.setattr(state_calls, "RETRY_BURST", 0.0)
     monkeypatch.setattr(state_calls, "RETRIES_PER_S", 1e-9)
     async with cluster(*two_replicas()) as c:
         await c.client.put(ANN, "a", b"1")
@@ -333,7 +333,7 @@ async def test_a_silent_machine_of_a_master_keeps_nobody_out() -> None:
 
 async def test_the_budget_delays_retries_and_fails_none(monkeypatch: pytest.MonkeyPatch) -> None:
     """When more calls fail than may be retried at once, they wait for their turn instead of giving up."""
-    monkeypatch.setattr(state_calls, "RETRIES_AT_ONCE", 2.0)
+    monkeypatch.setattr(state_calls, "RETRY_BURST", 2.0)
     async with cluster(*two_replicas()) as c:
         await c.client.put(ANN, "a", b"1")
         await c.workers[0].stop()
