@@ -55,14 +55,14 @@ class HashValue(IntegerType):
 
 def shards_table(shards: Iterable[types_pb2.Shard], figures: Iterable[session_pb2.ShardFigure] = ()) -> str:
     """Format shards as a table."""
-    of_shard = {figure.shard_id: figure for figure in figures}
+    by_shard = {figure.shard_id: figure for figure in figures}
     rows = [
         [
             str(shard.id),
             hash_text(shard.lo),
             percent(share(shard.lo, shard.hi)),
-            str(of_shard[shard.id].users) if shard.id in of_shard else NOTHING,
-            size(of_shard[shard.id].bytes) if shard.id in of_shard else NOTHING,
+            str(by_shard[shard.id].users) if shard.id in by_shard else NOTHING,
+            size(by_shard[shard.id].bytes) if shard.id in by_shard else NOTHING,
             str(shard.epoch),
             shard.primary or NOTHING,
             names(shard.in_sync),
@@ -138,10 +138,10 @@ def list_shards(session: Session, node: str) -> None:
       clusterctl shards list --node w1
       clusterctl shards list -o json | jq '[.shards[] | select((.in_sync | length) < 2)] | length'
     """
-    answer = session.client().shards.list(node_id=node, with_figures=True)
-    if node and not answer.shards:
+    response = session.client().shards.list(node_id=node, with_figures=True)
+    if node and not response.shards:
         get_node(session.client(), node)  # Report a mistyped ID instead of printing an empty list.
-    session.show(answer, lambda: shards_table(answer.shards, answer.figures))
+    session.show(response, lambda: shards_table(response.shards, response.figures))
 
 
 @shards.command("show")
@@ -154,12 +154,12 @@ def show_shard(session: Session, shard: int) -> None:
     Example:
       clusterctl shards show 17
     """
-    answer = session.client().shards.list(shard_ids=[shard], with_figures=True)
-    found = next((item for item in answer.shards if item.id == shard), None)
+    response = session.client().shards.list(shard_ids=[shard], with_figures=True)
+    found = next((item for item in response.shards if item.id == shard), None)
     if found is None:
         raise Refused(RefusalReason.NOT_FOUND, f"unknown shard {shard}; IDs change after a split or merge")
-    figure = next(iter(answer.figures), None)
-    health = next(iter(answer.health), cluster_pb2.ShardHealth(unavailable_reason="the leader is changing"))
+    figure = next(iter(response.figures), None)
+    health = next(iter(response.health), cluster_pb2.ShardHealth(unavailable_reason="the leader is changing"))
     plain = {**to_plain(found), "figure": to_plain(figure) if figure is not None else None, "health": to_plain(health)}
     session.show(plain, lambda: shard_text(found, figure, health))
 
@@ -175,8 +175,8 @@ def locate(session: Session, users: tuple[str, ...]) -> None:
       clusterctl shards locate alice
       clusterctl shards locate alice bob -o json | jq -r '.locations[].primary_address'
     """
-    answer = session.client().shards.locate(list(users))
-    session.show(answer, lambda: locations_table(answer.locations))
+    response = session.client().shards.locate(list(users))
+    session.show(response, lambda: locations_table(response.locations))
 
 
 @shards.command("split")
@@ -196,9 +196,9 @@ def split(session: Session, shard: int, at: int | None) -> None:
       clusterctl shards split 17
       clusterctl shards split 17 --at 0x10c0000000000000
     """
-    answer = session.client().shards.split(shard, at=at or 0)
+    response = session.client().shards.split(shard, at=at or 0)
     session.show(
-        answer, lambda: f"shard {shard} is now shard {answer.lower_shard_id} and shard {answer.upper_shard_id}"
+        response, lambda: f"shard {shard} is now shard {response.lower_shard_id} and shard {response.upper_shard_id}"
     )
 
 
@@ -216,8 +216,8 @@ def merge(session: Session, lower: int, upper: int) -> None:
     Example:
       clusterctl shards merge 17 18
     """
-    answer = session.client().shards.merge(lower, upper)
-    session.show(answer, lambda: f"shards {lower} and {upper} are now shard {answer.shard_id}")
+    response = session.client().shards.merge(lower, upper)
+    session.show(response, lambda: f"shards {lower} and {upper} are now shard {response.shard_id}")
 
 
 @shards.command("release")
@@ -233,8 +233,8 @@ def release(session: Session, shard: int) -> None:
     Example:
       clusterctl shards release 17
     """
-    answer = session.client().shards.release(shard)
-    session.show(answer, lambda: f"shard {shard} is released from quarantine")
+    response = session.client().shards.release(shard)
+    session.show(response, lambda: f"shard {shard} is released from quarantine")
 
 
 shards.add_command(recover)

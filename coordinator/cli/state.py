@@ -155,8 +155,8 @@ def put_key(
     """
     content = _content(value, path)
     written = session.client().state.put(user, key, content, expected_version=expected_version)
-    answer: dict[str, Plain] = {"key": key, "version": written.version}
-    session.show(answer, lambda: f"stored {len(content)} bytes as version {written.version}")
+    response: dict[str, Plain] = {"key": key, "version": written.version}
+    session.show(response, lambda: f"stored {len(content)} bytes as version {written.version}")
 
 
 @state.command("delete")
@@ -173,8 +173,8 @@ def delete_key(session: Session, user: str, key: str, expected_version: int | No
       clusterctl state delete ann draft --expected-version 7
     """
     written = session.client().state.delete(user, key, expected_version=expected_version)
-    answer: dict[str, Plain] = {"key": key, "version": written.version}
-    session.show(answer, lambda: f"deleted key {key!r} of {user} (version {written.version})")
+    response: dict[str, Plain] = {"key": key, "version": written.version}
+    session.show(response, lambda: f"deleted key {key!r} of {user} (version {written.version})")
 
 
 @state.command("delete-user")
@@ -188,8 +188,8 @@ def delete_user(session: Session, user: str) -> None:
       clusterctl state delete-user ann
     """
     written = session.client().state.delete_user(user)
-    answer: dict[str, Plain] = {"user": user, "version": written.version}
-    session.show(answer, lambda: f"user {line_text(user)} has no keys now (version {written.version})")
+    response: dict[str, Plain] = {"user": user, "version": written.version}
+    session.show(response, lambda: f"user {line_text(user)} has no keys now (version {written.version})")
 
 
 @state.command("users")
@@ -235,11 +235,11 @@ def scan_keys(session: Session, user: str, prefix: str, from_key: str, limit: in
         entries += page.entries
         ages_s.append(page.age_s)
         from_key = page.next_key
-    answer: dict[str, Plain] = {"user": user, "entries": [entry_structure(entry) for entry in entries]}
+    response: dict[str, Plain] = {"user": user, "entries": [entry_structure(entry) for entry in entries]}
     if stale:
-        answer["age_s"] = max(ages_s)
+        response["age_s"] = max(ages_s)
     text = entries_table(entries) + (f"\n{age_text(max(ages_s))}" if stale else "")
-    session.show(answer, lambda: text)
+    session.show(response, lambda: text)
 
 
 @state.command("describe")
@@ -253,7 +253,7 @@ def describe_user(session: Session, user: str) -> None:
       clusterctl state describe ann
     """
     about = session.client().state.describe_user(user)
-    answer: dict[str, Plain] = {
+    response: dict[str, Plain] = {
         "user": user,
         "key_hash": about.key_hash,
         "shard_id": about.shard_id,
@@ -262,7 +262,7 @@ def describe_user(session: Session, user: str) -> None:
         "bytes": about.bytes,
         "bytes_max": about.bytes_max,
     }
-    session.show(answer | hex_fields(answer), lambda: description_text(user, about))
+    session.show(response | hex_fields(response), lambda: description_text(user, about))
 
 
 def _content(value: str | None, path: Path | None) -> bytes:

@@ -53,6 +53,8 @@ EVERY_OPTION = CronJobSpec(
     priority_class=3,
     command=("true", "--now"),
     environment=(("NAME", "value"), ("OTHER", "")),
+    secret_files=(("API_KEY", "/run/secrets/key"),),
+    secret_variables=(("TOKEN", "BILLING_TOKEN"),),
     timeout_s=5.5,
     working_directory="work",
     user="nobody",
@@ -202,6 +204,10 @@ class TestStructure:
             "moved_unix_ms": 0,
             "formed": False,
             "parents": [],
+            "base_sequence": 0,
+            "eligible": [],
+            "forks": [],
+            "restoring_from": "",
             "lost_primaries": [],
             "quarantine": "",
             "lo_hex": "0x0000000000000000",
@@ -506,7 +512,7 @@ class TestCommands:
 
     def test_every_kind_of_event_can_be_asked_for(self) -> None:
         """Shows that the kinds that the machine records are those of `events --kind`."""
-        sources = [path.read_text() for path in Path(machine.__file__).parent.glob("*.py")]
+        sources = [path.read_text() for path in Path(machine.__file__).parents[1].rglob("*.py")]
         recorded = {kind for source in sources for kind in re.findall(r"draft\.record\(\s*\"(\w+)\"", source)}
         assert recorded == set(KINDS)
 
