@@ -1,4 +1,4 @@
-"""How masters and workers find each other: one interface, two backends."""
+"""Service discovery for masters and workers, with an embedded and a Consul backend."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ __all__ = ["Discovery", "HealthySet", "MasterAddress", "Registration", "make_dis
 
 
 def make_discovery(config: ClusterConfig) -> Discovery:
-    """The backend that the configuration names; not started. Raises ConfigError for an unknown one."""
+    """Create the configured backend without starting it. Raises ConfigError for an unknown backend."""
     match config.discovery.backend:
         case "embedded":
             return EmbeddedDiscovery(config.masters)
         case "consul":
-            # Here and not at the top: the client library costs a daemon without Consul a quarter of its start.
+            # Imported lazily: the client library accounts for a quarter of a daemon's startup time.
             from coordinator.discovery.consul import ConsulDiscovery
 
             return ConsulDiscovery(config.discovery.consul, config.masters, config.name)

@@ -1,18 +1,17 @@
-"""Discovery through Consul: daemons register with a health check, and watch each other by blocking queries.
+"""Discovery through Consul: daemons register with a health check and watch each other with blocking queries.
 
-Theory of operation. What a daemon wants to be seen as is kept here, and a loop makes Consul agree: it compares every
-few seconds and registers again what an agent has lost (anti-entropy), so neither a Consul without memory nor one that
-was away needs any other care. What Consul says about others is kept as the last answer, with three rules:
+An anti-entropy loop compares the desired registration with the Consul agent's every few seconds and registers again if
+they differ. This handles both outages and data loss in Consul. Query results are cached under three rules:
 
-1. An error never changes what is known about masters: the last answer stays, and behind it the configured table.
-2. `healthy` has no opinion (`known` is False) from the first failed contact until Consul has been back for as long as
-   it takes all daemons to be registered and checked again. A Consul that has just started shows everybody as
-   critical, and one that lost its data shows nobody; neither is news about workers. The same holds while it refuses to
-   tell, as it does when a token was revoked: the last answer would stand for ever.
-3. Only instances whose metadata name our cluster count, so that clusters can share a Consul.
+1. An error never changes the known masters. The last result remains, with the configured masters as a fallback.
+2. Health is unknown from the first failed request until Consul has been back long enough for every daemon to register
+   and be checked again. A restarted Consul shows every instance as critical, or none at all, which says nothing about
+   the workers. Health is also unknown while Consul rejects the query, for example after a token is revoked, because the
+   cached result would never be refreshed.
+3. Only instances whose metadata names this cluster count, so clusters can share one Consul.
 
-Blocking queries follow Consul's own rules: the index goes back to 0 when it runs backwards, a wait has a deadline a
-sixteenth and a little longer than asked, and the next question waits `PACE_S`, so that a restless index costs little.
+Blocking queries follow Consul's guidelines: reset the index to 0 if it decreases, allow a sixteenth more than the
+requested wait plus a margin, and pause for QUERY_INTERVAL_S between queries in case the index changes constantly.
 """
 
 from __future__ import annotations
@@ -46,12 +45,12 @@ BACKOFF_S_MAX = 5.0
 REGISTRATION = "our registration"
 REFUSALS = (BadRequest, ClientError, ACLDisabled, ACLPermissionDenied)
 META_VALUE_CHARACTERS_MAX = 512
-"""Consul refuses a registration with a longer one."""
+"""Consul rejects longer metadata values."""
 
 
 @dataclass(frozen=True, slots=True)
 class Instance:
-    """One instance of a service, as Consul shows it."""
+    """One instance of a service, as reported by Consul."""
 
     id: str
     grpc_address: str
@@ -60,7 +59,7 @@ class Instance:
 
 
 class ConsulDiscovery:
-    """The backend "consul". Implements coordinator.discovery.interface.Discovery."""
+    """The Consul implementation of `Discovery`."""
 
     def __init__(
         self,
@@ -77,17 +76,17 @@ class ConsulDiscovery:
         self._wanted: Registration | None = None
         self._has_changed = asyncio.Event()
         self._views: dict[str, tuple[Instance, ...] | None] = {}
-        """The last answer per watched service; None until there is one."""
+        """The latest result for each watched service, or None before the first."""
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._failing: dict[str, str] = {}
-        """Tasks whose last request failed, with why Consul refused it; empty where it did not answer."""
+        """Tasks whose last request failed, mapped to Consul's error, or to "" if it did not respond."""
         self._refusals: set[str] = set()
-        """Refusals that were logged, each once."""
+        """Rejections already logged, so that each is logged once."""
         self._trusted_from_s = 0.0
-        """Loop time from which what Consul says about health counts."""
+        """The event loop time from which Consul's health data is trusted."""
 
     async def start(self) -> None:
-        """Begins to watch the masters and to keep the registration up; returns at once."""
+        """Start watching the masters and maintaining the registration. Return immediately."""
         if self._client is not None:
             return
         self._client = ConsulClient(self._settings)
@@ -96,7 +95,7 @@ class ConsulDiscovery:
             self._watch(service)
 
     async def stop(self) -> None:
-        """Ends the background work and takes the registration back, within two seconds."""
+        """Stop the background tasks and deregister, within STOP_TIMEOUT_S."""
         client, self._client = self._client, None
         if client is None:
             return
@@ -116,7 +115,7 @@ class ConsulDiscovery:
             await client.close()
 
     async def masters(self) -> tuple[MasterAddress, ...]:
-        """The masters: who leads first, then those that pass, then the rest, and those of the configuration."""
+        """Return the leader, then healthy masters, unhealthy masters, and those known only from the configuration."""
         seen = self._views.get(self._settings.coordinator_service) or ()
         found: dict[str, MasterAddress] = {}
         for instance in sorted(seen, key=lambda one: (not one.is_passing, LEADER_TAG not in one.tags, one.id)):
@@ -127,12 +126,12 @@ class ConsulDiscovery:
         return tuple(found.values())
 
     async def register(self, registration: Registration) -> None:
-        """Makes this daemon visible, or changes how; the background work brings it to Consul."""
+        """Set the desired registration. A background task sends it to Consul."""
         self._wanted = registration
         self._has_changed.set()
 
     def healthy(self, service: str) -> HealthySet:
-        """Instances of our cluster whose checks all pass. The first call for a service begins to watch it."""
+        """Return this cluster's instances whose checks all pass. The first call starts watching the service."""
         self._watch(service)
         view = self._views.get(service)
         is_trusted = self._client is not None and not self._failing and self._loop_time_s() >= self._trusted_from_s
@@ -142,12 +141,12 @@ class ConsulDiscovery:
 
     @property
     def settle_s(self) -> float:
-        """How long after an outage of Consul its word on health does not count yet."""
-        # Register again, wait for the first check, and let that answer.
+        """How long Consul's health data is ignored after an outage."""
+        # Time to register again, wait for the first check, and complete it.
         return ANTI_ENTROPY_PERIOD_S + self._settings.check_interval_s + self._settings.check_timeout_s
 
     async def _keep_registered(self, client: ConsulClient) -> None:
-        """Makes the agent show what is wanted, now, on every change, and every few seconds."""
+        """Reconcile the registration at startup, on every change, and periodically."""
         backoff = Backoff(BACKOFF_S_MIN, BACKOFF_S_MAX, self._rng, jitter=0.5)
         while True:
             self._has_changed.clear()
@@ -158,7 +157,7 @@ class ConsulDiscovery:
                 self._note_contact(REGISTRATION)
                 backoff.reset()
             except Exception as error:
-                # Whatever it was: a loop that ended here would leave the daemon invisible for good.
+                # Catch everything: if this loop ended, the daemon would never register again.
                 self._note_failure(REGISTRATION, error)
                 delay_s = backoff.next_s()
             with contextlib.suppress(TimeoutError):
@@ -166,7 +165,7 @@ class ConsulDiscovery:
                     await self._has_changed.wait()
 
     async def _reconcile(self, client: ConsulClient) -> None:
-        """Registers what is wanted unless the agent shows just that."""
+        """Register the service unless the Consul agent already has an identical entry."""
         wanted = self._wanted
         if wanted is None:
             await client.status.leader()
@@ -203,13 +202,13 @@ class ConsulDiscovery:
         logger.info("registered in Consul as %s of service %s, tags %s", service_id, wanted.service, tags)
 
     def _watch(self, service: str) -> None:
-        """Begins to watch a service, once."""
+        """Start watching a service unless it is already watched."""
         self._views.setdefault(service, None)
         if self._client is not None and service not in self._tasks:
             self._tasks[service] = asyncio.create_task(self._follow(self._client, service))
 
     async def _follow(self, client: ConsulClient, service: str) -> None:
-        """Keeps the view of one service as new as Consul's."""
+        """Keep the cached instances of one service up to date."""
         backoff = Backoff(BACKOFF_S_MIN, BACKOFF_S_MAX, self._rng, jitter=0.5)
         wait_s = self._settings.poll_wait_s
         index = 0
@@ -225,13 +224,13 @@ class ConsulDiscovery:
                 index = int(answered) if int(answered) >= index else 0
                 await asyncio.sleep(PACE_S)
             except Exception as error:
-                # As above: the view would stand still for good.
+                # Catch everything: if this loop ended, the cache would stay stale forever.
                 self._note_failure(service, error)
                 index = 0
                 await asyncio.sleep(backoff.next_s())
 
     def _instances(self, entries: list[dict[str, Any]]) -> tuple[Instance, ...]:
-        """The instances of our cluster in an answer of Consul."""
+        """Extract this cluster's instances from a health query result."""
         instances = []
         for entry in entries:
             service = entry["Service"]
@@ -248,22 +247,22 @@ class ConsulDiscovery:
         return tuple(instances)
 
     def _note_contact(self, task: str) -> None:
-        """Consul answered."""
+        """Record a response, and start the settling period if it ends an outage."""
         if set(self._failing) == {task}:
             self._trusted_from_s = self._loop_time_s() + self.settle_s
             logger.info("Consul at %s answers again", self._settings.address)
         self._failing.pop(task, None)
 
     def _note_failure(self, task: str, error: Exception) -> None:
-        """Consul did not answer, or not with sense."""
+        """Record and log a failed request."""
         if isinstance(error, REFUSALS):
-            # It is there, and means us: a person has to know. What it says of others counts, unless it refuses that.
+            # A rejection needs an operator. Health data stays valid unless the health query itself was rejected.
             message = f"{task}: {describe(error)}"
             if message not in self._refusals:
                 self._refusals.add(message)
                 logger.error("Consul at %s refuses: %s", self._settings.address, message)
             if task == REGISTRATION:
-                self._note_contact(task)  # A refusal is an answer.
+                self._note_contact(task)  # Consul is reachable.
             else:
                 self._failing[task] = describe(error)
             return
@@ -272,11 +271,11 @@ class ConsulDiscovery:
         self._failing[task] = ""
 
     def _service_id(self, registration: Registration) -> str:
-        """Unique in the cluster, and, with the name of the cluster, on the agent."""
+        """Return a service id that is unique even if several clusters share the Consul agent."""
         return f"{self._cluster_name}-{registration.id}"
 
     def _meta(self, registration: Registration) -> dict[str, str]:
-        """What the daemon says of itself, in the form that Consul takes."""
+        """Build service metadata within Consul's limits on keys and values."""
         pairs = {re.sub(r"[^A-Za-z0-9_-]", "_", name): value for name, value in registration.meta}
         pairs |= {
             "id": registration.id,
@@ -292,10 +291,10 @@ class ConsulDiscovery:
 
 
 def go_duration(duration_s: float) -> str:
-    """A duration as Consul reads it, for example `1500ms`."""
+    """Format a duration for Consul, for example `1500ms`."""
     return f"{round(duration_s * 1000)}ms"
 
 
 def describe(error: Exception) -> str:
-    """One line for people; timeouts have no text of their own."""
+    """Format an error as one line. Timeouts have no message, so fall back to the type name."""
     return " ".join(str(error).split()) or type(error).__name__

@@ -1,8 +1,7 @@
-"""py-consul on this project's event loop.
+"""An aiohttp transport for py-consul.
 
-py-consul's own asyncio client (`consul.aio`, seen in 1.8.0) makes its connector with arguments that aiohttp has
-deprecated and will drop, loads certificates although it speaks plain HTTP, and knows deadlines only for the whole
-session. Its base classes are made to be put on any HTTP client, so they are put on an aiohttp session of ours here.
+py-consul's own asyncio client (`consul.aio`, as of 1.8.0) uses deprecated aiohttp arguments, loads certificates even
+for plain HTTP, and supports only session-wide timeouts. Its base classes accept any HTTP client.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ CONNECT_TIMEOUT_S = 2.0
 
 
 class _SessionAdapter(consul.base.HTTPClient):  # type: ignore[misc]
-    """Sends py-consul's requests through an aiohttp session; each call gives a coroutine."""
+    """Sends py-consul's requests through an aiohttp session. Each method returns a coroutine."""
 
     def __init__(self, host: str, port: int, scheme: str, verify: bool | str, cert: object) -> None:
         super().__init__(f"[{host}]" if ":" in host else host, port, scheme, verify, cert)
@@ -30,7 +29,7 @@ class _SessionAdapter(consul.base.HTTPClient):  # type: ignore[misc]
             security = ssl.create_default_context(cafile=verify)
         elif not verify:
             security = False
-        # Deadlines are set where the requests are made, since a blocking query may take its time; connecting may not.
+        # Blocking queries are slow by design, so callers set their own request timeouts.
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(ssl=security),
             timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S),
@@ -68,7 +67,7 @@ class _SessionAdapter(consul.base.HTTPClient):  # type: ignore[misc]
 
 
 class ConsulClient(consul.base.Consul):  # type: ignore[misc]
-    """py-consul's whole interface, each call a coroutine. Made on a running event loop; `close` it."""
+    """The py-consul API as coroutines. Create it on a running event loop, and call `close` when done."""
 
     http: _SessionAdapter
 
@@ -81,7 +80,7 @@ class ConsulClient(consul.base.Consul):  # type: ignore[misc]
             token=settings.token or None,
             dc=settings.datacenter or None,
         )
-        # py-consul takes an empty CONSUL_HTTP_TOKEN, as containers often have it, for a token.
+        # py-consul would treat an empty CONSUL_HTTP_TOKEN, common in containers, as a token.
         self.token = settings.token or None
 
     def http_connect(
@@ -90,5 +89,5 @@ class ConsulClient(consul.base.Consul):  # type: ignore[misc]
         return _SessionAdapter(host, port, scheme, verify, cert)
 
     async def close(self) -> None:
-        """Closes the connections."""
+        """Close the connections."""
         await self.http.close()

@@ -1,4 +1,4 @@
-"""Discovery without another server: the masters are those of the configuration, and sessions alone say who is there."""
+"""Discovery without an external server: masters come from the configuration, and liveness from sessions."""
 
 from __future__ import annotations
 
@@ -7,28 +7,28 @@ from coordinator.discovery.interface import HealthySet, MasterAddress, Registrat
 
 
 class EmbeddedDiscovery:
-    """The masters table. It has no opinion on health, so nobody is dropped or kept out by it."""
+    """A static list of masters. It reports no health, so it never excludes a worker."""
 
     def __init__(self, masters: tuple[MasterSettings, ...]) -> None:
         self._masters = tuple(MasterAddress(master.id, master.grpc_address) for master in masters)
         self.registration: Registration | None = None
-        """What this daemon last wanted to be seen as; kept, shown to nobody."""
+        """The latest registration. It is not published."""
 
     async def start(self) -> None:
-        """Nothing to begin."""
+        """Do nothing: this backend has no background tasks."""
 
     async def stop(self) -> None:
-        """Nothing to end."""
+        """Clear the registration."""
         self.registration = None
 
     async def masters(self) -> tuple[MasterAddress, ...]:
-        """The masters of the configuration, in its order; who leads is not known here."""
+        """Return the masters in configuration order. The leader is unknown."""
         return self._masters
 
     async def register(self, registration: Registration) -> None:
-        """Keeps it; workers become known through their session with the leader."""
+        """Store the registration. The leader learns of workers through their sessions."""
         self.registration = registration
 
     def healthy(self, service: str) -> HealthySet:
-        """No opinion."""
+        """Report health as unknown."""
         return HealthySet(known=False)

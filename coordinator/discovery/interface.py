@@ -1,4 +1,4 @@
-"""What the daemons ask of a discovery backend: who the masters are, who is healthy, and to be seen themselves."""
+"""The interface of a discovery backend: find masters, query health, and register this daemon."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from typing import Protocol
 
 @dataclass(frozen=True, slots=True)
 class MasterAddress:
-    """Where one master answers."""
+    """The address of one master."""
 
     id: str
     grpc_address: str
     is_leader: bool = False
-    """True when the backend says so; a hint, never a proof."""
+    """A hint from the backend, which may be stale."""
 
 
 @dataclass(frozen=True, slots=True)
 class Registration:
-    """How a daemon wants to be seen."""
+    """The service entry that a daemon publishes."""
 
     service: str
     """Name of the service: "coordinator" or "worker-agent"."""
@@ -32,33 +32,33 @@ class Registration:
 
 @dataclass(frozen=True, slots=True)
 class HealthySet:
-    """Ids of one service's instances whose checks pass; `known` is False when the backend cannot be asked."""
+    """The instances of a service whose checks pass. `known` is False if the backend has no reliable answer."""
 
     known: bool
     ids: frozenset[str] = field(default_factory=frozenset)
     refusal: str = ""
-    """Why the backend, which is there, refuses to tell."""
+    """The error, if the backend is reachable but rejects the query."""
 
 
 class Discovery(Protocol):
-    """One backend. Nothing here raises because the backend is away: a daemon that is in stays in."""
+    """A discovery backend. An outage never raises and never removes a daemon from the cluster."""
 
     async def start(self) -> None:
-        """Begins the background work; returns at once, also when the backend is away."""
+        """Start the background tasks. Return immediately, even if the backend is unavailable."""
         ...
 
     async def stop(self) -> None:
-        """Takes the registration back (best effort, bounded in time) and ends the background work."""
+        """Deregister (best effort, with a timeout) and stop the background tasks."""
         ...
 
     async def masters(self) -> tuple[MasterAddress, ...]:
-        """The masters as known now, the leader first where known; the last known ones while the backend is away."""
+        """Return the masters, leader first if known. During an outage, return the last known list."""
         ...
 
     async def register(self, registration: Registration) -> None:
-        """Makes this daemon visible, or changes how; kept up by the background work until `stop`."""
+        """Publish or update this daemon's registration, and maintain it until `stop`."""
         ...
 
     def healthy(self, service: str) -> HealthySet:
-        """The latest view of a service's healthy instances, from memory."""
+        """Return the cached set of a service's healthy instances."""
         ...

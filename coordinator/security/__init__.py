@@ -1,1 +1,1 @@
-"""Who may speak with whom: certificates, TLS, and the table of roles and calls."""
+"""Authentication and authorization: certificates, mutual TLS and roles."""

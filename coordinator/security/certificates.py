@@ -1,13 +1,12 @@
-"""The cluster's own certificate authority and the leaf certificates of its daemons and people.
+"""The cluster's certificate authority (CA) and the leaf certificates of daemons and clients.
 
-A leaf says who its holder is in the subject alternative name, as the URI `coordinator://CLUSTER/ROLE/ID`. For servers
-it also carries two DNS names that no public authority gives out: `ID.ROLE.CLUSTER.coordinator` and
-`ROLE.CLUSTER.coordinator`. Who dials checks one of them, never the address: the first where one certain daemon is meant
-(a peer), the second where any of a role will do (a master). So certificates need not change when machines get other
-addresses.
+A leaf identifies its holder with the subject alternative name `coordinator://CLUSTER/ROLE/ID`. Server certificates also
+have two DNS names that no public CA issues: `ID.ROLE.CLUSTER.coordinator` and `ROLE.CLUSTER.coordinator`. Clients
+verify the first to reach a specific peer, and the second to reach any daemon of a role. Addresses are never verified,
+so they can change without new certificates.
 
-The authority's own certificate says which cluster it is for, as the URI `coordinator://CLUSTER`; what it signs is for
-that cluster. Keys are on the curve P-256. Private keys are written with mode 0600 and appear in no message and no log.
+The CA certificate has the URI `coordinator://CLUSTER` and signs only for that cluster. Keys use the P-256 curve.
+Private keys are written with mode 0600 and never appear in messages or logs.
 """
 
 from __future__ import annotations
@@ -34,27 +33,27 @@ AUTHORITY_NAME = "authority"
 AUTHORITY_DAYS = 3_650
 LEAF_DAYS = 825
 ENDS_SOON = datetime.timedelta(days=30)
-"""A certificate that ends within this should be issued again."""
+"""A certificate that expires within this period should be renewed."""
 CLOCK_SKEW = datetime.timedelta(minutes=5)
-"""A certificate is valid from a little before it is made, so that a slow clock elsewhere accepts it."""
+"""Certificates are backdated by this much, so that a machine with a slow clock accepts them."""
 
 
 class Role(enum.Enum):
-    """What the holder of a certificate is."""
+    """The role of a certificate's holder, which determines the allowed calls."""
 
     MASTER = "master"
     WORKER = "worker"
     OPERATOR = "operator"
-    """A person who may change the cluster."""
+    """An administrator, who may change the cluster and read run output."""
     READER = "reader"
-    """A person or program that may look."""
+    """Read-only access that excludes secrets, run output and the contents of user state."""
     SERVICE = "service"
-    """A program that uses the state and submits work."""
+    """An application that reads and writes user state and submits work."""
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Who a certificate says its holder is."""
+    """The holder named in a certificate."""
 
     cluster: str
     role: Role
@@ -62,19 +61,19 @@ class Identity:
 
     @property
     def uri(self) -> str:
-        """The name in the certificate."""
+        """The subject alternative name that encodes this identity."""
         return f"{SCHEME}://{quote(self.cluster, safe='')}/{self.role.value}/{quote(self.id, safe='')}"
 
 
 def parse_identity(uri: str) -> Identity | None:
-    """The identity in a certificate's URI; None when it is none of ours."""
+    """Parse an identity URI. Return None if it is not one."""
     try:
         parts = urlsplit(uri)
         _, role, identifier = parts.path.split("/")
         identity = Identity(unquote(parts.netloc), Role(role), unquote(identifier))
     except ValueError:
         return None
-    # Only the one spelling counts, so that nobody can be written in two ways.
+    # Accept only the canonical encoding, so that each identity has exactly one URI.
     return identity if identity.uri == uri and identity.cluster and identity.id else None
 
 
@@ -82,24 +81,24 @@ _PLAIN_LABEL = re.compile(r"(?!h-)[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 
 
 def _dns_label(text: str) -> str:
-    # A host label has at most 63 characters, no '_' and '.', and no capitals that count. What is none is hashed, so
-    # that distinct names stay distinct.
+    # A DNS label has at most 63 characters, excludes '_' and '.', and ignores case. Hash other names so that they stay
+    # distinct.
     return text if _PLAIN_LABEL.fullmatch(text) else "h-" + hashlib.sha256(text.encode()).hexdigest()[:40]
 
 
 def role_dns_name(cluster: str, role: Role) -> str:
-    """The DNS name that every server certificate of a role carries."""
+    """Return the DNS name shared by all server certificates of a role."""
     return f"{role.value}.{_dns_label(cluster)}.{SCHEME}"
 
 
 def id_dns_name(identity: Identity) -> str:
-    """The DNS name that only one daemon's server certificate carries."""
+    """Return the DNS name unique to one daemon's certificate."""
     return f"{_dns_label(identity.id)}.{role_dns_name(identity.cluster, identity.role)}"
 
 
 @dataclass(frozen=True, slots=True)
 class CertificateFiles:
-    """Where one party keeps its certificates."""
+    """The paths of a CA certificate, a leaf certificate and its private key."""
 
     authority: Path
     certificate: Path
@@ -107,18 +106,18 @@ class CertificateFiles:
 
 
 def leaf_files(directory: Path, role: Role, identifier: str) -> CertificateFiles:
-    """The files of one leaf in a directory of certificates."""
+    """Return the paths for one identity in a certificate directory."""
     name = f"{role.value}-{identifier}"
     return CertificateFiles(authority_files(directory)[0], directory / f"{name}.crt", directory / f"{name}.key")
 
 
 def authority_files(directory: Path) -> tuple[Path, Path]:
-    """Certificate and key of the authority of a directory."""
+    """Return the paths of the CA's (certificate, key)."""
     return directory / f"{AUTHORITY_NAME}.crt", directory / f"{AUTHORITY_NAME}.key"
 
 
 def create_authority(directory: Path, cluster: str, now: datetime.datetime) -> Path:
-    """Makes the authority's key and certificate; refuses when there is one. Returns the certificate's path."""
+    """Create a CA and return its certificate's path. Raises InvalidRequest if one already exists."""
     _check_name("cluster", cluster)
     certificate_path, key_path = authority_files(directory)
     if certificate_path.exists() or key_path.exists():
@@ -143,11 +142,10 @@ def create_authority(directory: Path, cluster: str, now: datetime.datetime) -> P
 def issue(
     directory: Path, identity: Identity, now: datetime.datetime, days: int = LEAF_DAYS, to: Path | None = None
 ) -> CertificateFiles:
-    """Makes a leaf certificate, signed by the authority in `directory`; replaces an earlier one of that identity.
+    """Issue a leaf certificate signed by the CA in `directory`, replacing any earlier one for `identity`.
 
-    It is written beside the authority's, or `to` another directory, with the authority's certificate. It ends with the
-    authority at the latest. Raises InvalidRequest for a name that cannot be, ConfigError when the authority is not
-    at hand or is another cluster's.
+    The files go to `directory`, or to `to` along with a copy of the CA certificate. The leaf expires no later than the
+    CA. Raises InvalidRequest for an invalid name, and ConfigError if the CA is missing, expired or for another cluster.
     """
     _check_name("id", identity.id)
     authority, authority_key = _load_authority(directory)
@@ -187,7 +185,7 @@ def issue(
 
 
 def authority_cluster(directory: Path) -> str:
-    """The cluster that the authority in a directory is for. Raises ConfigError when there is no such authority."""
+    """Return the cluster name of the CA in `directory`. Raises ConfigError if there is no CA."""
     path = authority_files(directory)[0]
     if not path.exists():
         raise ConfigError([f"{path}: there is no authority here; make one with `clusterctl certs init`"])
@@ -196,12 +194,12 @@ def authority_cluster(directory: Path) -> str:
 
 @dataclass(frozen=True, slots=True)
 class CertificateInfo:
-    """What `clusterctl certs show` tells of a certificate."""
+    """The certificate details that `clusterctl certs show` prints."""
 
     identity: Identity | None
-    """None for an authority, and for a certificate that is none of ours."""
+    """None for a CA or a third-party certificate."""
     cluster: str
-    """Empty for a certificate that is none of ours."""
+    """Empty for a third-party certificate."""
     subject: str
     issuer: str
     valid_from: datetime.datetime
@@ -210,12 +208,12 @@ class CertificateInfo:
     is_authority: bool
 
     def ends_soon(self, now: datetime.datetime) -> bool:
-        """True when it should be issued again."""
+        """Return whether the certificate should be renewed."""
         return self.valid_until - now < ENDS_SOON
 
 
 def describe(path: Path) -> CertificateInfo:
-    """What a certificate file says. Raises ConfigError when it is none."""
+    """Read a certificate's details. Raises ConfigError if the file is unreadable or invalid."""
     certificate = _load_certificate(path)
     identity = certificate_identity(certificate)
     return CertificateInfo(
@@ -231,9 +229,9 @@ def describe(path: Path) -> CertificateInfo:
 
 
 def certificate_identity(certificate: x509.Certificate) -> Identity | None:
-    """Who a certificate says its holder is; None when it does not say."""
+    """Return the identity in a certificate, or None unless it has exactly one."""
     identities = [identity for uri in _uris(certificate) if (identity := parse_identity(uri)) is not None]
-    # Two identities in one certificate would let its holder choose; that is none.
+    # Reject a certificate with several identities, which would let its holder choose.
     return identities[0] if len(identities) == 1 else None
 
 
@@ -257,14 +255,14 @@ def _cluster_uri(cluster: str) -> str:
 
 
 def _authority_cluster(certificate: x509.Certificate) -> str:
-    """The cluster that an authority signs for; empty for another certificate."""
+    """Return the cluster that a CA signs for, or "" for any other certificate."""
     prefix = f"{SCHEME}://"
     clusters = [unquote(uri.removeprefix(prefix)) for uri in _uris(certificate) if uri.startswith(prefix)]
     return clusters[0] if len(clusters) == 1 and _is_authority(certificate) else ""
 
 
 def _check_name(what: str, value: str) -> None:
-    # It becomes a file's name too.
+    # The name is also used in file names.
     if advice := check_id(value):
         raise InvalidRequest(f"{value!r} cannot be the {what} of a certificate; {advice}")
 
@@ -323,7 +321,7 @@ def _load_authority(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurve
         raise ConfigError([f"{key_path}: no such key; issue certificates where the authority was made"]) from None
     except OSError as error:
         raise ConfigError([f"{key_path}: cannot be read: {error.strerror}"]) from None
-    except (TypeError, ValueError):  # TypeError: it has a password.
+    except (TypeError, ValueError):  # TypeError: the key is encrypted.
         raise ConfigError([f"{key_path}: not a private key in PEM form"]) from None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise ConfigError([f"{key_path}: not a key of the kind that `clusterctl certs init` makes"])
@@ -340,7 +338,7 @@ def _write_key(path: Path, key: ec.EllipticCurvePrivateKey) -> None:
 
 
 def _write(path: Path, data: bytes, mode: int) -> None:
-    """Writes a file that never has a wider mode than `mode`, not even for a moment; replaces it whole."""
+    """Replace a file atomically. Its permissions never exceed `mode`, even briefly."""
     temporary = path.with_name(path.name + ".new")
     temporary.unlink(missing_ok=True)
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)

@@ -1,10 +1,9 @@
-"""What one party shows and what it demands of others: the one object that servers, channels and peers are made with.
+"""TLS credentials for servers, channels and peer connections.
 
-Where a function takes `Credentials | None`, None is plain text, which only `mode = "plaintext"` of cluster.toml gives a
-daemon, with a warning. A client without credentials cannot talk to a cluster under TLS, nor the other way round: there
-is no falling back.
+Where a function takes `Credentials | None`, None means plaintext. Daemons use plaintext only with `security.mode =
+"plaintext"`, and log a warning. Neither side ever falls back from one mode to the other.
 
-Files are read when the party starts. A certificate that was issued again counts from the next start.
+The files are read at startup, so a renewed certificate takes effect after a restart.
 """
 
 from __future__ import annotations
@@ -36,50 +35,50 @@ from coordinator.security.certificates import (
 
 PLAINTEXT = "plaintext"
 PEOPLE = (Role.OPERATOR, Role.READER, Role.SERVICE)
-"""Roles whose certificates clients use, in the order in which they are looked for."""
+"""The roles that clients use, in order of preference."""
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """A certificate with its key, and the authority that others must have theirs from."""
+    """A certificate, its private key, and the CA that peers are verified against."""
 
     identity: Identity
     files: CertificateFiles
     ends_ms: WallMs = NEVER_MS
-    """When the certificate ends, where that was looked at."""
+    """When the certificate expires, or NEVER_MS if unknown."""
     _pem: tuple[bytes, bytes, bytes] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        # Channels are opened at any time later, when the files may be away or a relative path may mean another place.
+        # Read the files now: by the time a channel opens, they may be gone or the working directory may differ.
         object.__setattr__(self, "_pem", tls.read_pem(self.files))
 
     def for_channel(self) -> grpc.ChannelCredentials:
-        """For dialling a gRPC port."""
+        """Return credentials for a gRPC channel."""
         return grpc.ssl_channel_credentials(*self._pem)
 
     def server_context(self) -> ssl.SSLContext:
-        """For the peer port."""
+        """Return a TLS context for accepting peer connections."""
         return tls.server_context(self.files)
 
     def client_context(self) -> ssl.SSLContext:
-        """For dialling peers."""
+        """Return a TLS context for connecting to peers."""
         return tls.client_context(self.files)
 
     def peer_name(self, peer_id: str) -> str:
-        """The name that the certificate of the daemon with this id and our role must carry."""
+        """Return the DNS name that a peer's certificate must contain."""
         return id_dns_name(self.peer(peer_id))
 
     def peer(self, peer_id: str) -> Identity:
-        """Who the daemon with this id and our role is."""
+        """Return the identity of a peer with the same cluster and role."""
         return Identity(self.identity.cluster, self.identity.role, peer_id)
 
 
 def open_channel(
     address: str, options: Sequence[tuple[str, Any]], credentials: Credentials | None, role: Role = Role.MASTER
 ) -> aio.Channel:
-    """A channel to a daemon of that role, which must show a certificate of that role and cluster."""
+    """Open a channel to a daemon, which must present a certificate for `role` in the same cluster."""
     if credentials is None:
         return aio.insecure_channel(address, options=options)
     named = [*options, *tls.channel_options(credentials.identity.cluster, role)]
@@ -87,7 +86,7 @@ def open_channel(
 
 
 def add_port(server: aio.Server, address: str, credentials: Credentials | None) -> int:
-    """Takes a port for a gRPC server; 0 when that cannot be had. Under TLS it asks every caller for a certificate."""
+    """Bind a gRPC server and return the port, or 0 on failure. With TLS, clients must present a certificate."""
     try:
         if credentials is None:
             return server.add_insecure_port(address)
@@ -97,9 +96,9 @@ def add_port(server: aio.Server, address: str, credentials: Credentials | None) 
 
 
 def load(files: CertificateFiles, cluster: str = "", role: Role | None = None, identifier: str = "") -> Credentials:
-    """The credentials in these files, checked. Raises ConfigError when they are not what is needed, in one line each.
+    """Load and validate credentials. `cluster`, `role` and `identifier` must match if given.
 
-    What is left empty may be anything.
+    Raises ConfigError if the files are unreadable, invalid, expired or for another identity.
     """
     info = describe(files.certificate)
     if info.identity is None:
@@ -119,13 +118,13 @@ def load(files: CertificateFiles, cluster: str = "", role: Role | None = None, i
     if info.ends_soon(now):
         days = (info.valid_until - now).days
         _log.warning("%s ends in %d days; issue it again with %s", files.certificate, days, again)
-    # Made only for their checks: readable, in PEM form, the key the certificate's own.
+    # Building a context verifies that the files are readable PEM and that the key matches the certificate.
     tls.client_context(files)
     return Credentials(found, files, WallMs(round(info.valid_until.timestamp() * 1_000)))
 
 
 def of_daemon(config: ClusterConfig, role: Role, daemon_id: str) -> Credentials | None:
-    """What a daemon of this configuration uses; None for plain text, with a warning. Raises ConfigError."""
+    """Load a daemon's credentials. In plaintext mode, warn and return None. Raises ConfigError."""
     if config.security.mode == PLAINTEXT:
         _log.warning(
             'security.mode is "plaintext": anybody who can connect may read, change and command the whole cluster; '
@@ -136,10 +135,9 @@ def of_daemon(config: ClusterConfig, role: Role, daemon_id: str) -> Credentials 
 
 
 def load_credentials(directory: str | os.PathLike[str], name: str = "", cluster: str = "") -> Credentials:
-    """What a client uses: the operator's certificate in a directory, else a reader's, else a service's.
+    """Load client credentials from a directory, preferring operator, then reader, then service.
 
-    `name` picks one where there are several: the id, or role-id. Raises ConfigError with one line that says what is
-    missing.
+    `name` (`ID` or `ROLE-ID`) selects one of several certificates. Raises ConfigError unless exactly one matches.
     """
     directory = Path(os.path.expanduser(directory))
     found = [path for role in PEOPLE for path in sorted(directory.glob(f"{role.value}-*.crt"))]
@@ -161,7 +159,7 @@ def load_credentials(directory: str | os.PathLike[str], name: str = "", cluster:
 
 
 def of_client(config: ClusterConfig, name: str = "", directory: Path | None = None) -> Credentials | None:
-    """What a client of this configuration uses, from its directory or another; None for plain text."""
+    """Load client credentials from `directory` or the configured one. Return None in plaintext mode."""
     if config.security.mode == PLAINTEXT:
         return None
     return load_credentials(directory or Path(config.security.directory), name, config.name)

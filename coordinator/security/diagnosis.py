@@ -1,6 +1,6 @@
-"""Why a connection did not come about, when gRPC only says that it did not: one look of our own, for people.
+"""Diagnose TLS failures that gRPC reports only as "unavailable".
 
-Nothing is decided by it, and nothing is sent but a TLS handshake.
+The probe sends nothing but a TLS handshake, and its result is used only in error messages.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ LOOK_TIMEOUT_S = 1.0
 
 
 def tls_problem(address: str, credentials: Credentials | None, role: Role = Role.MASTER) -> str:
-    """What is wrong between this party and a gRPC port, in words; empty when that is not TLS, or nothing is."""
+    """Probe a gRPC port and describe the TLS problem. Return "" if there is none or the port is unreachable."""
     host, _, port = address.rpartition(":")
     try:
         with socket.create_connection((host.strip("[]"), int(port)), LOOK_TIMEOUT_S) as connection:
@@ -30,7 +30,7 @@ def _handshake_problem(connection: socket.socket, credentials: Credentials | Non
     if credentials is None:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
-        # Nothing is said to whoever answers; this only tells TLS from plain text.
+        # Skipping verification is safe: this only distinguishes TLS from plaintext and sends no data.
         context.verify_mode = ssl.CERT_NONE
         with contextlib.suppress(OSError), context.wrap_socket(connection):
             return 'it asks for a certificate, but this side is set to plain text (security.mode = "plaintext")'
@@ -39,7 +39,7 @@ def _handshake_problem(connection: socket.socket, credentials: Credentials | Non
     context.set_alpn_protocols(["h2"])
     try:
         with context.wrap_socket(connection, server_hostname=role_dns_name(credentials.identity.cluster, role)) as tls:
-            # In TLS 1.3 a caller hears that its certificate is refused only after its own handshake is done.
+            # In TLS 1.3 a client learns that its certificate was rejected only after its handshake completes.
             return "" if tls.recv(1) else "it ended the connection; it may not accept our certificate"
     except ssl.SSLError as error:
         return reason_of(error)

@@ -1,7 +1,7 @@
-"""Holds every call of a gRPC port to the table of roles (coordinator/security/authorization.py).
+"""Authorize every call on a gRPC port (see authorization.py).
 
-The port asks for a certificate of our authority already, so who comes as far as this has one. What is checked here is
-what the authority cannot know: the cluster, and whether the role may make this very call.
+The TLS handshake has already verified that the CA signed the caller's certificate. The interceptor checks the cluster
+name and whether the caller's role may call the method.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ CALLERS_REMEMBERED = 1_024
 
 
 class AuthorizationInterceptor(aio.ServerInterceptor):
-    """Refuses what the caller may not call; stands inside ErrorInterceptor, which tells the caller so."""
+    """Rejects unauthorized calls. Install it inside ErrorInterceptor, which converts the errors to statuses."""
 
     def __init__(self, cluster: str) -> None:
         self._cluster = cluster
@@ -52,7 +52,7 @@ class AuthorizationInterceptor(aio.ServerInterceptor):
 
 
 def caller_of(context: Context) -> Identity | None:
-    """Who makes this call; None on a plain-text port."""
+    """Return the caller's identity, or None on a plaintext port or if its certificate has none."""
     return _identity(tuple(context.auth_context().get(SUBJECT_NAMES, ())))
 
 

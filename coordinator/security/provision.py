@@ -1,6 +1,6 @@
-"""Certificates for a whole cluster that is set up by a tool: makes what is missing, keeps what is good.
+"""Create a cluster's missing certificates and keep the valid ones.
 
-Only for tools that run where the authority's key may lie: the quickstart, test clusters, and node-join beside them.
+This needs the CA's private key, so it is meant for development clusters, tests, and joining workers to them.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from coordinator.security.certificates import (
 )
 
 OPERATOR = "admin"
-"""Id of the operator's certificate that a tool makes."""
+"""The id of the generated operator certificate."""
 
 
 def ensure(directory: Path, cluster: str, daemons: Iterable[tuple[Role, str]]) -> None:
-    """Sees to it that a directory has an authority and a good certificate for each of these.
+    """Ensure that a directory has a CA and a valid certificate for each (role, id).
 
-    What ends soon is issued again. Raises ConfigError where the authority is missing its key, or is another cluster's.
+    Certificates that expire soon are renewed. Raises ConfigError if the CA has no key or belongs to another cluster.
     """
     now = datetime.datetime.now(datetime.UTC)
     if not authority_files(directory)[0].exists():
@@ -40,7 +40,7 @@ def ensure(directory: Path, cluster: str, daemons: Iterable[tuple[Role, str]]) -
 
 
 def ensure_cluster(directory: Path, config: ClusterConfig, workers: Iterable[str] = ()) -> None:
-    """The same for a configuration's masters and workers, further workers, and one operator."""
+    """Ensure certificates for the configured masters and workers, any extra `workers`, and one operator."""
     daemons = [(Role.MASTER, master.id) for master in config.masters]
     worker_ids = dict.fromkeys([*(worker.id for worker in config.workers), *workers])
     daemons += [(Role.WORKER, worker_id) for worker_id in worker_ids]
@@ -48,7 +48,7 @@ def ensure_cluster(directory: Path, config: ClusterConfig, workers: Iterable[str
 
 
 def is_good(directory: Path, identity: Identity, now: datetime.datetime) -> bool:
-    """True when the directory has this identity's certificate, with its key, and it does not end soon."""
+    """Return whether the directory has a certificate and key for `identity` that do not expire soon."""
     files = leaf_files(directory, identity.role, identity.id)
     if not (files.authority.exists() and files.key.exists()):
         return False

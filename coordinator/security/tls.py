@@ -1,6 +1,6 @@
-"""TLS as the daemons and clients use it: always mutual, names checked, one authority trusted.
+"""Mutual TLS with name verification and a single trusted CA.
 
-The peer port and everything that Python's own TLS does is TLS 1.3; gRPC takes 1.2 too, and uses 1.3 between its own.
+Connections through Python's `ssl`, including the peer port, require TLS 1.3. gRPC prefers 1.3 but also accepts 1.2.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from coordinator.security.certificates import CertificateFiles, Identity, Role, 
 
 
 def server_context(files: CertificateFiles) -> ssl.SSLContext:
-    """For the peer port: asks every caller for a certificate of the authority."""
+    """Create a context for the peer port that requires a client certificate signed by the CA."""
     return _fill(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), files)
 
 
 def client_context(files: CertificateFiles) -> ssl.SSLContext:
-    """For dialling a peer: checks its name, which the caller gives as `server_hostname`."""
+    """Create a client context that verifies the name passed as `server_hostname`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = True
     return _fill(context, files)
@@ -33,7 +33,7 @@ def _fill(context: ssl.SSLContext, files: CertificateFiles) -> ssl.SSLContext:
         _read(path)
     try:
         context.load_verify_locations(files.authority)
-        # With an empty password a key that has one is an error; without, OpenSSL would ask at the terminal.
+        # An empty password makes an encrypted key an error. Without it, OpenSSL would prompt on the terminal.
         context.load_cert_chain(files.certificate, files.key, password="")
     except (OSError, ssl.SSLError) as error:
         raise ConfigError([f"{files.certificate}: does not go with {files.key}: {reason_of(error)}"]) from None
@@ -41,41 +41,41 @@ def _fill(context: ssl.SSLContext, files: CertificateFiles) -> ssl.SSLContext:
 
 
 def server_credentials(files: CertificateFiles) -> grpc.ServerCredentials:
-    """For a gRPC port: asks every caller for a certificate of the authority."""
+    """Create gRPC server credentials that require a client certificate signed by the CA."""
     authority, certificate, key = _read(files.authority), _read(files.certificate), _read(files.key)
     return grpc.ssl_server_credentials([(key, certificate)], root_certificates=authority, require_client_auth=True)
 
 
 def read_pem(files: CertificateFiles) -> tuple[bytes, bytes, bytes]:
-    """Authority, key and certificate, as `grpc.ssl_channel_credentials` takes them. Raises ConfigError."""
+    """Read (CA, key, certificate), the argument order of `grpc.ssl_channel_credentials`. Raises ConfigError."""
     return _read(files.authority), _read(files.key), _read(files.certificate)
 
 
 def channel_options(cluster: str, role: Role) -> list[tuple[str, str]]:
-    """Options of a channel to any daemon of a role: the name that its certificate must carry, whatever its address."""
+    """Return channel options that verify the server by cluster and role instead of by address."""
     name = role_dns_name(cluster, role)
     return [("grpc.ssl_target_name_override", name), ("grpc.default_authority", name)]
 
 
 def peer_identity(certificate: Mapping[str, object] | None) -> Identity | None:
-    """The identity in what `SSLObject.getpeercert()` returned."""
+    """Extract the identity from the result of `SSLObject.getpeercert()`."""
     names = certificate.get("subjectAltName", ()) if certificate else ()
     assert isinstance(names, tuple)
     return _only_one(value for kind, value in names if kind == "URI")
 
 
 SUBJECT_NAMES = "x509_subject_alternative_name"
-"""Where gRPC's auth context has the names of the caller's certificate."""
+"""The key of the caller's subject alternative names in gRPC's auth context."""
 
 
 def caller_identity(auth_context: Mapping[str, Iterable[bytes]]) -> Identity | None:
-    """The identity in `ServicerContext.auth_context()`; None on a plain-text port."""
+    """Extract the identity from `ServicerContext.auth_context()`. Return None on a plaintext port."""
     names = auth_context.get(SUBJECT_NAMES, ())
     return _only_one(name.decode("utf-8", "replace") for name in names)
 
 
 def _only_one(names: Iterable[str]) -> Identity | None:
-    # Two identities in one certificate would let its holder choose; that is none.
+    # Reject a certificate with several identities, which would let its holder choose.
     identities = [identity for identity in map(parse_identity, names) if identity is not None]
     return identities[0] if len(identities) == 1 else None
 
@@ -94,11 +94,11 @@ _REASONS = {
     "SSLV3_ALERT_CERTIFICATE_UNKNOWN": "it does not accept our certificate",
     "KEY_VALUES_MISMATCH": "the key is another's",
 }
-"""OpenSSL's names in words. "It" is the other side."""
+"""Readable messages for OpenSSL's reason codes."""
 
 
 def reason_of(error: BaseException) -> str:
-    """Why a handshake or a connection failed, for people: never empty."""
+    """Describe a failed handshake or connection. The result is never empty."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"its certificate is not accepted: {error.verify_message or 'it cannot be verified'}"
     if isinstance(error, ssl.SSLError) and error.reason:

@@ -1,6 +1,6 @@
-"""What a launch executes: its program and arguments, its environment, and what its end means.
+"""Build the command line and environment of a run, and interpret its exit status.
 
-Pure but for `os.environ`, which runs inherit.
+These functions are pure, except that they read `os.environ`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from worker_agent.process.exec_limited import NOT_STARTED_STATUS
 
 IS_POSIX = os.name == "posix"
 SECRET_VARIABLES = ("CONSUL_HTTP_TOKEN", "CLUSTER__DISCOVERY__CONSUL__TOKEN")
-"""The agent's own secrets; runs do not inherit them."""
+"""The agent's own secrets, which runs never inherit."""
 SHARED_VARIABLES = ("PATH", "TZ", "LANG", "LANGUAGE", "LD_LIBRARY_PATH", "PYTHONHOME", "PYTHONPATH")
 """With LC_*, the only variables that a job with a `user` inherits: any other may hold a secret of the worker."""
 
@@ -28,30 +28,30 @@ SHARED_VARIABLES = ("PATH", "TZ", "LANG", "LANGUAGE", "LD_LIBRARY_PATH", "PYTHON
 Named: TypeAlias = (
     types_pb2.Launch | session_pb2.LaunchReport | session_pb2.LaunchReportReceipt | session_pb2.LaunchToken
 )
-"""The messages that name an attempt of a launch."""
+"""The messages that identify one attempt of a launch."""
 
 
 def key_of(launch: Named) -> LaunchKey:
-    """The fencing token."""
+    """Return the fencing token of the attempt that a message refers to."""
     return LaunchKey(launch.job_id, launch.scheduled_at_unix_ms, launch.attempt)
 
 
 def token_of(launch: Named) -> str:
-    """The fencing token as runs are told it: job/scheduled_at_ms/attempt."""
+    """Return the fencing token as a string: `job/scheduled_at_ms/attempt`."""
     return key_of(launch).token
 
 
 def arguments_of(spec: types_pb2.CronJobSpec) -> list[str]:
-    """The program and its arguments, through process/exec_limited.py where the job asks for what that sets."""
+    """Return the command line, wrapped in exec_limited.py if the job uses any of its options."""
     program, options = _program(spec), _options(spec)
     if not options:
         return program
-    # -I and -S: neither the job's environment nor the site's packages decide what runs before the limits are set.
+    # -I and -S stop the job's environment and site-packages from running Python code before the limits apply.
     return [sys.executable, "-I", "-S", str(Path(exec_limited.__file__)), *options, "--", *program]
 
 
 def refusal_of(spec: types_pb2.CronJobSpec) -> str:
-    """Why a job cannot run on this system at all; empty when it can."""
+    """Return why this platform cannot run the job, or "" if it can."""
     if IS_POSIX or not _options(spec):
         return ""
     return (
@@ -81,10 +81,13 @@ def _options(spec: types_pb2.CronJobSpec) -> list[str]:
 
 
 def environment_of(order: session_pb2.LaunchOrder, worker_id: str) -> dict[str, str]:
-    """The environment of a run: the agent's own, the job's, and which launch it is."""
+    """Merge the inherited variables, the job's variables and the LAUNCH_* variables, in that order.
+
+    Raises ValueError if a variable named in `secret_variables` is not set.
+    """
     launch, spec = order.launch, order.spec
     environment = {name: value for name, value in os.environ.items() if _is_inherited(name, spec)}
-    environment["PYTHONUNBUFFERED"] = "1"  # Else a run that is killed takes its last lines with it.
+    environment["PYTHONUNBUFFERED"] = "1"  # Otherwise a killed run loses its buffered output.
     environment.update(spec.environment)
     for name, source in spec.secret_variables.items():
         if source not in os.environ:
@@ -107,7 +110,7 @@ def _is_inherited(name: str, spec: types_pb2.CronJobSpec) -> bool:
 
 
 def failure_of(status: int, spec: types_pb2.CronJobSpec, output: bytes) -> str:
-    """Why a run with this exit status failed; empty when it did not."""
+    """Describe a failed exit status. Return "" for status 0."""
     if status == 0:
         return ""
     # Every role can read the reason, so quote only the wrapper's own error and never the job's output.

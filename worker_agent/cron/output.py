@@ -1,20 +1,18 @@
-"""What runs printed, on disk: bounded for each run and in all, read while it grows, and there after a restart.
+"""Store run output on disk, with limits per run and in total. It can be read while it grows and survives restarts.
 
-One file in `runs/` for each run that printed anything, named by its token; a run that printed nothing costs nothing.
-A file keeps the first half and the last half of what it may keep:
+Each run that prints anything gets one file in `runs/`, named after its token. Half of the per-run limit holds the start
+of the output and half holds the end:
 
-    header | head: the first bytes, in order | ring: the byte at offset N is at (N - head size) % ring size
-             SLACK more than the half that is shown
+    header | head: the first bytes, in order | ring: byte N is at (N - head size) % ring size
 
-The header, which has the number of bytes printed so far, is written after the bytes, and one write brings no more than
-SLACK bytes. So whatever is there when the agent is killed reads right: what a half-done write has overwritten are bytes
-that the last header no longer shows. Nothing is synced: a power cut may cost the output of the last seconds.
+Crash safety: the ring is SLACK_BYTES larger than the part that readers see, one write adds at most SLACK_BYTES, and the
+header, which holds the total length, is written after the data. An interrupted write therefore overwrites only bytes
+that the last header no longer exposes. Nothing is fsynced, so a power failure can lose the last few seconds.
 
-All that touches the disk happens in one thread, in the order in which it was asked for. A run whose output waits for
-the disk is not read any further (`RunOutput.on_full`), so it waits too, as it would with a file of its own. A full disk
-costs the output that does not fit, never the run.
+All disk I/O runs on one thread, in submission order. If the disk falls behind, the agent stops reading the run's pipe
+(`RunOutput.on_full`), which blocks the run. A full disk loses output but never fails the run.
 
-Over the bound of all together the oldest ended runs go first; each counts as the blocks that it takes, at least one.
+Above the total limit, the files of the oldest finished runs are deleted first. Sizes are rounded up to whole blocks.
 """
 
 from __future__ import annotations
@@ -36,9 +34,9 @@ from coordinator.runtime.files import PRIVATE_FILE_MODE
 DIRECTORY_NAME = "runs"
 BLOCK_BYTES = 4_096
 PIECE_BYTES_MAX = 65_536
-"""Largest piece that is read at once."""
+"""Maximum size of one read."""
 PENDING_BYTES_MAX = 262_144
-"""Output of one run that may wait for the disk."""
+"""Unwritten output per run at which backpressure starts."""
 SLACK = 65_536
 _HEADER = struct.Struct("<8sQQQ")
 _MAGIC = b"runout1\n"
@@ -55,17 +53,17 @@ class LaunchKey(NamedTuple):
 
     @property
     def token(self) -> str:
-        """As runs are told it."""
+        """The value of LAUNCH_TOKEN."""
         return f"{self.job_id}/{self.scheduled_at_ms}/{self.attempt}"
 
     @property
     def file_name(self) -> str:
-        """Name of the output's file."""
+        """The name of the output file."""
         return f"{urllib.parse.quote(self.job_id, safe='')}@{self.scheduled_at_ms}@{self.attempt}"
 
     @classmethod
     def of_file_name(cls, name: str) -> LaunchKey | None:
-        """The other way round; None for a file of something else."""
+        """Parse the name of an output file. Return None for any other name."""
         job_id, *numbers = name.split("@")
         if len(numbers) != 2 or not all(number.isdecimal() for number in numbers):
             return None
@@ -73,14 +71,14 @@ class LaunchKey(NamedTuple):
 
 
 class Piece(NamedTuple):
-    """A piece of what a run printed; `offset_bytes` counts from the beginning of the output."""
+    """Part of a run's output. `offset_bytes` is relative to the start of the output."""
 
     offset_bytes: int
     data: bytes
 
 
 class OutputFile:
-    """The file of one run. Blocks on the disk."""
+    """The output file of one run. Its methods block."""
 
     def __init__(self, path: Path, bytes_max: int) -> None:
         self._path = path
@@ -90,7 +88,7 @@ class OutputFile:
         self._file: BinaryIO | None = None
 
     def append(self, data: bytes) -> int:
-        """Adds to the output; the size of the file. Raises OSError."""
+        """Append output and return the file's size in bytes. Raises OSError."""
         if self._file is None:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             self._path.touch(PRIVATE_FILE_MODE)
@@ -100,7 +98,7 @@ class OutputFile:
         return _HEADER.size + min(self._total, self._head + self._ring)
 
     def close(self) -> None:
-        """Nothing more comes."""
+        """Close the file if it is open."""
         if self._file is not None:
             self._file.close()
             self._file = None
@@ -133,7 +131,7 @@ def _write_at(file: BinaryIO, place: int, data: bytes | memoryview) -> None:
 
 
 def read_output(path: Path, offset: int, bytes_max: int = PIECE_BYTES_MAX) -> Piece | None:
-    """The first piece that is kept at or after an offset; None when nothing is. Blocks. Raises OSError."""
+    """Return the first stored chunk at or after `offset`, or None. Blocks. Raises OSError."""
     try:
         file = path.open("rb")
     except FileNotFoundError:
@@ -160,13 +158,13 @@ def read_output(path: Path, offset: int, bytes_max: int = PIECE_BYTES_MAX) -> Pi
 
 
 class RunOutput:
-    """The output of one run, from its order on. Belongs to the event loop's thread."""
+    """Buffers and writes the output of one run. Use it only on the event loop."""
 
     def __init__(self, outputs: LaunchOutputs, key: LaunchKey, tail_bytes_max: int) -> None:
         self.key = key
         self.has_ended = False
         self.on_full: Callable[[bool], None] = lambda is_full: None
-        """Called with True when the disk does not keep up, with False when it does again."""
+        """Called with True when the disk falls behind, and with False when it has caught up."""
         self._outputs = outputs
         self._file: OutputFile | None = None
         self._tail_bytes_max = tail_bytes_max
@@ -179,21 +177,21 @@ class RunOutput:
 
     @property
     def tail(self) -> bytes:
-        """The last bytes."""
+        """The last `tail_bytes_max` bytes of output."""
         return bytes(self._tail)
 
     @property
     def changed(self) -> asyncio.Event:
-        """Set with the next change: of what is on disk, or that it has ended."""
+        """An event that is set at the next completed write, or when the run ends."""
         return self._changed
 
     def feed(self, data: bytes) -> None:
-        """The run printed something."""
+        """Add output to the tail and queue it for writing."""
         self._tail += data
         del self._tail[: max(0, len(self._tail) - self._tail_bytes_max)]
         if self._is_broken or self.has_ended:
             return
-        # After the end of its first process a run is read on, whatever the disk does: this bounds what waits for it.
+        # Backpressure stops when the main process exits, so the buffer also needs a hard limit.
         self._pending += data[: max(0, 4 * PENDING_BYTES_MAX - len(self._pending))]
         if not self._is_writing:
             self._write()
@@ -202,7 +200,7 @@ class RunOutput:
             self.on_full(True)
 
     def end(self) -> None:
-        """The run has ended, or will never begin."""
+        """Mark the output complete, because the run has ended or will never start."""
         self.has_ended = True
         if not self._is_writing:
             self._close()
@@ -243,7 +241,7 @@ class RunOutput:
 
 
 class LaunchOutputs:
-    """The outputs of one worker's runs. Belongs to the event loop's thread; the disk is worked on in one other."""
+    """The stored output of one worker's runs. Use it only on the event loop; disk I/O runs on its own thread."""
 
     def __init__(self, directory: Path, *, run_bytes_max: int, all_bytes_max: int, tail_bytes_max: int) -> None:
         self._directory = directory / DIRECTORY_NAME
@@ -253,7 +251,7 @@ class LaunchOutputs:
         self._pool = ThreadPoolExecutor(1, thread_name_prefix="launch-output")
         self._jobs: set[asyncio.Future[object]] = set()
         self._sizes: OrderedDict[LaunchKey, int] = OrderedDict()
-        """What each file takes, the oldest first."""
+        """Disk usage of each file in bytes, oldest first."""
         self._attempts: dict[tuple[str, int], set[int]] = {}
         self._bytes = 0
         self._live: dict[LaunchKey, RunOutput] = {}
@@ -261,31 +259,31 @@ class LaunchOutputs:
 
     @property
     def bytes_kept(self) -> int:
-        """What all files take together."""
+        """Total disk usage in bytes."""
         return self._bytes
 
     async def start(self) -> None:
-        """Looks what earlier agents left. Raises OSError."""
+        """Index the files written before the agent restarted. Raises OSError."""
         found = await asyncio.get_running_loop().run_in_executor(self._pool, _scan, self._directory)
         for key, size in found:
             self.account(key, size)
 
     def begin(self, key: LaunchKey) -> RunOutput:
-        """A run's order has come; `end` is called in the end."""
+        """Register a dispatched run. The caller must eventually call `end()` on the result."""
         output = self._live[key] = RunOutput(self, key, self._tail_bytes_max)
         return output
 
     def attempts(self, job_id: str, scheduled_at_ms: int) -> set[int]:
-        """The attempts of a launch of which there is output, or may be."""
+        """Return the attempts of a launch that have stored output or may still produce some."""
         live = {key.attempt for key in self._live if key[:2] == (job_id, scheduled_at_ms)}
         return live | self._attempts.get((job_id, scheduled_at_ms), set())
 
     async def read(self, key: LaunchKey, offset: int, *, follow: bool) -> AsyncGenerator[Piece, None]:
-        """What is kept from an offset on; with `follow` until the run has ended. Raises OSError."""
+        """Yield stored output from `offset`. With `follow`, continue until the run ends. Raises OSError."""
         path = self._directory / key.file_name
         while not self._is_closed:
             live = self._live.get(key)
-            changed = live.changed if live is not None else None  # Before the file is read: nothing may come between.
+            changed = live.changed if live is not None else None  # Taken before the read, so no change is missed.
             piece = await asyncio.get_running_loop().run_in_executor(self._pool, read_output, path, offset)
             if piece is not None:
                 yield piece
@@ -296,7 +294,7 @@ class LaunchOutputs:
                 await changed.wait()
 
     async def close(self) -> None:
-        """Writes what waits."""
+        """Flush pending writes and stop the I/O thread."""
         while self._jobs:
             await asyncio.wait(self._jobs)
         self._is_closed = True
@@ -305,11 +303,11 @@ class LaunchOutputs:
     # For RunOutput
 
     def new_file(self, key: LaunchKey) -> OutputFile:
-        """The file of a run, which is made with its first byte."""
+        """Return a run's output file, which is created by its first write."""
         return OutputFile(self._directory / key.file_name, self._run_bytes_max)
 
     def perform(self, work: Callable[[], object], done: Callable[..., None]) -> None:
-        """Does something in the disk's thread; `done` hears the result or the error on the loop."""
+        """Run `work` on the I/O thread, then call `done(result, error)` on the event loop."""
         future: asyncio.Future[object] = asyncio.get_running_loop().run_in_executor(self._pool, work)
         self._jobs.add(future)
 
@@ -322,7 +320,7 @@ class LaunchOutputs:
         future.add_done_callback(finish)
 
     def account(self, key: LaunchKey, size: int) -> None:
-        """A file has this size now; over the bound the oldest of ended runs go."""
+        """Record a file's size, and evict the oldest finished runs while the total exceeds the limit."""
         taken = -(-size // BLOCK_BYTES) * BLOCK_BYTES
         self._bytes += taken - self._sizes.get(key, 0)
         self._sizes[key] = taken
@@ -336,7 +334,7 @@ class LaunchOutputs:
                 self._drop(oldest)
 
     def forget_live(self, key: LaunchKey) -> None:
-        """Nothing more comes of a run."""
+        """Mark a run as finished, which allows its file to be evicted."""
         self._live.pop(key, None)
 
     def _drop(self, key: LaunchKey) -> None:
@@ -355,7 +353,7 @@ def _log_failure(result: object, error: Exception | None) -> None:
 
 
 def _scan(directory: Path) -> list[tuple[LaunchKey, int]]:
-    """The files of earlier agents, the oldest first."""
+    """Return the key and size of each output file, oldest first."""
     found = []
     with suppress(FileNotFoundError), os.scandir(directory) as entries:
         for entry in entries:

@@ -1,9 +1,11 @@
-"""Runs one Python callable as a launch: `python -m worker_agent.cron.run_python package.module:function`.
+"""Run a Python callable as a job: `python -m worker_agent.cron.run_python package.module:function`.
 
-The launcher starts this in a process of its own, with the launch in the environment. A callable that requires a
-positional argument gets a `LaunchContext`; an async one is run to its end. As with the entry points of packages, an int
-that it returns is the exit status, so 0 means success, and `sys.argv` holds no arguments. An exception ends the process
-with its traceback and exit status 1; a callable that cannot be found, with one line and exit status 2.
+The launcher starts this module in a new process and describes the launch in environment variables. A callable with one
+required positional parameter receives a `LaunchContext`. An awaitable result is awaited. As with console scripts, a
+returned int is the exit status; `sys.argv` holds no arguments.
+
+An exception prints a traceback and exits with status 1. A missing callable or a generator prints one line and exits
+with status 2.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from dataclasses import dataclass
 from typing import Any
 
 STATUS_MAX = 255
-"""The system keeps no more of an exit status than this: 256 would be 0."""
+"""Exit statuses have 8 bits, so 256 would be reported as success."""
 _FORM = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*")
 
 
@@ -33,25 +35,25 @@ class InvalidTarget(Exception):
 
 @dataclass(frozen=True, slots=True)
 class LaunchContext:
-    """Which launch this is."""
+    """Identifies the launch that a job is running for."""
 
     job: str
     scheduled_at: str
     """RFC 3339 in UTC."""
     attempt: int
-    """From 1."""
+    """Starts at 1."""
     token: str
-    """job/scheduled_at_ms/attempt. A sink that takes each scheduled time once makes effects happen exactly once."""
+    """`job/scheduled_at_ms/attempt`. Effects are exactly-once if the sink accepts each scheduled time once."""
     worker: str
 
 
 def is_well_formed(target: str) -> bool:
-    """True for `package.module:function`."""
+    """Return whether `target` has the form `package.module:function`."""
     return _FORM.fullmatch(target) is not None
 
 
 def context_from_environment() -> LaunchContext:
-    """What the launcher said of this launch."""
+    """Build the context from the LAUNCH_* environment variables."""
     return LaunchContext(
         job=os.environ.get("LAUNCH_JOB", ""),
         scheduled_at=os.environ.get("LAUNCH_SCHEDULED_AT", ""),
@@ -62,7 +64,7 @@ def context_from_environment() -> LaunchContext:
 
 
 def load(target: str) -> Callable[..., Any]:
-    """The callable. Raises ValueError with one line when there is none, and what the module's import raises."""
+    """Import and return the callable. Raises InvalidTarget, or whatever importing its module raises."""
     if not is_well_formed(target):
         raise InvalidTarget(f"python {target!r} is not of the form package.module:function")
     module_name, _, path = target.partition(":")
@@ -83,10 +85,10 @@ def load(target: str) -> Callable[..., Any]:
 
 
 def takes_context(function: Callable[..., Any]) -> bool:
-    """True when the callable requires one positional argument; what has a default keeps it."""
+    """Return whether the callable has exactly one required positional parameter."""
     try:
         signature = inspect.signature(function)
-    except (TypeError, ValueError):  # Some callables in C do not tell.
+    except (TypeError, ValueError):  # Some C callables have no signature.
         return False
     positional = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
     required = [it for it in signature.parameters.values() if it.kind in positional and it.default is it.empty]
@@ -94,10 +96,7 @@ def takes_context(function: Callable[..., Any]) -> bool:
 
 
 def call(function: Callable[..., Any], context: LaunchContext) -> int:
-    """Calls it, with the context where it requires one, and runs what it returns when that is awaitable.
-
-    Returns the exit status.
-    """
+    """Run the callable to completion and return the exit status. Raises InvalidTarget for a generator."""
     result = function(context) if takes_context(function) else function()
     if inspect.isawaitable(result):
         result = asyncio.run(_await(result))
@@ -158,7 +157,7 @@ def unwind_on_stop() -> None:
 
 
 def main(arguments: list[str]) -> int:
-    """Exit status of the process."""
+    """Run the callable named in `arguments` and return the exit status."""
     if len(arguments) != 1:
         sys.stderr.write("usage: python -m worker_agent.cron.run_python package.module:function\n")
         return 2

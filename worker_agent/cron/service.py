@@ -1,4 +1,4 @@
-"""The gRPC LaunchService of a worker: what the runs printed that it kept."""
+"""The worker's gRPC LaunchService, which serves stored run output."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class LaunchService(launch_pb2_grpc.LaunchServiceServicer):
     async def ReadOutput(
         self, request: launch_pb2.ReadOutputRequest, context: Context
     ) -> AsyncIterator[launch_pb2.ReadOutputResponse]:
-        """What one attempt printed. The first message says which, and has no data."""
+        """Stream the output of one attempt. The first message identifies the attempt and has no data."""
         key = self._find(request)
         yield launch_pb2.ReadOutputResponse(attempt=key.attempt, offset_bytes=request.offset_bytes)
         try:

@@ -1,4 +1,4 @@
-"""The reference loop that cluster.toml gives its fifteen jobs; replace it by what the agents really do."""
+"""The example job behind the fifteen loops in cluster.toml. Replace it with your own work."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from worker_agent.cron.run_python import LaunchContext
 
 
 def run(context: LaunchContext) -> None:
-    """Says which launch this is, in one line."""
+    """Print one line that identifies the launch."""
     sys.stdout.write(
         f"{context.job} of {context.scheduled_at} on {context.worker}, attempt {context.attempt} ({context.token})\n"
     )

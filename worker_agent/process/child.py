@@ -1,10 +1,10 @@
-"""One process of a launch with everything that it starts: its output, its end, its stop.
+"""Start a run's process, capture its output, wait for it, and stop it together with its descendants.
 
-Whatever belongs to the run is found by the run's id, which is in its environment (`finder.py`).
+Descendants are identified by the run id in their environment (finder.py).
 
-Where the system has pidfds (Linux), a process is started by `subprocess.Popen` and watched by the event loop; elsewhere
-the loop's own `subprocess_exec` does both. Popen starts with vfork, whose cost does not depend on how much memory this
-process has; uvloop's own start forks, which cost three times the processor time per launch.
+Where pidfds exist (Linux), `subprocess.Popen` starts the process and the event loop watches its pidfd. Popen uses
+vfork, whose cost does not depend on the agent's memory size; uvloop forks, which took three times the CPU time per
+launch. Other platforms use `loop.subprocess_exec`.
 """
 
 from __future__ import annotations
@@ -27,28 +27,28 @@ from worker_agent.process.finder import RunFinder, each, until_ended
 from worker_agent.process.watchdog_main import RUN_ID_VARIABLE
 
 READ_BYTES_MAX = 65_536
-"""A pipe of Linux has no more."""
+"""The default capacity of a Linux pipe."""
 _DRAIN_S = 1.0
-"""How long the output may trickle on after the process ended: a child that it left may hold the pipe for ever."""
+"""How long to keep reading after the process exits. An orphaned child could hold the pipe open forever."""
 _NO_PROCESS = {errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE}
 
 
 class NoProcess(OSError):
-    """This system has no process, memory or descriptor left for a run now: nothing of it was started."""
+    """The system is out of processes, memory or file descriptors. The run was not started."""
 
 
 class Sink(Protocol):
-    """Takes what a run prints."""
+    """Receives a run's output."""
 
     def feed(self, data: bytes) -> None:
-        """A piece of it, never empty."""
+        """Consume a non-empty chunk of output."""
         ...
 
 
 class _Watcher(asyncio.SubprocessProtocol):
-    """What the event loop tells of a process.
+    """Tracks process exit and end of output separately.
 
-    asyncio's own `Process.wait` also waits for the pipes, in some versions, and a child may hold those for ever.
+    In some Python versions `Process.wait` also waits for the pipes, which a descendant can hold open forever.
     """
 
     def __init__(self, sink: Sink) -> None:
@@ -67,7 +67,7 @@ class _Watcher(asyncio.SubprocessProtocol):
 
 
 class _Handle(Protocol):
-    """What is done with a started process; a SubprocessTransport of asyncio has it too."""
+    """The part of `asyncio.SubprocessTransport` that RunProcess uses."""
 
     def get_pid(self) -> int: ...
     def get_returncode(self) -> int | None: ...
@@ -76,7 +76,7 @@ class _Handle(Protocol):
 
 
 class _PidfdHandle:
-    """A Popen that the event loop watches: its end by a pidfd, its output by its pipe."""
+    """A Popen whose pidfd and output pipe are watched by the event loop."""
 
     def __init__(self, popen: subprocess.Popen[bytes], watcher: _Watcher) -> None:
         assert popen.stdout is not None
@@ -86,7 +86,7 @@ class _PidfdHandle:
         self._loop = asyncio.get_running_loop()
         self._is_reading = False
         self._is_reaped = False
-        """Somebody else in this process, as psutil's `wait`, has taken its exit status; its number may be another's."""
+        """True if other code, such as psutil's `wait`, reaped the process. Its pid may then have been reused."""
         self._pidfd = os.pidfd_open(popen.pid)
         os.set_blocking(self._pipe.fileno(), False)
         self._loop.add_reader(self._pidfd, self._on_end)
@@ -102,27 +102,27 @@ class _PidfdHandle:
         return self
 
     def pause_reading(self) -> None:
-        """Leaves the output in the pipe; the process waits once that is full."""
+        """Stop reading output. The process blocks when the pipe fills."""
         if self._is_reading:
             self._loop.remove_reader(self._pipe.fileno())
             self._is_reading = False
 
     def resume_reading(self) -> None:
-        """Takes the output again."""
+        """Resume reading output."""
         if not self._is_reading and not self._pipe.closed and not self._watcher.silent.is_set():
             self._loop.add_reader(self._pipe.fileno(), self._on_output)
             self._is_reading = True
 
     def close(self) -> None:
-        """Lets go of the pipe."""
+        """Close the output pipe."""
         self.pause_reading()
         self._pipe.close()
 
     def reap(self) -> None:
-        """Kills what is left of the group of the process, which has ended, and takes its exit status.
+        """Kill the rest of the exited process's group, then reap the process.
 
-        Until then its number, which is that of the group too, is nobody else's. Where nothing is left this is one
-        system call: nobody has to look.
+        The order matters: until the process is reaped, its pid, which is also the group id, cannot be reused. One
+        system call is therefore enough, and no process scan is needed.
         """
         if self._popen.returncode is None:
             if not self._is_reaped:
@@ -155,10 +155,7 @@ class _PidfdHandle:
 
 
 class RunProcess:
-    """A started process. Its output is read all the time, so that it never blocks on a full pipe, unless the sink asks.
-
-    The sink may pause the reading while the disk is slower than the run.
-    """
+    """A started process. Its output is read continuously unless the sink applies backpressure."""
 
     def __init__(self, handle: _Handle, watcher: _Watcher, run_id: str, finder: RunFinder) -> None:
         self._handle = handle
@@ -166,9 +163,9 @@ class RunProcess:
         self._run_id = run_id
         self._finder = finder
         self._kill_at_s = math.inf
-        """On the loop's clock."""
+        """When to send SIGKILL, in event loop time."""
         self._grace: asyncio.Timeout | None = None
-        """While a stop waits."""
+        """Set during the grace period of `stop`."""
         self._is_stopping = False
         self._stopped = asyncio.Event()
 
@@ -181,7 +178,7 @@ class RunProcess:
         sink: Sink,
         finder: RunFinder | None = None,
     ) -> RunProcess:
-        """Starts a process in a session of its own. Raises OSError (NoProcess is one) or ValueError when it cannot."""
+        """Start a process in a new session. Raises OutOfResources, another OSError, or ValueError."""
         watcher, finder = _Watcher(sink), finder or RunFinder()
         options: dict[str, Any] = {
             "stdin": subprocess.DEVNULL,
@@ -199,11 +196,11 @@ class RunProcess:
 
     @property
     def has_ended(self) -> bool:
-        """True once the process itself has ended, whatever became of its children."""
+        """Whether the main process has exited. Its descendants may still be running."""
         return self._watcher.ended.is_set()
 
     def set_reading(self, is_reading: bool) -> None:
-        """Whether the output is taken; after the end of the process it always is, for what it left behind ends soon."""
+        """Pause or resume reading output. After the process exits, its remaining output is always read."""
         pipe = self._handle.get_pipe_transport(1)
         if pipe is None or self._watcher.silent.is_set():
             return
@@ -213,10 +210,10 @@ class RunProcess:
             pipe.pause_reading()
 
     async def wait(self) -> int:
-        """The exit status, negative for a signal, once the process has ended, its output is read, and its rest killed.
+        """Wait for exit, drain the output, kill the process group, and return the status (negative for a signal).
 
-        What it left behind in its group has until the output ends, or _DRAIN_S, to say the last words: a `tee` that the
-        process did not wait for. What has left the group is not looked for: see `Leftovers`.
+        Other processes in the group, such as a `tee`, can write until the pipe closes, for at most _DRAIN_S.
+        `OrphanSweeper` handles processes that left the group.
         """
         await self._drained()
         if self._is_stopping:
@@ -224,7 +221,7 @@ class RunProcess:
         return await self._finish()
 
     async def stop(self, grace_s: float) -> int:
-        """Asks the whole tree to end, kills after `grace_s` what did not, and gives the exit status."""
+        """Send SIGTERM to the process tree and SIGKILL after `grace_s`. Return the exit status."""
         self._is_stopping = True
         self.hasten(grace_s)
         members = await self._members()
@@ -243,7 +240,7 @@ class RunProcess:
         return status
 
     async def _kill_members(self) -> None:
-        for _ in range(3):  # A process that forks while it is killed leaves one more.
+        for _ in range(3):  # A process can fork between the scan and the kill.
             members = await self._members()
             if not members:
                 break
@@ -268,7 +265,7 @@ class RunProcess:
         return status
 
     def hasten(self, grace_s: float) -> None:
-        """No stop leaves it more time than this from now on, the one that waits already neither."""
+        """Limit the grace period of the current or any later `stop` to `grace_s` from now."""
         kill_at_s = asyncio.get_running_loop().time() + grace_s
         if kill_at_s < self._kill_at_s:
             self._kill_at_s = kill_at_s
@@ -281,7 +278,7 @@ class RunProcess:
 
 
 def _start_watched(arguments: Sequence[str], options: Mapping[str, Any], watcher: _Watcher) -> _PidfdHandle:
-    """Starts a process and has the event loop watch it. Stands still until the program is executed: about 1 ms."""
+    """Start a process and register it with the event loop. Blocks until exec, about 1 ms."""
     try:
         popen = subprocess.Popen(arguments, bufsize=0, **options)
     except OSError as error:
@@ -290,14 +287,14 @@ def _start_watched(arguments: Sequence[str], options: Mapping[str, Any], watcher
         raise
     try:
         return _PidfdHandle(popen, watcher)
-    except OSError:  # No descriptor is left to watch it with; but it ran.
+    except OSError:  # No descriptor for the pidfd. The process did start, so this is not OutOfResources.
         popen.kill()
         popen.communicate()
         raise
 
 
 def _has_group(process_id: int) -> bool:
-    """True when there may be something left of the group that a process had; its number may be another's by now."""
+    """Return whether a process group exists. Its id may have been reused, so True is only a hint."""
     if sys.platform == "win32":
         return False
     try:
@@ -311,12 +308,12 @@ def _has_group(process_id: int) -> bool:
 
 @functools.cache
 def has_pidfds() -> bool:
-    """True where the end of a process can be watched by a descriptor."""
+    """Return whether this system supports pidfds."""
     opened: Callable[[int], int] | None = getattr(os, "pidfd_open", None)
     if opened is None:
         return False
     try:
         os.close(opened(os.getpid()))
-    except OSError:  # An old kernel, or a sandbox that does not know the call.
+    except OSError:  # An old kernel, or a sandbox that blocks the call.
         return False
     return True

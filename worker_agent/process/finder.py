@@ -1,8 +1,7 @@
-"""Finds what belongs to runs, wherever it is by now, and kills what is left of them.
+"""Find and kill the processes of runs.
 
-A run's id is in its environment (RUN_ID_VARIABLE), which children inherit; so whatever belongs to the run is found
-again, also after its parent has died or this agent was restarted, and nothing else is ever mistaken for it, as a
-process number that was given out again might be.
+Every process of a run inherits the run id in RUN_ID_VARIABLE. The id still identifies it after its parent exits or the
+agent restarts. Unlike a pid, it is never reused.
 """
 
 from __future__ import annotations
@@ -19,20 +18,20 @@ from coordinator.runtime.threads import in_thread
 from worker_agent.process.watchdog_main import RUN_ID_VARIABLE
 
 KILL_S_MAX = 10.0
-"""How long a start of the agent waits for what outlived the one before."""
+"""How long `kill_runs` keeps trying. This bounds the delay at agent startup."""
 _LOOK_S = 0.05
-"""How often a stop looks whether what the process started has ended."""
+"""Polling interval while waiting for descendants to exit."""
 SWEEP_S = 5.0
-"""How long something may outlive its run that has left the run's process group."""
+"""How long a process that left the run's process group can outlive the run."""
 
 _log = logging.getLogger(__name__)
 
 
 class RunFinder:
-    """Finds what belongs to runs: by the run's id, and below its first process while that lives.
+    """Finds a run's processes by run id, and by descent from its main process while that is alive.
 
-    A look reads every process of the machine, so those who ask while one goes on share the next: when a lease ends, all
-    runs ask at once.
+    A scan reads every process on the machine, so requests that arrive during one share the next. When a lease expires,
+    all runs ask at once.
     """
 
     def __init__(self) -> None:
@@ -40,7 +39,7 @@ class RunFinder:
         self._task: asyncio.Task[None] | None = None
 
     async def members(self, run_id: str, root_pid: int | None) -> list[psutil.Process]:
-        """The living processes of a run."""
+        """Return the live processes of a run."""
         future: asyncio.Future[list[psutil.Process]] = asyncio.get_running_loop().create_future()
         self._wanted.append((run_id, root_pid, future))
         if self._task is None:
@@ -67,32 +66,31 @@ class RunFinder:
 
 
 class Leftovers:
-    """Kills what runs that have ended left behind outside their process group (`setsid`): a little later, all at once.
+    """Kills processes that finished runs left outside their process group (`setsid`).
 
-    A look reads every process of the machine, some 10 ms of a processor, so there is one in SWEEP_S and not one for
-    each run. Belongs to one event loop.
+    A scan takes about 10 ms of CPU time, so one scan every SWEEP_S covers all runs. Use it only on the event loop.
     """
 
     def __init__(self, on_swept: Callable[[str], None]) -> None:
-        """`on_swept` is told of each run that nothing is left of."""
+        """Create a sweeper that calls `on_swept(run_id)` after cleaning up each run."""
         self._on_swept = on_swept
         self._run_ids: set[str] = set()
         self._hurry = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     def add(self, run_id: str) -> None:
-        """A run has ended."""
+        """Schedule a finished run for the next sweep."""
         self._run_ids.add(run_id)
         if self._task is None:
             self._task = asyncio.create_task(self._work(), name="sweep behind runs")
 
     def hasten(self) -> None:
-        """Looks now."""
+        """Start the pending sweep immediately."""
         if self._task is not None:
             self._hurry.set()
 
     async def stop(self) -> None:
-        """Returns when nothing is left."""
+        """Sweep all pending runs and wait for completion."""
         while self._task is not None:
             self._hurry.set()
             await self._task
@@ -115,7 +113,7 @@ class Leftovers:
 
 
 def _look(wanted: Sequence[tuple[str, int | None]]) -> list[list[psutil.Process]]:
-    """What lives of several runs, in their order."""
+    """Return the live processes for each (run id, root pid), in the same order."""
     of_run: dict[str, list[psutil.Process]] = {run_id: [] for run_id, _ in wanted}
     children: dict[int, list[psutil.Process]] = {}
     everything: dict[int, psutil.Process] = {}
@@ -139,7 +137,7 @@ def _look(wanted: Sequence[tuple[str, int | None]]) -> list[list[psutil.Process]
 
 
 async def until_ended(process: psutil.Process) -> None:
-    """Returns once it has ended."""
+    """Wait until the process exits."""
     while True:
         if not lives(process):
             return
@@ -147,7 +145,7 @@ async def until_ended(process: psutil.Process) -> None:
 
 
 def find_runs(run_ids: set[str]) -> list[psutil.Process]:
-    """The living processes of these runs, by their id. Reads every environment, so it belongs into a thread."""
+    """Return the live processes with these run ids. Blocks while it reads every process's environment."""
     found = []
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error, OSError):
@@ -157,10 +155,10 @@ def find_runs(run_ids: set[str]) -> list[psutil.Process]:
 
 
 def kill_runs(run_ids: set[str]) -> int:
-    """Kills what is left of runs that have ended, or whose agent died; the number of processes. Blocks.
+    """Kill all processes of these runs and return their number. Blocks.
 
-    Gives up after KILL_S_MAX: something respawns faster than it can be killed, or hangs in the kernel, as on a mount
-    that is away, and ends when that lets it.
+    Gives up after KILL_S_MAX, because a process can respawn faster than it is killed, or be stuck in the kernel on a
+    hung mount.
     """
     killed: set[int] = set()
     give_up_s = time.monotonic() + KILL_S_MAX
@@ -176,14 +174,14 @@ def kill_runs(run_ids: set[str]) -> int:
 
 
 def _await_end(processes: list[psutil.Process], timeout_s: float) -> None:
-    """Blocks until all have ended. A zombie has ended: where nobody reaps orphans, as in many containers, it stays."""
+    """Block until all processes exit or the timeout passes."""
     deadline_s = time.monotonic() + timeout_s
     while time.monotonic() < deadline_s and any(lives(process) for process in processes):
         time.sleep(0.02)
 
 
 def lives(process: psutil.Process) -> bool:
-    """False for what has ended, and nobody has reaped, too."""
+    """Return whether a process is running. Zombies are not: many containers never reap orphans."""
     try:
         return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
     except psutil.Error:
@@ -191,7 +189,7 @@ def lives(process: psutil.Process) -> bool:
 
 
 def each(processes: Iterable[psutil.Process], action: str) -> None:
-    """Does something to each that is still there."""
+    """Call `action` ("terminate" or "kill") on each process that still exists."""
     for process in processes:
         with contextlib.suppress(psutil.Error):
             getattr(process, action)()

@@ -1,10 +1,11 @@
-"""Touches the program of a launch before it is started: on a mount that hangs, the start would never return.
+"""Check that a run's program is readable before starting it, because exec never returns on a hung mount.
 
-A start holds up the agent's event loop until the program is executed (vfork, see child.py): 1 ms as a rule, and for
-ever where the program lies on a server that is away. So a thread reads it first, as the system will, while the order
-waits for the disk and until it is due: that costs the launch no time. Of a script it reads the interpreter too. Nobody
-waits longer for the thread than REACH_S_MAX after that, and there is no second one for the same program while it hangs.
-The folder of a job needs none of this: the run's own process enters it (exec_limited.py).
+Starting a process blocks the event loop until exec completes (vfork, see child.py), normally for about 1 ms. A thread
+therefore reads the program first, and its interpreter if it is a script. This overlaps with the journal write and the
+wait for the due time, so it adds no latency. A launch then waits at most CHECK_TIMEOUT_S longer. At most one thread
+checks each program at a time.
+
+The working directory and secret files need no check: the child process accesses them (exec_limited.py).
 """
 
 from __future__ import annotations
@@ -18,23 +19,23 @@ from coordinator.api.v1 import types_pb2
 from worker_agent.cron.command import arguments_of
 
 REACH_S_MAX = 5.0
-"""After the due time. A disk that slept, or a mount that is made when it is used, takes a few seconds."""
+"""Counted from the due time. Spinning up a disk or automounting can take a few seconds."""
 
 HEAD_BYTES = 256
 INTERPRETERS_MAX = 5
-"""What Linux reads of a script, and how many of them may be each other's interpreters."""
+"""Linux's limits on the length of a shebang line and on nested interpreters."""
 
 
 class Program:
-    """What a launch executes. Belongs to one event loop."""
+    """The check of one program. Use it only on the event loop."""
 
     def __init__(self, name: str) -> None:
         self._name = name
         self.touched = asyncio.Event()
-        """Set also where there is no such program: its start will say so."""
+        """Also set if the program is missing; starting it reports that error."""
 
     async def problem(self) -> str:
-        """Why it may not be started; empty, and at once, when it was touched."""
+        """Wait for the check. Return an error message if it times out, otherwise ""."""
         if not self.touched.is_set():
             with suppress(TimeoutError):
                 async with asyncio.timeout(REACH_S_MAX):
@@ -43,13 +44,13 @@ class Program:
 
 
 class Programs:
-    """Belongs to one event loop."""
+    """Runs and deduplicates program checks. Use it only on the event loop."""
 
     def __init__(self) -> None:
         self._touching: dict[tuple[str, str | None], Program] = {}
 
     def touch(self, spec: types_pb2.CronJobSpec) -> Program:
-        """Begins to read the program of a job, unless that goes on already."""
+        """Start checking a job's program, or return the check already in progress."""
         key = name, path = arguments_of(spec)[0], spec.environment.get("PATH", os.environ.get("PATH"))
         if key in self._touching:
             return self._touching[key]
@@ -61,22 +62,22 @@ class Programs:
             program.touched.set()
 
         def work() -> None:
-            # ValueError: no file can have such a name.
+            # ValueError: the path contains a NUL byte.
             with suppress(OSError, ValueError):
                 read_program(find(name, path))
-            with suppress(RuntimeError):  # The loop is closed: the agent has ended.
+            with suppress(RuntimeError):  # The agent has stopped and closed the loop.
                 loop.call_soon_threadsafe(end)
 
         try:
-            # Not one of a pool, whose threads the end of the agent would wait for.
+            # A hung pool thread would block the agent's exit; a daemon thread does not.
             threading.Thread(target=work, name=f"touch {name}", daemon=True).start()
-        except RuntimeError:  # No thread can be started, so no process either, which the start will say.
+        except RuntimeError:  # Out of threads. Starting the process will fail too, and report it.
             end()
         return program
 
 
 def read_program(path: str) -> None:
-    """Reads what exec reads: the beginning of a file, and where that is a script, of its interpreter. Blocks."""
+    """Read what exec reads: the start of the file and, for a script, of its interpreters. Blocks."""
     for _ in range(INTERPRETERS_MAX):
         with open(path, "rb", buffering=0) as file:
             head = file.read(HEAD_BYTES)
@@ -87,7 +88,7 @@ def read_program(path: str) -> None:
 
 
 def find(name: str, path: str | None) -> str:
-    """The file that exec finds under a name with this PATH; empty when there is none. Blocks."""
+    """Resolve `name` against `path` as exec does. Return "" if nothing matches. Blocks."""
     folders = [""] if os.path.dirname(name) else os.get_exec_path({} if path is None else {"PATH": path})
     files = (os.path.join(folder, name) for folder in folders)
     return next((file for file in files if os.path.isfile(file) and os.access(file, os.X_OK)), "")

@@ -1,7 +1,7 @@
-"""The agent's side of `watchdog_main.py`: starts that process, tells it what runs and for how long, and replaces it.
+"""Start and supervise the watchdog process (watchdog_main.py), and send it the active runs and the lease.
 
-Nobody waits for it: what is said goes into a pipe, where it stays when this process is killed. All of it is said again
-to a watchdog that takes the place of another, so losing one costs nothing unless the agent is lost in the same moment.
+The agent never waits for the watchdog. Messages go into a pipe, where they remain readable if the agent is killed. A
+restarted watchdog receives the full state again, so losing one is harmless unless the agent dies at the same time.
 """
 
 from __future__ import annotations
@@ -20,20 +20,20 @@ from worker_agent.process import watchdog_main
 from worker_agent.session.machine import NO_LEASE
 
 RESTART_S = 0.5
-"""Pause before a watchdog that has ended is replaced, so that one that cannot live costs little."""
+"""Delay before restarting the watchdog, which keeps a crash loop cheap."""
 UNREAD_BYTES_MAX = 1 << 20
-"""A watchdog that is so far behind stands still: some 20,000 runs."""
+"""A watchdog with this much unread input (about 20,000 runs) is considered hung."""
 GOODBYE_S = 5.0
-"""How long it has to end after the goodbye."""
+"""How long to wait for the watchdog to exit at shutdown."""
 
 _log = logging.getLogger(__name__)
 
 
 class Watchdog:
-    """Belongs to one event loop. Between `start` and `stop` there is such a process, but for moments."""
+    """Keeps a watchdog process running between `start` and `stop`. Use it only on the event loop."""
 
     def __init__(self, grace_s: float) -> None:
-        """`grace_s` is what runs have to end by themselves once the lease of an agent that cannot see to it is over."""
+        """Create a watchdog that allows runs `grace_s` between SIGTERM and SIGKILL."""
         self._grace_s = grace_s
         self._runs: set[str] = set()
         self._lease_until = NO_LEASE
@@ -42,38 +42,38 @@ class Watchdog:
 
     @property
     def process_id(self) -> int | None:
-        """Its process; None while there is none."""
+        """The watchdog's pid, or None while it is not running."""
         return None if self._process is None else self._process.pid
 
     def start(self) -> None:
-        """Has one started, and another one whenever it ends."""
+        """Start the watchdog, and restart it whenever it exits."""
         self._task = asyncio.create_task(self._keep(), name="watchdog of the runs")
 
     def begin(self, run_id: str) -> None:
-        """To be said before the run has a process: one that nobody was told of is nobody's to end."""
+        """Register a run. Call this before starting its process, or a crash could leave it unsupervised."""
         self._runs.add(run_id)
         self._say(f"begin {run_id}\n")
 
     def end(self, run_id: str) -> None:
-        """Nothing of the run is left."""
+        """Unregister a run once all its processes have exited."""
         if run_id in self._runs:
             self._runs.remove(run_id)
             self._say(f"end {run_id}\n")
 
     def set_lease_end(self, until: Monotonic) -> None:
-        """The session lease ends then."""
+        """Send the new expiry time of the session lease."""
         self._lease_until = until
         self._say(f"lease {until!r}\n")
 
     async def stop(self) -> None:
-        """Says goodbye, and returns when its process has ended."""
+        """Shut the watchdog down and wait for it to exit."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait({self._task})
         process, self._process = self._process, None
         if process is None or process.stdin is None:
             return
-        # With runs left, which takes a fault of the launcher, it does what it is for.
+        # Runs remain only after a launcher bug. Without "bye", the watchdog kills them.
         if not self._runs:
             process.stdin.write(b"bye\n")
         process.stdin.close()
@@ -109,7 +109,7 @@ class Watchdog:
 
 
 def _command(grace_s: float) -> list[str]:
-    # -S, where it does without psutil: see there.
+    # With /proc the watchdog does not need psutil, so -S can skip site-packages.
     flags = ["-I", "-S"] if watchdog_main.HAS_PROC else ["-I"]
     return [sys.executable, *flags, str(Path(watchdog_main.__file__)), repr(grace_s)]
 
@@ -118,7 +118,7 @@ def _options() -> dict[str, Any]:
     return {
         "stdin": subprocess.PIPE,
         "stdout": subprocess.DEVNULL,
-        # In a session of its own nothing that is meant for the agent's group, or its terminal, reaches it.
+        # A separate session shields it from signals for the agent's process group or terminal.
         "start_new_session": os.name == "posix",
         "creationflags": getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),
     }

@@ -1,28 +1,26 @@
-"""Ends the runs of a worker agent that was killed or stands still, once its session lease is over.
+"""Stop the runs of a dead or hung worker agent when its session lease expires.
 
     python -I -S watchdog_main.py GRACE_S
 
-The agent starts this beside itself, in a session of its own, and says in lines on standard input what is to be known:
+The agent starts this script in a separate session and writes one message per line to its standard input:
 
-    begin RUN_ID     a run starts now, with this id in its environment
-    end RUN_ID       nothing of it is left
-    lease SECONDS    the session lease ends then, on the machine's monotonic clock (`coordinator.model.clock`)
-    bye              the agent stops, and no run is left
+    begin RUN_ID     a run with this id in its environment is about to start
+    end RUN_ID       all processes of the run have exited
+    lease SECONDS    the lease expiry time, on the machine's monotonic clock (`coordinator.model.clock`)
+    bye              the agent is stopping and has no runs left
 
-An input that ends without a goodbye means that the agent is gone (kill -9, out of memory). Its runs may go on until the
-lease is over, as the leader gives them to nobody before; then they are asked to end, with all that they started, and
-after GRACE_S killed, as the agent itself does. An agent that was started anew in the meantime has killed them already,
-and what it runs has other ids, so the two never meet. Then this process ends, so it outlives its agent by no more than
-lease and grace; signals that ask it to end before are ignored.
+Dead agent (kill -9, out of memory): the input ends without "bye". Runs may continue until the lease expires, because
+the leader does not reassign them earlier. Their process trees then receive SIGTERM, and SIGKILL after GRACE_S. A
+restarted agent has already killed them and uses new run ids, so the two never conflict. The watchdog then exits, having
+outlived its agent by at most the lease plus GRACE_S. Until then it ignores termination signals.
 
-An agent that is there and stands still (SIGSTOP, a debugger, a bug) cannot end its runs either, and says nothing of a
-longer lease. Half of GRACE_S after the end of the lease they are ended in the same way: an agent that lives has begun
-with that itself by then, and the leader, who counts the lease longer by twice GRACE_S, gives them to nobody before it
-is over. (Not on Windows, whose `select` knows no pipes.)
+Hung agent (SIGSTOP, a debugger, a bug): no lease renewal arrives. The runs are stopped in the same way, GRACE_S / 2
+after the lease expires. A healthy agent is already stopping them by then. The leader waits 2 * GRACE_S beyond the
+lease, so they are gone before it reassigns them. This case is not detected on Windows, where `select` does not support
+pipes.
 
-Nothing is imported but the standard library, and on Linux none of the site's packages: it costs 10 MB, 4 of them its
-own, and what it needs when the machine is out of memory it has already. Other systems have no /proc, so psutil looks
-there.
+On Linux the script imports only the standard library, and only at startup, so it still works when memory is exhausted.
+It uses 10 MB, 4 MB of them private. Platforms without /proc use psutil.
 """
 
 from __future__ import annotations
@@ -36,19 +34,19 @@ import time
 
 HAS_PROC = sys.platform == "linux"
 RUN_ID_VARIABLE = "LAUNCH_RUN_ID"
-"""In the environment of whatever belongs to a run; here, as finder.py needs psutil."""
+"""Marks every process of a run. Defined here because finder.py imports psutil."""
 LISTEN_S = 1.0
-"""How long it sleeps at most: its sleeps stand still while the machine sleeps, and leases do not."""
+"""Longest single wait. Timers stop while the machine is suspended, but leases keep expiring."""
 LOOK_S = 0.1
-"""How often it looks whether what was asked to end has ended."""
+"""Polling interval while waiting for processes to exit."""
 READ_BYTES = 1 << 16
 LOOKS_MAX = 100
-"""Something that respawns faster than it can be killed shall not keep this process for ever."""
+"""Bounds the time spent on processes that respawn faster than they are killed."""
 _CLOCK: int | None = getattr(time, "CLOCK_BOOTTIME", None)
 
 
 class Told:
-    """What the agent has said. (Not a dataclass: their module alone would cost 2 MB.)"""
+    """The state received from the agent. Not a dataclass, because importing that module costs 2 MB."""
 
     def __init__(self) -> None:
         self.runs: set[str] = set()
@@ -57,16 +55,16 @@ class Told:
         self._acted_on_s = float("-inf")
 
     def hung_in_s(self, now_s: float, late_s: float) -> float:
-        """How long until the agent, which may be late, surely stands still; without end where it need say nothing."""
+        """Return the seconds until the agent counts as hung, or infinity if there is nothing to stop."""
         has_lease = self.lease_until_s > self._acted_on_s
         return self.lease_until_s + late_s - now_s if self.runs and has_lease else float("inf")
 
     def acted(self) -> None:
-        """What ran under this lease was ended."""
+        """Record that the runs under the current lease were stopped."""
         self._acted_on_s = self.lease_until_s
 
     def take(self, line: bytes) -> None:
-        """Takes the next line in."""
+        """Apply one message from the agent."""
         verb, _, subject = line.decode("ascii").partition(" ")
         if verb == "begin":
             self.runs.add(subject)
@@ -79,12 +77,12 @@ class Told:
 
 
 def listen(descriptor: int, grace_s: float) -> Told:
-    """Everything up to the end of the input. Ends what runs when the agent is found to stand still."""
+    """Read messages until the input ends and return the final state. Stop the runs whenever the agent hangs."""
     told, rest, late_s = Told(), b"", grace_s / 2
     while True:
         if os.name == "posix":
             hung_in_s = told.hung_in_s(now_s(), late_s)
-            # What it has said by now is read first: it may have said it in time.
+            # Read pending input first: it may contain a renewal that was sent in time.
             if not select.select([descriptor], [], [], max(0.0, min(hung_in_s, LISTEN_S)))[0]:
                 if hung_in_s <= 0.0:
                     say_ended("stands still", end_runs(told.runs, grace_s))
@@ -99,18 +97,18 @@ def listen(descriptor: int, grace_s: float) -> Told:
 
 
 def now_s() -> float:
-    """The clock on which the agent counts leases: seconds of sleep count too."""
+    """Read the clock that leases use, which includes time spent suspended."""
     return time.monotonic() if _CLOCK is None else time.clock_gettime(_CLOCK)
 
 
 def await_moment(moment_s: float) -> None:
-    """Returns when it has come, by a clock that goes on in the machine's sleep, as sleeps of this process do not."""
+    """Sleep until `moment_s` on the lease clock, in short steps so that a suspend is noticed."""
     while (left_s := moment_s - now_s()) > 0:
         time.sleep(min(left_s, 1.0))
 
 
 def end_runs(run_ids: set[str], grace_s: float) -> int:
-    """Asks all that belongs to these runs to end, kills what has not after the grace; the number of processes."""
+    """Send SIGTERM to the runs' processes and SIGKILL after `grace_s`. Return the number of processes."""
     members = find(run_ids)
     asked = set(members)
     for member in members:
@@ -119,7 +117,7 @@ def end_runs(run_ids: set[str], grace_s: float) -> int:
     while members and (left_s := deadline_s - now_s()) > 0:
         time.sleep(min(left_s, LOOK_S))
         members = find(run_ids)
-    for _ in range(LOOKS_MAX):  # A process that forks while it is killed leaves one more.
+    for _ in range(LOOKS_MAX):  # A process can fork between the scan and the kill.
         members = find(run_ids)
         if not members:
             break
@@ -131,11 +129,11 @@ def end_runs(run_ids: set[str], grace_s: float) -> int:
 
 
 Member = tuple[int, float]
-"""A process's number, and when it was started: a number that was given out again is another process."""
+"""(pid, start time). The start time detects pid reuse."""
 
 
 def find(run_ids: set[str]) -> list[Member]:
-    """The living processes that have one of these ids in their environment, and those below them."""
+    """Return the live processes with one of these run ids, and their descendants."""
     table = _table_of_proc() if HAS_PROC else _table_of_psutil()
     children: dict[int, list[int]] = {}
     for number, (parent, _, _) in table.items():
@@ -151,7 +149,7 @@ def find(run_ids: set[str]) -> list[Member]:
 
 
 def send(member: Member, number: int) -> None:
-    """Sends a signal, to this process and no other that has its number by now."""
+    """Signal a process, unless its pid has been reused."""
     if not HAS_PROC:
         import psutil
 
@@ -165,7 +163,7 @@ def send(member: Member, number: int) -> None:
             descriptor = os.pidfd_open(member[0])
         except ProcessLookupError:
             return
-        except OSError:  # An old kernel, or a sandbox that does not know the call.
+        except OSError:  # An old kernel, or a sandbox that blocks the call.
             if _state_of(member[0])[2] == member[1]:
                 os.kill(member[0], number)
             return
@@ -177,7 +175,7 @@ def send(member: Member, number: int) -> None:
 
 
 Table = dict[int, tuple[int, float, str]]
-"""Of each living process its parent, its start, and the id of the run that it belongs to."""
+"""Maps each live pid to (parent pid, start time, run id)."""
 
 
 def _table_of_proc() -> Table:
@@ -199,9 +197,9 @@ def _table_of_proc() -> Table:
 
 
 def _state_of(number: int) -> tuple[str, int, float]:
-    """A process's state, parent and start. Raises OSError and ValueError."""
+    """Return a process's (state, parent pid, start time). Raises OSError or ValueError."""
     with open(f"/proc/{number}/stat", "rb") as file:
-        # What follows the program's name, which may have brackets and spaces of its own.
+        # Skip the program name, which can itself contain parentheses and spaces.
         fields = file.read().rpartition(b")")[2].split()
     if len(fields) < 20:
         raise ValueError(number)
@@ -224,11 +222,11 @@ def _table_of_psutil() -> Table:
 
 
 def main(arguments: list[str]) -> int:
-    """Returns when the agent has stopped, or when what it left has ended."""
+    """Watch the agent until it stops cleanly, or until it dies and its runs have been stopped."""
     for name in ("SIGTERM", "SIGINT", "SIGHUP"):
         if hasattr(signal, name):
             signal.signal(getattr(signal, name), signal.SIG_IGN)
-    os.chdir(os.path.abspath(os.sep))  # The agent's folder may be removed or unmounted.
+    os.chdir(os.path.abspath(os.sep))  # Allow the agent's directory to be removed or unmounted.
     grace_s = float(arguments[0])
     told = listen(sys.stdin.fileno(), grace_s)
     if told.is_goodbye or not told.runs:
@@ -239,7 +237,7 @@ def main(arguments: list[str]) -> int:
 
 
 def say_ended(what_it_does: str, ended: int) -> None:
-    """For people; nobody may be there to read it."""
+    """Log how many processes were stopped. Standard error may already be closed."""
     if ended:
         with contextlib.suppress(OSError):
             what = "one process" if ended == 1 else f"{ended} processes"
