@@ -38,7 +38,7 @@ from coordinator.runtime.http import HttpServer, join_address, split_address
 from coordinator.runtime.lock import DirectoryLock
 from coordinator.runtime.threads import in_thread
 from coordinator.security import certificates
-from coordinator.security.credentials import Credentials, of_daemon
+from coordinator.security.credentials import Credentials, daemon_credentials
 from worker_agent.cron.launcher import Launcher, LaunchStats
 from worker_agent.cron.service import LaunchService
 from worker_agent.replication.interface import ReplicaRole
@@ -145,8 +145,8 @@ class WorkerAgent:
         await in_thread(lock.acquire)
         stack.callback(lock.release)
         stored = await in_thread(self._read_assignment)
-        credentials = of_daemon(self._config, certificates.Role.WORKER, self._settings.id)
-        self._certificate_ends_ms = credentials.ends_ms if credentials else NEVER_MS
+        credentials = daemon_credentials(self._config, certificates.Role.WORKER, self._settings.id)
+        self._certificate_ends_ms = credentials.expires_ms if credentials else NEVER_MS
         discovery = make_discovery(self._config)
         node = self._join(discovery, stored, credentials)
         self.grpc_address = node.grpc_address = await self._reachable(await self._server.start())
@@ -343,7 +343,7 @@ class WorkerAgent:
             generation=self._hosting.generation,
             metrics=self._node_metrics(),
             queue_depth=self._launcher.waiting,
-            output_bytes=self._launcher.outputs.bytes_kept,
+            output_bytes=self._launcher.outputs.stored_bytes,
             reports_pending=len(self._launcher.pending_reports()),
             jobs_owned=self._hosting.jobs_owned,
             jobs_backed=self._hosting.jobs_backed,

@@ -15,14 +15,14 @@ from coordinator.cli.table import Column, paragraph, table
 from coordinator.config.loader import load
 from coordinator.model.errors import ConfigError
 from coordinator.security.certificates import (
-    AUTHORITY_NAME,
+    CA_NAME,
     LEAF_DAYS,
     CertificateInfo,
     Identity,
     Role,
-    authority_cluster,
-    authority_files,
-    create_authority,
+    ca_cluster,
+    ca_files,
+    create_ca,
     describe,
     issue,
 )
@@ -91,8 +91,8 @@ def init(session: Session, directory: Path | None, name: str | None) -> None:
       clusterctl certs init --directory ~/fleet-certificates --name fleet
     """
     place, cluster = _directory(session, directory), name or _cluster_name(session)
-    certificate = create_authority(place, cluster, _now())
-    key = authority_files(place)[1]
+    certificate = create_ca(place, cluster, _now())
+    key = ca_files(place)[1]
     session.show(
         {"cluster": cluster, "certificate": str(certificate), "key": str(key)},
         lambda: f"created the CA for cluster {cluster!r}: {certificate}; keep {key} secret and back it up",
@@ -126,7 +126,7 @@ def issue_command(
       clusterctl certs issue --role operator --id ann --days 90
     """
     place = _directory(session, directory)
-    identity = Identity(authority_cluster(place), Role(role), identifier)
+    identity = Identity(ca_cluster(place), Role(role), identifier)
     files = issue(place, identity, _now(), days, to)
     info = describe(files.certificate)
     session.show(
@@ -134,13 +134,13 @@ def issue_command(
             "uri": identity.uri,
             "certificate": str(files.certificate),
             "key": str(files.key),
-            "authority": str(files.authority),
+            "authority": str(files.ca),
             "valid_until": _iso(info.valid_until),
         },
         lambda: "\n".join(
             [
                 f"issued {identity.uri}, valid until {info.valid_until:%Y-%m-%d}; its holder needs",
-                *(f"  {path}" for path in (files.certificate, files.key, files.authority)),
+                *(f"  {path}" for path in (files.certificate, files.key, files.ca)),
             ]
         ),
     )
@@ -191,7 +191,7 @@ def certs_text(found: Sequence[tuple[Path, CertificateInfo]], now: datetime.date
 def _warnings(found: Sequence[tuple[Path, CertificateInfo]], now: datetime.datetime) -> list[str]:
     lines = []
     for path, info in found:
-        if not info.ends_soon(now):
+        if not info.expires_soon(now):
             continue
         when = f"expires in {_days_left(info, now)} days" if info.valid_until > now else "has expired"
         advice = "create a new CA and reissue all certificates"
@@ -213,13 +213,13 @@ def _plain(path: Path, info: CertificateInfo, now: datetime.datetime) -> Plain:
         "valid_from": _iso(info.valid_from),
         "valid_until": _iso(info.valid_until),
         "days_left": _days_left(info, now),
-        "ends_soon": info.ends_soon(now),
+        "expires_soon": info.expires_soon(now),
         "fingerprint_sha256": info.fingerprint_sha256,
     }
 
 
 def _role(info: CertificateInfo) -> str:
-    return info.identity.role.value if info.identity else AUTHORITY_NAME if info.is_authority else ""
+    return info.identity.role.value if info.identity else CA_NAME if info.is_ca else ""
 
 
 def _days_left(info: CertificateInfo, now: datetime.datetime) -> int:

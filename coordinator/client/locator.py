@@ -17,7 +17,7 @@ from pathlib import Path
 
 from coordinator.config.loader import load
 from coordinator.model.errors import ConfigError
-from coordinator.security.credentials import Credentials, load_credentials, of_client
+from coordinator.security.credentials import Credentials, client_credentials, load_credentials
 
 QUICKSTART_ADDRESSES = ("127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103")
 CONFIG_VARIABLE = "CLUSTER_CONFIG"
@@ -74,7 +74,7 @@ class ClusterLocator:
         """Load the client's credentials. Return None for a plaintext cluster."""
         directory, path = self.find_certificates(), self.find_config()
         if path is not None and not (directory is not None and self.addresses):
-            return of_client(load(path), self.identity_name, directory)
+            return client_credentials(load(path), self.identity_name, directory)
         if directory is None:
             raise ConfigError(
                 [

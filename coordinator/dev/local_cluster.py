@@ -24,7 +24,7 @@ from coordinator.config.settings import ClusterConfig, DiscoverySettings, Master
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.ports import free_ports
 from coordinator.model.errors import CoordinatorError
-from coordinator.security.credentials import PLAINTEXT, Credentials, of_client
+from coordinator.security.credentials import PLAINTEXT, Credentials, client_credentials
 from coordinator.security.provision import OPERATOR, ensure_cluster
 
 READY_TIMEOUT_S = 30.0
@@ -134,7 +134,7 @@ class LocalCluster:
 
     def credentials(self) -> Credentials | None:
         """Return the operator's credentials, or None for a plaintext cluster."""
-        return of_client(self.config, OPERATOR, self.certificates)
+        return client_credentials(self.config, OPERATOR, self.certificates)
 
     def _issue_certificates(self, *workers: str) -> None:
         if self.config.security.mode != PLAINTEXT:

@@ -21,8 +21,8 @@ from coordinator.config.settings import ClusterConfig
 from coordinator.dev.daemons import STOP_TIMEOUT_S, program, running_with
 from coordinator.dev.errors import LocalError
 from coordinator.runtime.files import write_durably
-from coordinator.security.certificates import Identity, Role, authority_files, issue, leaf_files
-from coordinator.security.provision import is_good
+from coordinator.security.certificates import Identity, Role, ca_files, issue, leaf_files
+from coordinator.security.provision import has_valid_certificate
 
 JOIN_OPTIONS = ("zone", "weight", "grpc_address", "http_address")
 
@@ -79,8 +79,8 @@ class LocalWorker:
     def ensure_certificate(self, cluster_name: str, source: Path) -> None:
         """Keep a valid certificate, or issue one with the CA in `source`. Raises LocalError without the CA key."""
         identity, now = Identity(cluster_name, Role.WORKER, self.id), datetime.datetime.now(datetime.UTC)
-        if not is_good(self.certificates, identity, now):
-            key = authority_files(source)[1]
+        if not has_valid_certificate(self.certificates, identity, now):
+            key = ca_files(source)[1]
             if not key.is_file():
                 certificate = leaf_files(self.certificates, Role.WORKER, self.id).certificate
                 raise LocalError(

@@ -39,11 +39,11 @@ HEALTH_PATH = "/health"
 ANTI_ENTROPY_PERIOD_S = 3.0
 REQUEST_TIMEOUT_S = 2.0
 STOP_TIMEOUT_S = 2.0
-PACE_S = 0.1
+QUERY_INTERVAL_S = 0.1
 BACKOFF_S_MIN = 0.25
 BACKOFF_S_MAX = 5.0
-REGISTRATION = "our registration"
-REFUSALS = (BadRequest, ClientError, ACLDisabled, ACLPermissionDenied)
+REGISTRATION = "service registration"
+REJECTIONS = (BadRequest, ClientError, ACLDisabled, ACLPermissionDenied)
 META_VALUE_CHARACTERS_MAX = 512
 """Consul rejects longer metadata values."""
 
@@ -73,14 +73,14 @@ class ConsulDiscovery:
         self._cluster_name = cluster_name
         self._rng = rng or random.Random()
         self._client: ConsulClient | None = None
-        self._wanted: Registration | None = None
+        self._desired: Registration | None = None
         self._has_changed = asyncio.Event()
         self._views: dict[str, tuple[Instance, ...] | None] = {}
         """The latest result for each watched service, or None before the first."""
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._failing: dict[str, str] = {}
         """Tasks whose last request failed, mapped to Consul's error, or to "" if it did not respond."""
-        self._refusals: set[str] = set()
+        self._logged_rejections: set[str] = set()
         """Rejections already logged, so that each is logged once."""
         self._trusted_from_s = 0.0
         """The event loop time from which Consul's health data is trusted."""
@@ -99,18 +99,18 @@ class ConsulDiscovery:
         client, self._client = self._client, None
         if client is None:
             return
-        tasks, wanted = list(self._tasks.values()), self._wanted
+        tasks, desired = list(self._tasks.values()), self._desired
         self._tasks.clear()
-        self._wanted = None
+        self._desired = None
         try:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-            if wanted is not None:
+            if desired is not None:
                 async with asyncio.timeout(STOP_TIMEOUT_S):
-                    await client.agent.service.deregister(self._service_id(wanted))
+                    await client.agent.service.deregister(self._service_id(desired))
         except Exception as error:
-            logger.warning("Consul at %s was not told that we stop: %s", self._settings.address, describe(error))
+            logger.warning("failed to deregister from Consul at %s: %s", self._settings.address, describe(error))
         finally:
             await client.close()
 
@@ -118,16 +118,16 @@ class ConsulDiscovery:
         """Return the leader, then healthy masters, unhealthy masters, and those known only from the configuration."""
         seen = self._views.get(self._settings.coordinator_service) or ()
         found: dict[str, MasterAddress] = {}
-        for instance in sorted(seen, key=lambda one: (not one.is_passing, LEADER_TAG not in one.tags, one.id)):
-            leads = instance.is_passing and LEADER_TAG in instance.tags
-            found.setdefault(instance.id, MasterAddress(instance.id, instance.grpc_address, is_leader=leads))
+        for instance in sorted(seen, key=lambda entry: (not entry.is_passing, LEADER_TAG not in entry.tags, entry.id)):
+            is_leader = instance.is_passing and LEADER_TAG in instance.tags
+            found.setdefault(instance.id, MasterAddress(instance.id, instance.grpc_address, is_leader=is_leader))
         for master in self._configured:
             found.setdefault(master.id, master)
         return tuple(found.values())
 
     async def register(self, registration: Registration) -> None:
         """Set the desired registration. A background task sends it to Consul."""
-        self._wanted = registration
+        self._desired = registration
         self._has_changed.set()
 
     def healthy(self, service: str) -> HealthySet:
@@ -154,11 +154,11 @@ class ConsulDiscovery:
             try:
                 async with asyncio.timeout(REQUEST_TIMEOUT_S):
                     await self._reconcile(client)
-                self._note_contact(REGISTRATION)
+                self._record_response(REGISTRATION)
                 backoff.reset()
             except Exception as error:
                 # Catch everything: if this loop ended, the daemon would never register again.
-                self._note_failure(REGISTRATION, error)
+                self._record_failure(REGISTRATION, error)
                 delay_s = backoff.next_s()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(delay_s):
@@ -166,40 +166,40 @@ class ConsulDiscovery:
 
     async def _reconcile(self, client: ConsulClient) -> None:
         """Register the service unless the Consul agent already has an identical entry."""
-        wanted = self._wanted
-        if wanted is None:
+        desired = self._desired
+        if desired is None:
             await client.status.leader()
             return
-        service_id = self._service_id(wanted)
-        host, _, port = wanted.grpc_address.rpartition(":")
-        address, tags, meta = host.strip("[]"), list(wanted.tags), self._meta(wanted)
-        shown = (await client.agent.services(filter_expr=f'ID == "{service_id}"')).get(service_id)
-        if shown is not None:
+        service_id = self._service_id(desired)
+        host, _, port = desired.grpc_address.rpartition(":")
+        address, tags, meta = host.strip("[]"), list(desired.tags), self._meta(desired)
+        actual = (await client.agent.services(filter_expr=f'ID == "{service_id}"')).get(service_id)
+        if actual is not None:
             checks = await client.agent.checks(filter_expr=f'ServiceID == "{service_id}"')
             is_same = (
-                (shown["Service"], shown["Address"], shown["Port"]) == (wanted.service, address, int(port))
-                and (shown["Tags"] or []) == tags
-                and (shown["Meta"] or {}) == meta
+                (actual["Service"], actual["Address"], actual["Port"]) == (desired.service, address, int(port))
+                and (actual["Tags"] or []) == tags
+                and (actual["Meta"] or {}) == meta
             )
             if is_same and checks:
                 return
         settings = self._settings
         await client.agent.service.register(
-            wanted.service,
+            desired.service,
             service_id=service_id,
             address=address,
             port=int(port),
             tags=tags,
             meta=meta,
             check=Check.http(
-                f"http://{wanted.http_address}{HEALTH_PATH}",
+                f"http://{desired.http_address}{HEALTH_PATH}",
                 interval=go_duration(settings.check_interval_s),
                 timeout=go_duration(settings.check_timeout_s),
                 deregister=go_duration(settings.deregister_critical_after_s),
             ),
             replace_existing_checks=True,
         )
-        logger.info("registered in Consul as %s of service %s, tags %s", service_id, wanted.service, tags)
+        logger.info("registered in Consul as %s of service %s, tags %s", service_id, desired.service, tags)
 
     def _watch(self, service: str) -> None:
         """Start watching a service unless it is already watched."""
@@ -215,17 +215,17 @@ class ConsulDiscovery:
         while True:
             try:
                 async with asyncio.timeout(wait_s * 17 / 16 + REQUEST_TIMEOUT_S if index else REQUEST_TIMEOUT_S):
-                    answered, entries = await client.health.service(
+                    new_index, entries = await client.health.service(
                         service, index=index or None, wait=go_duration(wait_s)
                     )
                 self._views[service] = self._instances(entries)
-                self._note_contact(service)
+                self._record_response(service)
                 backoff.reset()
-                index = int(answered) if int(answered) >= index else 0
-                await asyncio.sleep(PACE_S)
+                index = int(new_index) if int(new_index) >= index else 0
+                await asyncio.sleep(QUERY_INTERVAL_S)
             except Exception as error:
                 # Catch everything: if this loop ended, the cache would stay stale forever.
-                self._note_failure(service, error)
+                self._record_failure(service, error)
                 index = 0
                 await asyncio.sleep(backoff.next_s())
 
@@ -246,28 +246,28 @@ class ConsulDiscovery:
                 )
         return tuple(instances)
 
-    def _note_contact(self, task: str) -> None:
+    def _record_response(self, task: str) -> None:
         """Record a response, and start the settling period if it ends an outage."""
         if set(self._failing) == {task}:
             self._trusted_from_s = self._loop_time_s() + self.settle_s
-            logger.info("Consul at %s answers again", self._settings.address)
+            logger.info("Consul at %s is reachable again", self._settings.address)
         self._failing.pop(task, None)
 
-    def _note_failure(self, task: str, error: Exception) -> None:
+    def _record_failure(self, task: str, error: Exception) -> None:
         """Record and log a failed request."""
-        if isinstance(error, REFUSALS):
+        if isinstance(error, REJECTIONS):
             # A rejection needs an operator. Health data stays valid unless the health query itself was rejected.
             message = f"{task}: {describe(error)}"
-            if message not in self._refusals:
-                self._refusals.add(message)
-                logger.error("Consul at %s refuses: %s", self._settings.address, message)
+            if message not in self._logged_rejections:
+                self._logged_rejections.add(message)
+                logger.error("Consul at %s rejected a request: %s", self._settings.address, message)
             if task == REGISTRATION:
-                self._note_contact(task)  # Consul is reachable.
+                self._record_response(task)  # Consul is reachable.
             else:
                 self._failing[task] = describe(error)
             return
         if not self._failing:
-            logger.warning("Consul at %s cannot be asked (%s): %s", self._settings.address, task, describe(error))
+            logger.warning("Consul at %s is unreachable (%s): %s", self._settings.address, task, describe(error))
         self._failing[task] = ""
 
     def _service_id(self, registration: Registration) -> str:

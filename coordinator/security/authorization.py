@@ -1,8 +1,7 @@
-"""Which role may make which call. A method that neither this module nor a feature lists is refused for everybody.
+"""The roles allowed to call each gRPC method. A method listed neither here nor by a feature is denied to everyone.
 
-A master may make every call of the API, because a follower passes calls on to the leader; it has checked the caller
-itself before. A worker may open a session under its own name only (server/sessions.py compares the Hello with the
-certificate).
+Masters may call the whole master API, because a follower forwards calls to the leader after authorizing the caller. A
+worker may open a session only under its own id (server/rpc/sessions.py compares the Hello with the certificate).
 """
 
 from __future__ import annotations
@@ -18,8 +17,7 @@ READERS = frozenset({Role.OPERATOR, Role.READER, Role.SERVICE, Role.WORKER, Role
 OPERATORS = frozenset({Role.OPERATOR, Role.MASTER})
 SUBMITTERS = frozenset({Role.OPERATOR, Role.SERVICE, Role.MASTER})
 _EVERYBODY = frozenset(Role)
-# Users' state is the applications': services, and the workers themselves, which also pass calls on to each other. A
-# reader watches the cluster; what users keep is not its business, only how much.
+# Workers need user state because they host applications and forward calls. Readers may see only its size.
 _STATE_CONTENTS = frozenset({Role.OPERATOR, Role.SERVICE, Role.WORKER})
 _STATE_SIZES = _STATE_CONTENTS | {Role.READER}
 
@@ -48,7 +46,7 @@ _CORE_ROLES: dict[str, frozenset[Role]] = {
     _CLUSTER + "AbortMove": OPERATORS,
     _CLUSTER + "TransferLeadership": OPERATORS,
     _CLUSTER + "ReplaceMaster": OPERATORS,
-    # It hands out everything that the masters know, and a cluster can be made from it.
+    # A backup contains all replicated state, including job secrets.
     _CLUSTER + "Backup": OPERATORS,
     _CLUSTER + "FinishRestore": OPERATORS,
     _CLUSTER + "StreamEvents": READERS,
@@ -77,19 +75,17 @@ def allowed_roles() -> Mapping[str, frozenset[Role]]:
 
 
 def is_allowed(role: Role | None, method: str) -> bool:
-    """True when a caller of this role may make this call; None is a caller that showed no certificate of ours."""
+    """Return whether `role` may call `method`. None, a caller without an identity, is always denied."""
     return role is not None and role in allowed_roles().get(method, frozenset())
 
 
 def check(caller: Identity | None, cluster: str, method: str) -> None:
-    """Raises Unauthenticated or Forbidden, in one line for people, unless this caller may make this call."""
+    """Authorize a call. Raises Unauthenticated or Forbidden."""
     if caller is None:
-        raise Unauthenticated("the caller's certificate names no role; make one with `clusterctl certs issue`")
+        raise Unauthenticated("the caller's certificate has no role; create one with `clusterctl certs issue`")
     if caller.cluster != cluster:
-        raise Unauthenticated(
-            f"{caller.uri} belongs to another cluster, this is {cluster!r}; use a certificate of this cluster"
-        )
+        raise Unauthenticated(f"{caller.uri} belongs to another cluster; use a certificate for {cluster!r}")
     if not is_allowed(caller.role, method):
-        may = " or ".join(sorted(role.value for role in allowed_roles().get(method, frozenset()))) or "nobody"
+        allowed = " or ".join(sorted(role.value for role in allowed_roles().get(method, frozenset()))) or "none"
         call = method.rpartition(".")[2]
-        raise Forbidden(f"{caller.uri} may not call {call}: its role is {caller.role.value}, and {may} may")
+        raise Forbidden(f"{caller.uri} may not call {call}: its role is {caller.role.value}; required role: {allowed}")

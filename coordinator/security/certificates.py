@@ -29,10 +29,10 @@ from coordinator.model.errors import ConfigError, InvalidRequest
 from coordinator.model.options import check_id
 
 SCHEME = "coordinator"
-AUTHORITY_NAME = "authority"
-AUTHORITY_DAYS = 3_650
+CA_NAME = "authority"
+CA_DAYS = 3_650
 LEAF_DAYS = 825
-ENDS_SOON = datetime.timedelta(days=30)
+RENEWAL_WINDOW = datetime.timedelta(days=30)
 """A certificate that expires within this period should be renewed."""
 CLOCK_SKEW = datetime.timedelta(minutes=5)
 """Certificates are backdated by this much, so that a machine with a slow clock accepts them."""
@@ -100,7 +100,7 @@ def id_dns_name(identity: Identity) -> str:
 class CertificateFiles:
     """The paths of a CA certificate, a leaf certificate and its private key."""
 
-    authority: Path
+    ca: Path
     certificate: Path
     key: Path
 
@@ -108,24 +108,24 @@ class CertificateFiles:
 def leaf_files(directory: Path, role: Role, identifier: str) -> CertificateFiles:
     """Return the paths for one identity in a certificate directory."""
     name = f"{role.value}-{identifier}"
-    return CertificateFiles(authority_files(directory)[0], directory / f"{name}.crt", directory / f"{name}.key")
+    return CertificateFiles(ca_files(directory)[0], directory / f"{name}.crt", directory / f"{name}.key")
 
 
-def authority_files(directory: Path) -> tuple[Path, Path]:
+def ca_files(directory: Path) -> tuple[Path, Path]:
     """Return the paths of the CA's (certificate, key)."""
-    return directory / f"{AUTHORITY_NAME}.crt", directory / f"{AUTHORITY_NAME}.key"
+    return directory / f"{CA_NAME}.crt", directory / f"{CA_NAME}.key"
 
 
-def create_authority(directory: Path, cluster: str, now: datetime.datetime) -> Path:
+def create_ca(directory: Path, cluster: str, now: datetime.datetime) -> Path:
     """Create a CA and return its certificate's path. Raises InvalidRequest if one already exists."""
     _check_name("cluster", cluster)
-    certificate_path, key_path = authority_files(directory)
+    certificate_path, key_path = ca_files(directory)
     if certificate_path.exists() or key_path.exists():
-        raise InvalidRequest(f"there is an authority in {directory} already; use another directory, or use this one")
+        raise InvalidRequest(f"a CA already exists in {directory}; use it, or choose another directory")
     directory.mkdir(parents=True, exist_ok=True)
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{cluster} authority"[:64])])
-    builder = _builder(name, name, key.public_key(), now, now + datetime.timedelta(days=AUTHORITY_DAYS))
+    builder = _builder(name, name, key.public_key(), now, now + datetime.timedelta(days=CA_DAYS))
     usage = _key_usage(signs_certificates=True)
     certificate = (
         builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
@@ -148,15 +148,15 @@ def issue(
     CA. Raises InvalidRequest for an invalid name, and ConfigError if the CA is missing, expired or for another cluster.
     """
     _check_name("id", identity.id)
-    authority, authority_key = _load_authority(directory)
-    ends = authority.not_valid_after_utc
-    if _authority_cluster(authority) != identity.cluster:
-        path, signs_for = authority_files(directory)[0], _authority_cluster(authority)
-        raise ConfigError([f"{path}: is of cluster {signs_for!r}, not of {identity.cluster!r}; use its own authority"])
-    if ends <= now:
-        path = authority_files(directory)[0]
-        raise ConfigError([f"{path}: ended on {ends:%Y-%m-%d}; make another authority, and all certificates anew"])
-    until = min(now + datetime.timedelta(days=days), ends)
+    ca, ca_key = _load_ca(directory)
+    ca_expiry = ca.not_valid_after_utc
+    if _ca_cluster(ca) != identity.cluster:
+        path, signs_for = ca_files(directory)[0], _ca_cluster(ca)
+        raise ConfigError([f"{path}: belongs to cluster {signs_for!r}; use the CA of {identity.cluster!r}"])
+    if ca_expiry <= now:
+        path = ca_files(directory)[0]
+        raise ConfigError([f"{path}: expired on {ca_expiry:%Y-%m-%d}; create a new CA and reissue all certificates"])
+    until = min(now + datetime.timedelta(days=days), ca_expiry)
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{identity.role.value} {identity.id}"[:64])])
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(identity.uri)]
@@ -165,31 +165,31 @@ def issue(
         names += [x509.DNSName(id_dns_name(identity)), x509.DNSName(role_dns_name(identity.cluster, identity.role))]
         usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
     certificate = (
-        _builder(subject, authority.subject, key.public_key(), now, until)
+        _builder(subject, ca.subject, key.public_key(), now, until)
         .add_extension(x509.SubjectAlternativeName(names), critical=False)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_key_usage(signs_certificates=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
-        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(authority_key.public_key()), critical=False)
-        .sign(authority_key, hashes.SHA256())
+        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key()), critical=False)
+        .sign(ca_key, hashes.SHA256())
     )
     target = to or directory
     target.mkdir(parents=True, exist_ok=True)
     files = leaf_files(target, identity.role, identity.id)
     if target.resolve() != directory.resolve():
-        _write(files.authority, authority.public_bytes(serialization.Encoding.PEM), 0o644)
+        _write(files.ca, ca.public_bytes(serialization.Encoding.PEM), 0o644)
     _write_key(files.key, key)
     _write(files.certificate, certificate.public_bytes(serialization.Encoding.PEM), 0o644)
     return files
 
 
-def authority_cluster(directory: Path) -> str:
+def ca_cluster(directory: Path) -> str:
     """Return the cluster name of the CA in `directory`. Raises ConfigError if there is no CA."""
-    path = authority_files(directory)[0]
+    path = ca_files(directory)[0]
     if not path.exists():
-        raise ConfigError([f"{path}: there is no authority here; make one with `clusterctl certs init`"])
-    return _authority_cluster(_load_certificate(path))
+        raise ConfigError([f"{path}: CA not found; create one with `clusterctl certs init`"])
+    return _ca_cluster(_load_certificate(path))
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,11 +205,11 @@ class CertificateInfo:
     valid_from: datetime.datetime
     valid_until: datetime.datetime
     fingerprint_sha256: str
-    is_authority: bool
+    is_ca: bool
 
-    def ends_soon(self, now: datetime.datetime) -> bool:
+    def expires_soon(self, now: datetime.datetime) -> bool:
         """Return whether the certificate should be renewed."""
-        return self.valid_until - now < ENDS_SOON
+        return self.valid_until - now < RENEWAL_WINDOW
 
 
 def describe(path: Path) -> CertificateInfo:
@@ -218,13 +218,13 @@ def describe(path: Path) -> CertificateInfo:
     identity = certificate_identity(certificate)
     return CertificateInfo(
         identity=identity,
-        cluster=identity.cluster if identity is not None else _authority_cluster(certificate),
+        cluster=identity.cluster if identity is not None else _ca_cluster(certificate),
         subject=certificate.subject.rfc4514_string(),
         issuer=certificate.issuer.rfc4514_string(),
         valid_from=certificate.not_valid_before_utc,
         valid_until=certificate.not_valid_after_utc,
         fingerprint_sha256=certificate.fingerprint(hashes.SHA256()).hex(),
-        is_authority=_is_authority(certificate),
+        is_ca=_is_ca(certificate),
     )
 
 
@@ -243,7 +243,7 @@ def _uris(certificate: x509.Certificate) -> list[str]:
     return names.get_values_for_type(x509.UniformResourceIdentifier)
 
 
-def _is_authority(certificate: x509.Certificate) -> bool:
+def _is_ca(certificate: x509.Certificate) -> bool:
     try:
         return certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
     except (x509.ExtensionNotFound, ValueError):
@@ -254,11 +254,11 @@ def _cluster_uri(cluster: str) -> str:
     return f"{SCHEME}://{quote(cluster, safe='')}"
 
 
-def _authority_cluster(certificate: x509.Certificate) -> str:
+def _ca_cluster(certificate: x509.Certificate) -> str:
     """Return the cluster that a CA signs for, or "" for any other certificate."""
     prefix = f"{SCHEME}://"
     clusters = [unquote(uri.removeprefix(prefix)) for uri in _uris(certificate) if uri.startswith(prefix)]
-    return clusters[0] if len(clusters) == 1 and _is_authority(certificate) else ""
+    return clusters[0] if len(clusters) == 1 and _is_ca(certificate) else ""
 
 
 def _check_name(what: str, value: str) -> None:
@@ -303,30 +303,30 @@ def _load_certificate(path: Path) -> x509.Certificate:
     try:
         return x509.load_pem_x509_certificate(path.read_bytes())
     except FileNotFoundError:
-        raise ConfigError([f"{path}: no such certificate; make it with `clusterctl certs issue`"]) from None
+        raise ConfigError([f"{path}: no such certificate; create it with `clusterctl certs issue`"]) from None
     except OSError as error:
         raise ConfigError([f"{path}: cannot be read: {error.strerror}"]) from None
     except ValueError:
-        raise ConfigError([f"{path}: not a certificate in PEM form"]) from None
+        raise ConfigError([f"{path}: not a certificate in PEM format"]) from None
 
 
-def _load_authority(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
-    certificate_path, key_path = authority_files(directory)
+def _load_ca(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
+    certificate_path, key_path = ca_files(directory)
     if not certificate_path.exists():
-        raise ConfigError([f"{certificate_path}: there is no authority here; make one with `clusterctl certs init`"])
+        raise ConfigError([f"{certificate_path}: CA not found; create one with `clusterctl certs init`"])
     certificate = _load_certificate(certificate_path)
     try:
         key = serialization.load_pem_private_key(key_path.read_bytes(), password=None)
     except FileNotFoundError:
-        raise ConfigError([f"{key_path}: no such key; issue certificates where the authority was made"]) from None
+        raise ConfigError([f"{key_path}: no such key; issue certificates on the machine that has the CA key"]) from None
     except OSError as error:
         raise ConfigError([f"{key_path}: cannot be read: {error.strerror}"]) from None
     except (TypeError, ValueError):  # TypeError: the key is encrypted.
-        raise ConfigError([f"{key_path}: not a private key in PEM form"]) from None
+        raise ConfigError([f"{key_path}: not a private key in PEM format"]) from None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise ConfigError([f"{key_path}: not a key of the kind that `clusterctl certs init` makes"])
+        raise ConfigError([f"{key_path}: not an elliptic-curve key; use the key from `clusterctl certs init`"])
     if key.public_key() != certificate.public_key():
-        raise ConfigError([f"{key_path}: is not the key of {certificate_path}; bring the two that belong together"])
+        raise ConfigError([f"{key_path}: does not match {certificate_path}; restore the matching pair"])
     return certificate, key
 
 

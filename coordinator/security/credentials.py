@@ -34,7 +34,7 @@ from coordinator.security.certificates import (
 )
 
 PLAINTEXT = "plaintext"
-PEOPLE = (Role.OPERATOR, Role.READER, Role.SERVICE)
+CLIENT_ROLES = (Role.OPERATOR, Role.READER, Role.SERVICE)
 """The roles that clients use, in order of preference."""
 
 _log = logging.getLogger(__name__)
@@ -46,7 +46,7 @@ class Credentials:
 
     identity: Identity
     files: CertificateFiles
-    ends_ms: WallMs = NEVER_MS
+    expires_ms: WallMs = NEVER_MS
     """When the certificate expires, or NEVER_MS if unknown."""
     _pem: tuple[bytes, bytes, bytes] = field(init=False, repr=False, compare=False)
 
@@ -102,33 +102,33 @@ def load(files: CertificateFiles, cluster: str = "", role: Role | None = None, i
     """
     info = describe(files.certificate)
     if info.identity is None:
-        raise ConfigError([f"{files.certificate}: names no role; make it with `clusterctl certs issue`"])
+        raise ConfigError([f"{files.certificate}: certificate has no role; create it with `clusterctl certs issue`"])
     found = info.identity
-    wanted = Identity(cluster or found.cluster, role or found.role, identifier or found.id)
-    if found != wanted:
-        raise ConfigError([f"{files.certificate}: is of {found.uri}, but that of {wanted.uri} is needed; issue that"])
+    expected = Identity(cluster or found.cluster, role or found.role, identifier or found.id)
+    if found != expected:
+        raise ConfigError([f"{files.certificate}: issued to {found.uri}; issue a certificate for {expected.uri}"])
     now = datetime.datetime.now(datetime.UTC)
-    again = f"`clusterctl certs issue --role {found.role.value} --id {found.id}`"
+    renew = f"`clusterctl certs issue --role {found.role.value} --id {found.id}`"
     if info.valid_until <= now:
-        ended = f"{info.valid_until:%Y-%m-%d %H:%M} UTC"
-        raise ConfigError([f"{files.certificate}: its time was over on {ended}; issue it again with {again}"])
+        expiry = f"{info.valid_until:%Y-%m-%d %H:%M} UTC"
+        raise ConfigError([f"{files.certificate}: expired on {expiry}; renew it with {renew}"])
     if info.valid_from > now:
         begins = f"{info.valid_from:%Y-%m-%d %H:%M} UTC"
-        raise ConfigError([f"{files.certificate}: it begins only on {begins}; set this machine's clock right"])
-    if info.ends_soon(now):
+        raise ConfigError([f"{files.certificate}: not valid until {begins}; check this machine's clock"])
+    if info.expires_soon(now):
         days = (info.valid_until - now).days
-        _log.warning("%s ends in %d days; issue it again with %s", files.certificate, days, again)
+        _log.warning("%s expires in %d days; renew it with %s", files.certificate, days, renew)
     # Building a context verifies that the files are readable PEM and that the key matches the certificate.
     tls.client_context(files)
     return Credentials(found, files, WallMs(round(info.valid_until.timestamp() * 1_000)))
 
 
-def of_daemon(config: ClusterConfig, role: Role, daemon_id: str) -> Credentials | None:
+def daemon_credentials(config: ClusterConfig, role: Role, daemon_id: str) -> Credentials | None:
     """Load a daemon's credentials. In plaintext mode, warn and return None. Raises ConfigError."""
     if config.security.mode == PLAINTEXT:
         _log.warning(
-            'security.mode is "plaintext": anybody who can connect may read, change and command the whole cluster; '
-            'use "mtls" for all but experiments'
+            'security.mode is "plaintext": anyone who can connect has full access to the cluster; '
+            'use "mtls" in production'
         )
         return None
     return load(leaf_files(Path(config.security.directory), role, daemon_id), config.name, role, daemon_id)
@@ -140,10 +140,10 @@ def load_credentials(directory: str | os.PathLike[str], name: str = "", cluster:
     `name` (`ID` or `ROLE-ID`) selects one of several certificates. Raises ConfigError unless exactly one matches.
     """
     directory = Path(os.path.expanduser(directory))
-    found = [path for role in PEOPLE for path in sorted(directory.glob(f"{role.value}-*.crt"))]
-    make = "make one with `clusterctl certs issue --role operator --id NAME`"
+    found = [path for role in CLIENT_ROLES for path in sorted(directory.glob(f"{role.value}-*.crt"))]
+    hint = "create one with `clusterctl certs issue --role operator --id NAME`"
     if not found:
-        raise ConfigError([f"{directory}: no operator-*.crt there to show to the cluster; {make}"])
+        raise ConfigError([f"{directory}: no operator-*.crt found; {hint}"])
     if name:
         chosen = [path for path in found if name in (path.stem, path.stem.partition("-")[2])]
     else:
@@ -151,14 +151,14 @@ def load_credentials(directory: str | os.PathLike[str], name: str = "", cluster:
         chosen = [path for path in found if path.name.partition("-")[0] == best]
     names = ", ".join(path.stem for path in (chosen or found))
     if not chosen:
-        raise ConfigError([f"{directory}: no certificate of {name!r} there, only {names}; {make}"])
+        raise ConfigError([f"{directory}: no certificate for {name!r}, found only {names}; {hint}"])
     if len(chosen) > 1:
-        raise ConfigError([f"{directory}: there are {names}; say which one with --as NAME"])
+        raise ConfigError([f"{directory}: found {names}; select one with --as NAME"])
     role, _, identifier = chosen[0].stem.partition("-")
     return load(leaf_files(directory, Role(role), identifier), cluster)
 
 
-def of_client(config: ClusterConfig, name: str = "", directory: Path | None = None) -> Credentials | None:
+def client_credentials(config: ClusterConfig, name: str = "", directory: Path | None = None) -> Credentials | None:
     """Load client credentials from `directory` or the configured one. Return None in plaintext mode."""
     if config.security.mode == PLAINTEXT:
         return None

@@ -13,14 +13,14 @@ from coordinator.security.certificates import Role, role_dns_name
 from coordinator.security.credentials import Credentials
 from coordinator.security.tls import reason_of
 
-LOOK_TIMEOUT_S = 1.0
+PROBE_TIMEOUT_S = 1.0
 
 
 def tls_problem(address: str, credentials: Credentials | None, role: Role = Role.MASTER) -> str:
     """Probe a gRPC port and describe the TLS problem. Return "" if there is none or the port is unreachable."""
     host, _, port = address.rpartition(":")
     try:
-        with socket.create_connection((host.strip("[]"), int(port)), LOOK_TIMEOUT_S) as connection:
+        with socket.create_connection((host.strip("[]"), int(port)), PROBE_TIMEOUT_S) as connection:
             return _handshake_problem(connection, credentials, role)
     except (OSError, ValueError):
         return ""
@@ -33,17 +33,17 @@ def _handshake_problem(connection: socket.socket, credentials: Credentials | Non
         # Skipping verification is safe: this only distinguishes TLS from plaintext and sends no data.
         context.verify_mode = ssl.CERT_NONE
         with contextlib.suppress(OSError), context.wrap_socket(connection):
-            return 'it asks for a certificate, but this side is set to plain text (security.mode = "plaintext")'
+            return 'the server requires TLS, but this client has security.mode = "plaintext"'
         return ""
     context = credentials.client_context()
     context.set_alpn_protocols(["h2"])
     try:
         with context.wrap_socket(connection, server_hostname=role_dns_name(credentials.identity.cluster, role)) as tls:
             # In TLS 1.3 a client learns that its certificate was rejected only after its handshake completes.
-            return "" if tls.recv(1) else "it ended the connection; it may not accept our certificate"
+            return "" if tls.recv(1) else "the server closed the connection; it may have rejected our certificate"
     except ssl.SSLError as error:
         return reason_of(error)
     except TimeoutError:
         return ""
     except OSError:
-        return "it ended the connection; it may speak plain text, or not accept our certificate"
+        return "the server closed the connection; it may use plaintext or have rejected our certificate"

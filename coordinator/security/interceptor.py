@@ -19,7 +19,7 @@ from coordinator.security.authorization import check
 from coordinator.security.certificates import Identity
 from coordinator.security.tls import SUBJECT_NAMES, caller_identity
 
-CALLERS_REMEMBERED = 1_024
+IDENTITY_CACHE_SIZE = 1_024
 
 
 class AuthorizationInterceptor(aio.ServerInterceptor):
@@ -56,6 +56,6 @@ def caller_of(context: Context) -> Identity | None:
     return _identity(tuple(context.auth_context().get(SUBJECT_NAMES, ())))
 
 
-@lru_cache(CALLERS_REMEMBERED)
+@lru_cache(IDENTITY_CACHE_SIZE)
 def _identity(names: tuple[bytes, ...]) -> Identity | None:
     return caller_identity({SUBJECT_NAMES: names})

@@ -14,8 +14,8 @@ from coordinator.model.errors import ConfigError
 from coordinator.security.certificates import (
     Identity,
     Role,
-    authority_files,
-    create_authority,
+    ca_files,
+    create_ca,
     describe,
     issue,
     leaf_files,
@@ -31,11 +31,11 @@ def ensure(directory: Path, cluster: str, daemons: Iterable[tuple[Role, str]]) -
     Certificates that expire soon are renewed. Raises ConfigError if the CA has no key or belongs to another cluster.
     """
     now = datetime.datetime.now(datetime.UTC)
-    if not authority_files(directory)[0].exists():
-        create_authority(directory, cluster, now)
+    if not ca_files(directory)[0].exists():
+        create_ca(directory, cluster, now)
     for role, identifier in daemons:
         identity = Identity(cluster, role, identifier)
-        if not is_good(directory, identity, now):
+        if not has_valid_certificate(directory, identity, now):
             issue(directory, identity, now)
 
 
@@ -47,13 +47,13 @@ def ensure_cluster(directory: Path, config: ClusterConfig, workers: Iterable[str
     ensure(directory, config.name, [*daemons, (Role.OPERATOR, OPERATOR)])
 
 
-def is_good(directory: Path, identity: Identity, now: datetime.datetime) -> bool:
+def has_valid_certificate(directory: Path, identity: Identity, now: datetime.datetime) -> bool:
     """Return whether the directory has a certificate and key for `identity` that do not expire soon."""
     files = leaf_files(directory, identity.role, identity.id)
-    if not (files.authority.exists() and files.key.exists()):
+    if not (files.ca.exists() and files.key.exists()):
         return False
     try:
         info = describe(files.certificate)
     except ConfigError:
         return False
-    return info.identity == identity and not info.ends_soon(now)
+    return info.identity == identity and not info.expires_soon(now)

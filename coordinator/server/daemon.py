@@ -36,7 +36,7 @@ from coordinator.runtime.grpc_handlers import generic_handlers_only
 from coordinator.runtime.http import HttpServer, split_address
 from coordinator.runtime.lock import DirectoryLock
 from coordinator.security.certificates import Role
-from coordinator.security.credentials import add_port, of_daemon
+from coordinator.security.credentials import add_port, daemon_credentials
 from coordinator.security.interceptor import AuthorizationInterceptor
 from coordinator.server.leader import LeaderDriver
 from coordinator.server.rpc.base import ClusterParts
@@ -73,7 +73,7 @@ class Master:
         self._config = config
         self._settings = master_settings(config, self_id)
         self._clock = clock or SystemClock()
-        self._credentials = of_daemon(config, Role.MASTER, self_id)
+        self._credentials = daemon_credentials(config, Role.MASTER, self_id)
         directory = Path(config.data_directory) / self_id
         self._lock = DirectoryLock(directory)
         self._raft = RaftNode(
@@ -95,7 +95,7 @@ class Master:
             clock=self._clock,
             started_ms=self._clock.wall_ms(),
             stopping=self._stopping,
-            certificate_ends_ms=self._credentials.ends_ms if self._credentials else NEVER_MS,
+            certificate_ends_ms=self._credentials.expires_ms if self._credentials else NEVER_MS,
             count_proposal=self._metrics.count_proposal,
         )
         self._discovery = make_discovery(config)

@@ -254,9 +254,9 @@ async def test_refused_registration_is_logged_once(agent: ConsulAgent, caplog: p
     async with health_server() as http_address, discovery_at(agent) as discovery, discovery_at(agent) as other:
         await other.register(worker(http_address, "w2"))
         await discovery.register(dataclasses.replace(worker(http_address), meta=too_many))
-        await eventually("refused", lambda: "refuses" in caplog.text)
+        await eventually("refused", lambda: "rejected a request" in caplog.text)
         await eventually("view", lambda: discovery.healthy("worker-agent").ids == {"w2"})
-        assert caplog.text.count("refuses") == 1
+        assert caplog.text.count("rejected a request") == 1
 
 
 async def test_ui_answers(agent: ConsulAgent) -> None:

@@ -131,7 +131,7 @@ def follower(cluster: LocalCluster) -> str:
 def as_master(cluster: LocalCluster, id: str, leader: str) -> Iterator[ssl.SSLSocket]:
     """A connection that the leader takes for another master's: it shows its certificate, and says a right hello."""
     files = leaf_files(cluster.certificates, Role.MASTER, id)
-    context = ssl.create_default_context(cafile=str(files.authority))
+    context = ssl.create_default_context(cafile=str(files.ca))
     context.check_hostname = False
     context.load_cert_chain(files.certificate, files.key)
     with socket.create_connection(peer_place(cluster)) as plain, context.wrap_socket(plain) as connection:

@@ -27,7 +27,7 @@ from coordinator.security.certificates import (
     CertificateFiles,
     Identity,
     Role,
-    create_authority,
+    create_ca,
     issue,
     leaf_files,
     role_dns_name,
@@ -80,9 +80,9 @@ def certified(
 def strangers(cluster: LocalCluster, directory: Path) -> dict[str, CertificateFiles | None]:
     """Certificates that nobody may take, of holders who would take ours: so it is the cluster that refuses."""
     identity = Identity(cluster.config.name, Role.MASTER, "m1")
-    create_authority(directory / "foreign", cluster.config.name, NOW)
+    create_ca(directory / "foreign", cluster.config.name, NOW)
     foreign = issue(directory / "foreign", identity, NOW)
-    ours = leaf_files(cluster.certificates, Role.MASTER, "m1").authority
+    ours = leaf_files(cluster.certificates, Role.MASTER, "m1").ca
     expired = certified(cluster, directory / "old", Role.MASTER, "m1", NOW - datetime.timedelta(days=3), 2)
     return {
         "none": None,
@@ -105,7 +105,7 @@ async def test_every_grpc_port_refuses_strangers(
     cluster: LocalCluster, ports: list[tuple[str, Role]], tmp_path: Path
 ) -> None:
     """Shows for each port of masters and workers: plain text, no certificate, a foreign, an expired one get nothing."""
-    ours = leaf_files(cluster.certificates, Role.MASTER, "m1").authority.read_bytes()
+    ours = leaf_files(cluster.certificates, Role.MASTER, "m1").ca.read_bytes()
     refused = strangers(cluster, tmp_path)
     reader = certified(cluster, tmp_path, Role.READER, "bob")
     for address, role in ports:
@@ -133,7 +133,7 @@ def answer(cluster: LocalCluster, files: CertificateFiles | None, from_id: str, 
             except ConnectionError:
                 pass
             return said
-        context = ssl.create_default_context(cafile=str(leaf_files(cluster.certificates, Role.MASTER, "m1").authority))
+        context = ssl.create_default_context(cafile=str(leaf_files(cluster.certificates, Role.MASTER, "m1").ca))
         context.check_hostname = False
         if files is not None:
             context.load_cert_chain(files.certificate, files.key)
@@ -165,7 +165,7 @@ def test_the_peer_port_takes_only_masters_under_their_own_name(cluster: LocalClu
     def is_named() -> bool:
         text = log.read_text()
         named = (f"it calls itself 'm2', but its certificate is of {uri}" in text for _, uri in others)
-        return all(named) and "it speaks plain text" in text and "certificate has expired" in text
+        return all(named) and "peer uses plaintext" in text and "certificate has expired" in text
 
     wait_until(is_named, TIMEOUT_S, "m1 names them all")
     cluster.wait_leader()
@@ -235,7 +235,7 @@ async def test_a_session_is_for_the_certificates_holder(cluster: LocalCluster, t
 def sibling(cluster: LocalCluster, tmp_path: Path) -> Credentials:
     """An operator of another cluster with the same authority key: what a careless copy of the authority makes."""
     identity = Identity("other", Role.OPERATOR, "ann")
-    create_authority(tmp_path / "other", "other", NOW)
+    create_ca(tmp_path / "other", "other", NOW)
     (tmp_path / "other" / "authority.key").write_bytes((cluster.certificates / "authority.key").read_bytes())
     (tmp_path / "other" / "authority.crt").write_bytes((cluster.certificates / "authority.crt").read_bytes())
     return Credentials(identity, issue_for_other_cluster(tmp_path / "other", identity))
@@ -244,7 +244,7 @@ def sibling(cluster: LocalCluster, tmp_path: Path) -> Credentials:
 def issue_for_other_cluster(directory: Path, identity: Identity) -> CertificateFiles:
     """Issues what `issue` refuses to."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("coordinator.security.certificates._authority_cluster", lambda certificate: identity.cluster)
+        patch.setattr("coordinator.security.certificates._ca_cluster", lambda certificate: identity.cluster)
         return issue(directory, identity, NOW)
 
 
@@ -262,15 +262,15 @@ def test_clusterctl_says_in_words_why_it_is_refused(cluster: LocalCluster, tmp_p
     certified(cluster, tmp_path / "ours", Role.READER, "bob")
     address = cluster.config.masters[0].grpc_address
     for directory, arguments, words in (
-        ("foreign", ["status"], "): its certificate is not accepted"),
-        ("ours", ["nodes", "remove", "w1"], "bob may not call ClusterService/RemoveNode: its role is reader, and"),
+        ("foreign", ["status"], "): peer certificate not accepted"),
+        ("ours", ["nodes", "remove", "w1"], "bob may not call ClusterService/RemoveNode: its role is reader; required"),
     ):
         shown = ["--address", address, "--certificate-directory", str(tmp_path / directory)]
         ended = subprocess.run(
             [str(program("clusterctl")), *shown, *arguments], capture_output=True, text=True, timeout=60, check=False
         )
         assert ended.returncode == 1
-        errors = [line for line in ended.stderr.splitlines() if "issue it again" not in line]
+        errors = [line for line in ended.stderr.splitlines() if "renew it" not in line]
         assert words in " ".join(" ".join(errors).split())
         assert errors[0].startswith("error: ")
         assert all(line.startswith("       ") for line in errors[1:])
@@ -311,7 +311,7 @@ def test_plain_text_has_to_be_asked_for_and_is_told(tmp_path: Path) -> None:
         cluster.wait_ready(60.0)
         assert not cluster.certificates.exists()
         for daemon in ("m1", "w1"):
-            assert cluster.process(daemon).log.read_text().count("anybody who can connect may") == 1
+            assert cluster.process(daemon).log.read_text().count("anyone who can connect has full access") == 1
 
 
 def test_a_daemon_without_its_certificate_says_what_it_needs(tmp_path: Path) -> None:
@@ -322,7 +322,7 @@ def test_a_daemon_without_its_certificate_says_what_it_needs(tmp_path: Path) -> 
         master.certificate.unlink()
         worker.certificate.write_bytes(cluster_operator(cluster).files.certificate.read_bytes())
         cluster.start()
-        for daemon, words in (("m1", "no such certificate"), ("w1", "operator/admin, but that of")):
+        for daemon, words in (("m1", "no such certificate"), ("w1", "operator/admin; issue a certificate for")):
             process = cluster.process(daemon)
             assert process.wait(TIMEOUT_S)
             assert process.exit_status == 1
@@ -331,7 +331,7 @@ def test_a_daemon_without_its_certificate_says_what_it_needs(tmp_path: Path) -> 
         issue(cluster.certificates, Identity("local", Role.MASTER, "m1"), NOW - datetime.timedelta(days=9), 3)
         cluster.start(["m1"])
         assert cluster.process("m1").wait(TIMEOUT_S)
-        assert "its time was over on" in cluster.process("m1").last_words()
+        assert "expired on" in cluster.process("m1").last_words()
         assert "certs issue --role master --id m1" in cluster.process("m1").last_words()
 
 

@@ -15,7 +15,7 @@ from coordinator.api.v1 import launch_pb2, launch_pb2_grpc, session_pb2, types_p
 from coordinator.model.clock import monotonic_s
 from tests.integration.test_worker_agent import running, write_config
 from tests.support.played_leader import WAIT_S, PlayedMaster, PlayedSession
-from worker_agent.process.finder import lives, until_ended
+from worker_agent.process.finder import is_alive, wait_for_exit
 from worker_agent.session import driver
 
 TOKEN = session_pb2.LaunchToken(job_id="tick", scheduled_at_unix_ms=1_767_268_800_000, attempt=1)
@@ -149,13 +149,13 @@ async def test_a_killed_agent_leaves_its_run_until_the_lease_ends(tmp_path: Path
         agent.kill()
         killed_at_s = monotonic_s()
         await agent.wait()
-        assert lives(process)
+        assert is_alive(process)
         async with asyncio.timeout(WAIT_S):
-            await until_ended(process)
+            await wait_for_exit(process)
             # Grants are counted from heartbeats, which are 0.1 s apart, unless this machine is slow.
             assert monotonic_s() - killed_at_s > 0.5 * master.lease_s
             for helper in helpers:
-                await until_ended(helper)
+                await wait_for_exit(helper)
         assert len(helpers) == 2, "the run and the watchdog"
     finally:
         if agent.returncode is None:

@@ -13,7 +13,7 @@ from pathlib import Path
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.config.settings import ClusterConfig
 from coordinator.security.certificates import Role
-from coordinator.security.credentials import Credentials, of_daemon
+from coordinator.security.credentials import Credentials, daemon_credentials
 from worker_agent.session.stream import MasterStream
 
 NS_PER_S = 1_000_000_000
@@ -28,7 +28,7 @@ class PlayedWorker:
         self.welcomed = asyncio.Event()
         self._config = config
         self._node = types_pb2.Node(id=worker_id, weight=1.0, incarnation="played", grpc_address="127.0.0.1:1")
-        self._credentials: Credentials | None = of_daemon(config, Role.WORKER, worker_id)
+        self._credentials: Credentials | None = daemon_credentials(config, Role.WORKER, worker_id)
         self._stream: MasterStream | None = None
         self._generation = 0
         self._task = asyncio.create_task(self._run())

@@ -25,23 +25,23 @@ SHARED_VARIABLES = ("PATH", "TZ", "LANG", "LANGUAGE", "LD_LIBRARY_PATH", "PYTHON
 """With LC_*, the only variables that a job with a `user` inherits: any other may hold a secret of the worker."""
 
 
-Named: TypeAlias = (
+AttemptMessage: TypeAlias = (
     types_pb2.Launch | session_pb2.LaunchReport | session_pb2.LaunchReportReceipt | session_pb2.LaunchToken
 )
 """The messages that identify one attempt of a launch."""
 
 
-def key_of(launch: Named) -> LaunchKey:
+def key_of(launch: AttemptMessage) -> LaunchKey:
     """Return the fencing token of the attempt that a message refers to."""
     return LaunchKey(launch.job_id, launch.scheduled_at_unix_ms, launch.attempt)
 
 
-def token_of(launch: Named) -> str:
+def token_of(launch: AttemptMessage) -> str:
     """Return the fencing token as a string: `job/scheduled_at_ms/attempt`."""
     return key_of(launch).token
 
 
-def arguments_of(spec: types_pb2.CronJobSpec) -> list[str]:
+def build_arguments(spec: types_pb2.CronJobSpec) -> list[str]:
     """Return the command line, wrapped in exec_limited.py if the job uses any of its options."""
     program, options = _program(spec), _options(spec)
     if not options:
@@ -50,7 +50,7 @@ def arguments_of(spec: types_pb2.CronJobSpec) -> list[str]:
     return [sys.executable, "-I", "-S", str(Path(exec_limited.__file__)), *options, "--", *program]
 
 
-def refusal_of(spec: types_pb2.CronJobSpec) -> str:
+def unsupported_reason(spec: types_pb2.CronJobSpec) -> str:
     """Return why this platform cannot run the job, or "" if it can."""
     if IS_POSIX or not _options(spec):
         return ""
@@ -65,14 +65,14 @@ def _program(spec: types_pb2.CronJobSpec) -> list[str]:
 
 
 def _options(spec: types_pb2.CronJobSpec) -> list[str]:
-    wanted = {
+    values = {
         "--memory": str(spec.memory_bytes_max or ""),
         "--cpu": f"{spec.cpu_s_max:g}" if spec.cpu_s_max else "",
         "--files": str(spec.open_files_max or ""),
         "--user": spec.user,
         "--directory": spec.working_directory,
     }
-    options = [(name, value) for name, value in wanted.items() if value]
+    options = [(name, value) for name, value in values.items() if value]
     options += [("--secret", f"{name}={path}") for name, path in sorted(spec.secret_files.items())]
     if spec.python and spec.user:
         # The interpreter, the standard library and this package can each be in a private directory.
@@ -80,12 +80,12 @@ def _options(spec: types_pb2.CronJobSpec) -> list[str]:
     return [part for option in options for part in option]
 
 
-def environment_of(order: session_pb2.LaunchOrder, worker_id: str) -> dict[str, str]:
+def build_environment(dispatch: session_pb2.LaunchOrder, worker_id: str) -> dict[str, str]:
     """Merge the inherited variables, the job's variables and the LAUNCH_* variables, in that order.
 
     Raises ValueError if a variable named in `secret_variables` is not set.
     """
-    launch, spec = order.launch, order.spec
+    launch, spec = dispatch.launch, dispatch.spec
     environment = {name: value for name, value in os.environ.items() if _is_inherited(name, spec)}
     environment["PYTHONUNBUFFERED"] = "1"  # Otherwise a killed run loses its buffered output.
     environment.update(spec.environment)
@@ -109,7 +109,7 @@ def _is_inherited(name: str, spec: types_pb2.CronJobSpec) -> bool:
     return name.upper() not in SECRET_VARIABLES
 
 
-def failure_of(status: int, spec: types_pb2.CronJobSpec, output: bytes) -> str:
+def describe_failure(status: int, spec: types_pb2.CronJobSpec, output: bytes) -> str:
     """Describe a failed exit status. Return "" for status 0."""
     if status == 0:
         return ""

@@ -39,14 +39,21 @@ from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.config.settings import WorkerSettings
 from coordinator.model import Clock, Monotonic
 from coordinator.runtime.threads import in_thread
-from worker_agent.cron.command import arguments_of, environment_of, failure_of, key_of, refusal_of, token_of
+from worker_agent.cron.command import (
+    build_arguments,
+    build_environment,
+    describe_failure,
+    key_of,
+    token_of,
+    unsupported_reason,
+)
 from worker_agent.cron.journal import Begin, CommitQueue, LaunchJournal
 from worker_agent.cron.output import LaunchKey, LaunchOutputs, RunOutput
 from worker_agent.cron.results import NEVER_RAN, ResultReporter
-from worker_agent.process.child import NoProcess, RunProcess
+from worker_agent.process.child import OutOfResources, RunProcess
 from worker_agent.process.exec_limited import NOT_STARTED_STATUS
-from worker_agent.process.finder import Leftovers, RunFinder, kill_runs
-from worker_agent.process.program_check import Program, Programs
+from worker_agent.process.finder import OrphanSweeper, RunFinder, kill_runs
+from worker_agent.process.program_check import ProgramCheck, ProgramChecker
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.session.machine import NO_LEASE
 
@@ -60,7 +67,7 @@ class Run:
     dispatch: session_pb2.LaunchOrder
     key: LaunchKey
     output: RunOutput
-    program: Program
+    program: ProgramCheck
     start_at: Monotonic
     """When to start the process. Dispatches arrive slightly ahead of time."""
     stop: asyncio.Event = field(default_factory=asyncio.Event)
@@ -87,14 +94,14 @@ class Run:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(left_s):
                     await self.stop.wait()
-        if problem := await self.program.problem():
+        if problem := await self.program.wait():
             self.abandoned = self.abandoned or problem
 
     def stop_within(self, grace_s: float) -> None:
         """Request a stop within `grace_s`, shortening any stop already in progress."""
         self.grace_s = min(self.grace_s, grace_s)
         if self.process is not None:
-            self.process.hasten(grace_s)
+            self.process.shorten_grace(grace_s)
         self.stop.set()
 
 
@@ -177,11 +184,11 @@ class Launcher:
         """The last logged refusal per token, kept until the final ack so that it is logged once."""
         self._decline_reason = ""
         """Why all dispatches are declined; empty while they are accepted."""
-        self._programs = Programs()
+        self._programs = ProgramChecker()
         self._finder = RunFinder()
         self.watchdog = Watchdog(self._lease_grace_s)
         self._lease_until = NO_LEASE
-        self._leftovers = Leftovers(self.watchdog.end)
+        self._orphans = OrphanSweeper(self.watchdog.end)
         self._starting = asyncio.Lock()
         """Limits process starts to one per loop iteration, because each blocks the loop until exec."""
         self._stopping = False
@@ -254,7 +261,7 @@ class Launcher:
             self._require_results().refuse(report_of(key, decline=decline[0], reason=decline[1]))
             return
         start_at = Monotonic(self._clock.monotonic() + dispatch.start_in_ms / 1_000)
-        run = Run(dispatch, key, self.outputs.begin(key), self._programs.touch(dispatch.spec), start_at)
+        run = Run(dispatch, key, self.outputs.begin(key), self._programs.check(dispatch.spec), start_at)
         self._runs[key.token] = run
         self._tasks[key.token] = asyncio.create_task(self._run_and_release(run), name=f"launch {key.token}")
 
@@ -264,7 +271,7 @@ class Launcher:
         """Return the kind of decline and its reason, or None to accept the dispatch."""
         if self._decline_reason:
             return session_pb2.LAUNCH_DECLINE_BUSY, self._decline_reason
-        if refusal := refusal_of(dispatch.spec):
+        if refusal := unsupported_reason(dispatch.spec):
             return session_pb2.LAUNCH_DECLINE_UNFIT, refusal
         if self._require_results().problem:
             return session_pb2.LAUNCH_DECLINE_BUSY, self._require_results().problem
@@ -303,7 +310,7 @@ class Launcher:
     def end_lease(self, reason: str) -> None:
         """Abort all runs without a result, including those that have not started, because the lease is over."""
         self._abandon_all(reason, self._lease_grace_s, discard_result=True)
-        self._leftovers.hasten()
+        self._orphans.sweep_now()
 
     def pending_reports(self) -> list[session_pb2.LaunchReport]:
         """Return the reports for a Hello: running launches and unacknowledged results."""
@@ -358,7 +365,7 @@ class Launcher:
         await self.stop_all("the worker agent is shutting down", grace_s)
         if self._results is not None:
             await self._results.close()
-        await self._leftovers.stop()
+        await self._orphans.stop()
         if self._commits is not None:
             await self._commits.close()
         await self.watchdog.stop()
@@ -395,7 +402,7 @@ class Launcher:
         finally:
             del self._tasks[run.token], self._runs[run.token]
             if run.process is not None:
-                self._leftovers.add(run.run_id)
+                self._orphans.add(run.run_id)
             else:
                 self.watchdog.end(run.run_id)
             if run.abandoned:  # No result is reported, so no ack will remove this entry.
@@ -433,9 +440,9 @@ class Launcher:
     async def _start_process(self, run: Run, report: session_pb2.LaunchReport) -> RunProcess | None:
         """Start the process, or return None with the reason in `report` or `run.abandoned`."""
         spec = run.dispatch.spec
-        arguments = arguments_of(spec)
+        arguments = build_arguments(spec)
         try:
-            environment = environment_of(run.dispatch, self._worker_id)
+            environment = build_environment(run.dispatch, self._worker_id)
             async with self._starting:
                 # An uncontended lock does not yield, so without this all due runs would start in one loop iteration.
                 await asyncio.sleep(0)
@@ -450,7 +457,7 @@ class Launcher:
                 report.started_unix_ms = self._clock.wall_ms()
                 self.watchdog.begin(run.run_id)
                 process = await RunProcess.start(arguments, environment, run.run_id, run.output, self._finder)
-        except NoProcess as error:
+        except OutOfResources as error:
             run.abandoned, report.started_unix_ms = f"cannot create a process: {error.strerror}", 0
             return None
         except (OSError, ValueError) as error:
@@ -477,7 +484,7 @@ class Launcher:
             if ended.done() and not run.discard_result:
                 run.abandoned = ""  # It exited by itself before the abort.
                 report.exit_status = ended.result()
-                report.reason = failure_of(report.exit_status, spec, run.output.tail)
+                report.reason = describe_failure(report.exit_status, spec, run.output.tail)
                 succeeded = report.exit_status == 0
                 report.state = types_pb2.LAUNCH_STATE_SUCCEEDED if succeeded else types_pb2.LAUNCH_STATE_FAILED
             elif run.cancelled:

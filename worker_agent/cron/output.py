@@ -33,11 +33,11 @@ from coordinator.runtime.files import PRIVATE_FILE_MODE
 
 DIRECTORY_NAME = "runs"
 BLOCK_BYTES = 4_096
-PIECE_BYTES_MAX = 65_536
+CHUNK_BYTES_MAX = 65_536
 """Maximum size of one read."""
 PENDING_BYTES_MAX = 262_144
 """Unwritten output per run at which backpressure starts."""
-SLACK = 65_536
+SLACK_BYTES = 65_536
 _HEADER = struct.Struct("<8sQQQ")
 _MAGIC = b"runout1\n"
 
@@ -62,7 +62,7 @@ class LaunchKey(NamedTuple):
         return f"{urllib.parse.quote(self.job_id, safe='')}@{self.scheduled_at_ms}@{self.attempt}"
 
     @classmethod
-    def of_file_name(cls, name: str) -> LaunchKey | None:
+    def from_file_name(cls, name: str) -> LaunchKey | None:
         """Parse the name of an output file. Return None for any other name."""
         job_id, *numbers = name.split("@")
         if len(numbers) != 2 or not all(number.isdecimal() for number in numbers):
@@ -70,7 +70,7 @@ class LaunchKey(NamedTuple):
         return cls(urllib.parse.unquote(job_id), int(numbers[0]), int(numbers[1]))
 
 
-class Piece(NamedTuple):
+class Chunk(NamedTuple):
     """Part of a run's output. `offset_bytes` is relative to the start of the output."""
 
     offset_bytes: int
@@ -83,7 +83,7 @@ class OutputFile:
     def __init__(self, path: Path, bytes_max: int) -> None:
         self._path = path
         self._head = bytes_max // 2
-        self._ring = bytes_max - self._head + SLACK
+        self._ring = bytes_max - self._head + SLACK_BYTES
         self._total = 0
         self._file: BinaryIO | None = None
 
@@ -93,8 +93,8 @@ class OutputFile:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             self._path.touch(PRIVATE_FILE_MODE)
             self._file = self._path.open("w+b", buffering=0)
-        for start in range(0, len(data), SLACK):
-            self._append(self._file, memoryview(data)[start : start + SLACK])
+        for start in range(0, len(data), SLACK_BYTES):
+            self._append(self._file, memoryview(data)[start : start + SLACK_BYTES])
         return _HEADER.size + min(self._total, self._head + self._ring)
 
     def close(self) -> None:
@@ -112,25 +112,25 @@ class OutputFile:
             offset = self._total
             while data:
                 if offset < self._head:
-                    place, room = offset, self._head - offset
+                    position, room = offset, self._head - offset
                 else:
                     in_ring = (offset - self._head) % self._ring
-                    place, room = self._head + in_ring, self._ring - in_ring
-                _write_at(file, _HEADER.size + place, data[:room])
+                    position, room = self._head + in_ring, self._ring - in_ring
+                _write_at(file, _HEADER.size + position, data[:room])
                 offset += min(room, len(data))
                 data = data[room:]
             _write_at(file, 0, header)
         self._total = total
 
 
-def _write_at(file: BinaryIO, place: int, data: bytes | memoryview) -> None:
-    file.seek(place)
+def _write_at(file: BinaryIO, position: int, data: bytes | memoryview) -> None:
+    file.seek(position)
     while data:
         written = file.write(data)
         data = data[written:]
 
 
-def read_output(path: Path, offset: int, bytes_max: int = PIECE_BYTES_MAX) -> Piece | None:
+def read_output(path: Path, offset: int, bytes_max: int = CHUNK_BYTES_MAX) -> Chunk | None:
     """Return the first stored chunk at or after `offset`, or None. Blocks. Raises OSError."""
     try:
         file = path.open("rb")
@@ -141,20 +141,20 @@ def read_output(path: Path, offset: int, bytes_max: int = PIECE_BYTES_MAX) -> Pi
         if len(header) < _HEADER.size:
             return None
         magic, head, ring, total = _HEADER.unpack(header)
-        if magic != _MAGIC or ring <= SLACK:
+        if magic != _MAGIC or ring <= SLACK_BYTES:
             return None
         if offset >= min(head, total):
-            offset = max(offset, head, total - (ring - SLACK))
-            place = (offset - head) % ring
-            end = min(total, offset + ring - place)
-            place += head
+            offset = max(offset, head, total - (ring - SLACK_BYTES))
+            position = (offset - head) % ring
+            end = min(total, offset + ring - position)
+            position += head
         else:
-            place, end = offset, min(head, total)
+            position, end = offset, min(head, total)
         if offset >= end:
             return None
-        file.seek(_HEADER.size + place)
+        file.seek(_HEADER.size + position)
         data = file.read(min(end - offset, bytes_max))
-        return Piece(offset, data) if data else None
+        return Chunk(offset, data) if data else None
 
 
 class RunOutput:
@@ -209,17 +209,17 @@ class RunOutput:
         data, self._pending = bytes(self._pending), bytearray()
         self._is_writing = True
         file = self._file = self._file or self._outputs.new_file(self.key)
-        self._outputs.perform(lambda: file.append(data), self._on_written)
+        self._outputs.submit(lambda: file.append(data), self._on_written)
 
     def _on_written(self, size: int | None, error: Exception | None) -> None:
         self._is_writing = False
         if error is not None:
             self._is_broken = True
             self._pending.clear()
-            _log.warning("the output of launch %s is not kept any further: %s", self.key.token, error)
+            _log.warning("launch %s: write failed, discarding further output: %s", self.key.token, error)
         else:
             assert size is not None
-            self._outputs.account(self.key, size)
+            self._outputs.record_size(self.key, size)
         if self._pending:
             self._write()
         elif self.has_ended:
@@ -227,15 +227,15 @@ class RunOutput:
         if self._is_full and len(self._pending) < PENDING_BYTES_MAX:
             self._is_full = False
             self.on_full(False)
-        self._tell()
+        self._notify()
 
     def _close(self) -> None:
         if self._file is not None:
-            self._outputs.perform(self._file.close, lambda result, error: None)
-        self._outputs.forget_live(self.key)
-        self._tell()
+            self._outputs.submit(self._file.close, lambda result, error: None)
+        self._outputs.mark_finished(self.key)
+        self._notify()
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
 
@@ -258,7 +258,7 @@ class LaunchOutputs:
         self._is_closed = False
 
     @property
-    def bytes_kept(self) -> int:
+    def stored_bytes(self) -> int:
         """Total disk usage in bytes."""
         return self._bytes
 
@@ -266,7 +266,7 @@ class LaunchOutputs:
         """Index the files written before the agent restarted. Raises OSError."""
         found = await asyncio.get_running_loop().run_in_executor(self._pool, _scan, self._directory)
         for key, size in found:
-            self.account(key, size)
+            self.record_size(key, size)
 
     def begin(self, key: LaunchKey) -> RunOutput:
         """Register a dispatched run. The caller must eventually call `end()` on the result."""
@@ -278,16 +278,16 @@ class LaunchOutputs:
         live = {key.attempt for key in self._live if key[:2] == (job_id, scheduled_at_ms)}
         return live | self._attempts.get((job_id, scheduled_at_ms), set())
 
-    async def read(self, key: LaunchKey, offset: int, *, follow: bool) -> AsyncGenerator[Piece, None]:
+    async def read(self, key: LaunchKey, offset: int, *, follow: bool) -> AsyncGenerator[Chunk, None]:
         """Yield stored output from `offset`. With `follow`, continue until the run ends. Raises OSError."""
         path = self._directory / key.file_name
         while not self._is_closed:
             live = self._live.get(key)
             changed = live.changed if live is not None else None  # Taken before the read, so no change is missed.
-            piece = await asyncio.get_running_loop().run_in_executor(self._pool, read_output, path, offset)
-            if piece is not None:
-                yield piece
-                offset = piece.offset_bytes + len(piece.data)
+            chunk = await asyncio.get_running_loop().run_in_executor(self._pool, read_output, path, offset)
+            if chunk is not None:
+                yield chunk
+                offset = chunk.offset_bytes + len(chunk.data)
             elif live is None or changed is None or not (follow or live.has_ended):
                 return
             else:
@@ -306,7 +306,7 @@ class LaunchOutputs:
         """Return a run's output file, which is created by its first write."""
         return OutputFile(self._directory / key.file_name, self._run_bytes_max)
 
-    def perform(self, work: Callable[[], object], done: Callable[..., None]) -> None:
+    def submit(self, work: Callable[[], object], done: Callable[..., None]) -> None:
         """Run `work` on the I/O thread, then call `done(result, error)` on the event loop."""
         future: asyncio.Future[object] = asyncio.get_running_loop().run_in_executor(self._pool, work)
         self._jobs.add(future)
@@ -319,11 +319,11 @@ class LaunchOutputs:
 
         future.add_done_callback(finish)
 
-    def account(self, key: LaunchKey, size: int) -> None:
+    def record_size(self, key: LaunchKey, size: int) -> None:
         """Record a file's size, and evict the oldest finished runs while the total exceeds the limit."""
-        taken = -(-size // BLOCK_BYTES) * BLOCK_BYTES
-        self._bytes += taken - self._sizes.get(key, 0)
-        self._sizes[key] = taken
+        usage = -(-size // BLOCK_BYTES) * BLOCK_BYTES
+        self._bytes += usage - self._sizes.get(key, 0)
+        self._sizes[key] = usage
         self._attempts.setdefault(key[:2], set()).add(key.attempt)
         if self._bytes <= self._all_bytes_max:
             return
@@ -331,25 +331,25 @@ class LaunchOutputs:
             if self._bytes <= self._all_bytes_max:
                 break
             if oldest not in self._live:
-                self._drop(oldest)
+                self._evict(oldest)
 
-    def forget_live(self, key: LaunchKey) -> None:
+    def mark_finished(self, key: LaunchKey) -> None:
         """Mark a run as finished, which allows its file to be evicted."""
         self._live.pop(key, None)
 
-    def _drop(self, key: LaunchKey) -> None:
+    def _evict(self, key: LaunchKey) -> None:
         self._bytes -= self._sizes.pop(key)
         attempts = self._attempts[key[:2]]
         attempts.discard(key.attempt)
         if not attempts:
             del self._attempts[key[:2]]
         path = self._directory / key.file_name
-        self.perform(lambda: path.unlink(missing_ok=True), _log_failure)
+        self.submit(lambda: path.unlink(missing_ok=True), _log_failure)
 
 
 def _log_failure(result: object, error: Exception | None) -> None:
     if error is not None:
-        _log.warning("an old output could not be removed: %s", error)
+        _log.warning("cannot delete old run output: %s", error)
 
 
 def _scan(directory: Path) -> list[tuple[LaunchKey, int]]:
@@ -357,7 +357,7 @@ def _scan(directory: Path) -> list[tuple[LaunchKey, int]]:
     found = []
     with suppress(FileNotFoundError), os.scandir(directory) as entries:
         for entry in entries:
-            key = LaunchKey.of_file_name(entry.name)
+            key = LaunchKey.from_file_name(entry.name)
             if key is not None:
                 status = entry.stat()
                 found.append((status.st_mtime_ns, key, status.st_size))

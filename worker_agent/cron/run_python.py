@@ -79,7 +79,7 @@ def load(target: str) -> Callable[..., Any]:
             raise InvalidTarget(f"python {target!r}: {module_name!r} has no {path!r}")
         found = getattr(found, name)
     if not callable(found):
-        raise InvalidTarget(f"python {target!r} is no callable, but a {type(found).__name__}")
+        raise InvalidTarget(f"python {target!r} is not callable: its type is {type(found).__name__}")
     called: Callable[..., Any] = found
     return called
 

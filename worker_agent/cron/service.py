@@ -32,9 +32,9 @@ class LaunchService(launch_pb2_grpc.LaunchServiceServicer):
         key = self._find(request)
         yield launch_pb2.ReadOutputResponse(attempt=key.attempt, offset_bytes=request.offset_bytes)
         try:
-            pieces = self._launcher.outputs.read(key, request.offset_bytes, follow=request.follow)
-            async with aclosing(pieces):
-                async for offset_bytes, data in pieces:
+            chunks = self._launcher.outputs.read(key, request.offset_bytes, follow=request.follow)
+            async with aclosing(chunks):
+                async for offset_bytes, data in chunks:
                     yield launch_pb2.ReadOutputResponse(attempt=key.attempt, offset_bytes=offset_bytes, data=data)
         except OSError as error:
             raise CoordinatorError(f"worker {self._worker_id} cannot read the output of {key.token}: {error}") from None
@@ -48,6 +48,6 @@ class LaunchService(launch_pb2_grpc.LaunchServiceServicer):
             raise Refused(
                 RefusalReason.NOT_FOUND,
                 f"worker {self._worker_id} has no output of {which}{job_id} at {format_wall(WallMs(scheduled_at_ms))}:"
-                " it did not run here, or is no longer kept",
+                " it did not run here, or its output was deleted",
             )
         return key

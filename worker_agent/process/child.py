@@ -23,17 +23,17 @@ from typing import Any, Protocol
 
 import psutil
 
-from worker_agent.process.finder import RunFinder, each, until_ended
+from worker_agent.process.finder import RunFinder, signal_all, wait_for_exit
 from worker_agent.process.watchdog_main import RUN_ID_VARIABLE
 
 READ_BYTES_MAX = 65_536
 """The default capacity of a Linux pipe."""
 _DRAIN_S = 1.0
 """How long to keep reading after the process exits. An orphaned child could hold the pipe open forever."""
-_NO_PROCESS = {errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE}
+_OUT_OF_RESOURCES = {errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE}
 
 
-class NoProcess(OSError):
+class OutOfResources(OSError):
     """The system is out of processes, memory or file descriptors. The run was not started."""
 
 
@@ -52,18 +52,18 @@ class _Watcher(asyncio.SubprocessProtocol):
     """
 
     def __init__(self, sink: Sink) -> None:
-        self.ended = asyncio.Event()
-        self.silent = asyncio.Event()
+        self.exited = asyncio.Event()
+        self.output_closed = asyncio.Event()
         self._sink = sink
 
     def pipe_data_received(self, fd: int, data: bytes) -> None:
         self._sink.feed(data)
 
     def pipe_connection_lost(self, fd: int, exc: Exception | None) -> None:
-        self.silent.set()
+        self.output_closed.set()
 
     def process_exited(self) -> None:
-        self.ended.set()
+        self.exited.set()
 
 
 class _Handle(Protocol):
@@ -89,7 +89,7 @@ class _PidfdHandle:
         """True if other code, such as psutil's `wait`, reaped the process. Its pid may then have been reused."""
         self._pidfd = os.pidfd_open(popen.pid)
         os.set_blocking(self._pipe.fileno(), False)
-        self._loop.add_reader(self._pidfd, self._on_end)
+        self._loop.add_reader(self._pidfd, self._on_exit)
         self.resume_reading()
 
     def get_pid(self) -> int:
@@ -109,7 +109,7 @@ class _PidfdHandle:
 
     def resume_reading(self) -> None:
         """Resume reading output."""
-        if not self._is_reading and not self._pipe.closed and not self._watcher.silent.is_set():
+        if not self._is_reading and not self._pipe.closed and not self._watcher.output_closed.is_set():
             self._loop.add_reader(self._pipe.fileno(), self._on_output)
             self._is_reading = True
 
@@ -131,7 +131,7 @@ class _PidfdHandle:
             self._popen.wait()
             os.close(self._pidfd)
 
-    def _on_end(self) -> None:
+    def _on_exit(self) -> None:
         try:
             if os.waitid(os.P_PID, self._popen.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
                 return
@@ -197,14 +197,14 @@ class RunProcess:
     @property
     def has_ended(self) -> bool:
         """Whether the main process has exited. Its descendants may still be running."""
-        return self._watcher.ended.is_set()
+        return self._watcher.exited.is_set()
 
     def set_reading(self, is_reading: bool) -> None:
         """Pause or resume reading output. After the process exits, its remaining output is always read."""
         pipe = self._handle.get_pipe_transport(1)
-        if pipe is None or self._watcher.silent.is_set():
+        if pipe is None or self._watcher.output_closed.is_set():
             return
-        if is_reading or self._watcher.ended.is_set():
+        if is_reading or self._watcher.exited.is_set():
             pipe.resume_reading()
         else:
             pipe.pause_reading()
@@ -215,7 +215,7 @@ class RunProcess:
         Other processes in the group, such as a `tee`, can write until the pipe closes, for at most _DRAIN_S.
         `OrphanSweeper` handles processes that left the group.
         """
-        await self._drained()
+        await self._drain()
         if self._is_stopping:
             await self._stopped.wait()
         return await self._finish()
@@ -223,18 +223,18 @@ class RunProcess:
     async def stop(self, grace_s: float) -> int:
         """Send SIGTERM to the process tree and SIGKILL after `grace_s`. Return the exit status."""
         self._is_stopping = True
-        self.hasten(grace_s)
+        self.shorten_grace(grace_s)
         members = await self._members()
-        each(members, "terminate")
+        signal_all(members, "terminate")
         others = [member for member in members if member.pid != self._handle.get_pid()]
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(self._kill_at_s) as self._grace:
-                await self._watcher.ended.wait()
+                await self._watcher.exited.wait()
                 for other in others:
-                    await until_ended(other)
+                    await wait_for_exit(other)
         self._grace = None
         await self._kill_members()
-        await self._drained()
+        await self._drain()
         status = await self._finish()
         self._stopped.set()
         return status
@@ -244,15 +244,15 @@ class RunProcess:
             members = await self._members()
             if not members:
                 break
-            each(members, "kill")
-            await self._watcher.ended.wait()
+            signal_all(members, "kill")
+            await self._watcher.exited.wait()
 
-    async def _drained(self) -> None:
-        await self._watcher.ended.wait()
+    async def _drain(self) -> None:
+        await self._watcher.exited.wait()
         self.set_reading(True)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_DRAIN_S):
-                await self._watcher.silent.wait()
+                await self._watcher.output_closed.wait()
 
     async def _finish(self) -> int:
         if isinstance(self._handle, _PidfdHandle):
@@ -264,7 +264,7 @@ class RunProcess:
         assert status is not None
         return status
 
-    def hasten(self, grace_s: float) -> None:
+    def shorten_grace(self, grace_s: float) -> None:
         """Limit the grace period of the current or any later `stop` to `grace_s` from now."""
         kill_at_s = asyncio.get_running_loop().time() + grace_s
         if kill_at_s < self._kill_at_s:
@@ -273,7 +273,7 @@ class RunProcess:
                 self._grace.reschedule(kill_at_s)
 
     async def _members(self) -> list[psutil.Process]:
-        root_pid = None if self._watcher.ended.is_set() else self._handle.get_pid()
+        root_pid = None if self._watcher.exited.is_set() else self._handle.get_pid()
         return await self._finder.members(self._run_id, root_pid)
 
 
@@ -282,8 +282,8 @@ def _start_watched(arguments: Sequence[str], options: Mapping[str, Any], watcher
     try:
         popen = subprocess.Popen(arguments, bufsize=0, **options)
     except OSError as error:
-        if error.errno in _NO_PROCESS:
-            raise NoProcess(*error.args) from error
+        if error.errno in _OUT_OF_RESOURCES:
+            raise OutOfResources(*error.args) from error
         raise
     try:
         return _PidfdHandle(popen, watcher)
@@ -309,11 +309,11 @@ def _has_group(process_id: int) -> bool:
 @functools.cache
 def has_pidfds() -> bool:
     """Return whether this system supports pidfds."""
-    opened: Callable[[int], int] | None = getattr(os, "pidfd_open", None)
-    if opened is None:
+    pidfd_open: Callable[[int], int] | None = getattr(os, "pidfd_open", None)
+    if pidfd_open is None:
         return False
     try:
-        os.close(opened(os.getpid()))
+        os.close(pidfd_open(os.getpid()))
     except OSError:  # An old kernel, or a sandbox that blocks the call.
         return False
     return True

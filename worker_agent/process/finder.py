@@ -19,7 +19,7 @@ from worker_agent.process.watchdog_main import RUN_ID_VARIABLE
 
 KILL_S_MAX = 10.0
 """How long `kill_runs` keeps trying. This bounds the delay at agent startup."""
-_LOOK_S = 0.05
+_POLL_S = 0.05
 """Polling interval while waiting for descendants to exit."""
 SWEEP_S = 5.0
 """How long a process that left the run's process group can outlive the run."""
@@ -35,27 +35,27 @@ class RunFinder:
     """
 
     def __init__(self) -> None:
-        self._wanted: list[tuple[str, int | None, asyncio.Future[list[psutil.Process]]]] = []
+        self._requests: list[tuple[str, int | None, asyncio.Future[list[psutil.Process]]]] = []
         self._task: asyncio.Task[None] | None = None
 
     async def members(self, run_id: str, root_pid: int | None) -> list[psutil.Process]:
         """Return the live processes of a run."""
         future: asyncio.Future[list[psutil.Process]] = asyncio.get_running_loop().create_future()
-        self._wanted.append((run_id, root_pid, future))
+        self._requests.append((run_id, root_pid, future))
         if self._task is None:
-            self._task = asyncio.create_task(self._work(), name="look for runs")
+            self._task = asyncio.create_task(self._work(), name="scan run processes")
         return await future
 
     async def _work(self) -> None:
-        while self._wanted:
-            wanted, self._wanted = self._wanted, []
+        while self._requests:
+            requests, self._requests = self._requests, []
             error: Exception | None = None
             found: list[list[psutil.Process]] = []
             try:
-                found = await in_thread(_look, [(run_id, root_pid) for run_id, root_pid, _ in wanted])
+                found = await in_thread(_scan, [(run_id, root_pid) for run_id, root_pid, _ in requests])
             except Exception as caught:
                 error = caught
-            for number, (_, _, future) in enumerate(wanted):
+            for number, (_, _, future) in enumerate(requests):
                 if future.done():
                     continue
                 if error is None:
@@ -65,7 +65,7 @@ class RunFinder:
         self._task = None
 
 
-class Leftovers:
+class OrphanSweeper:
     """Kills processes that finished runs left outside their process group (`setsid`).
 
     A scan takes about 10 ms of CPU time, so one scan every SWEEP_S covers all runs. Use it only on the event loop.
@@ -75,73 +75,73 @@ class Leftovers:
         """Create a sweeper that calls `on_swept(run_id)` after cleaning up each run."""
         self._on_swept = on_swept
         self._run_ids: set[str] = set()
-        self._hurry = asyncio.Event()
+        self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     def add(self, run_id: str) -> None:
         """Schedule a finished run for the next sweep."""
         self._run_ids.add(run_id)
         if self._task is None:
-            self._task = asyncio.create_task(self._work(), name="sweep behind runs")
+            self._task = asyncio.create_task(self._work(), name="sweep orphans")
 
-    def hasten(self) -> None:
+    def sweep_now(self) -> None:
         """Start the pending sweep immediately."""
         if self._task is not None:
-            self._hurry.set()
+            self._wake.set()
 
     async def stop(self) -> None:
         """Sweep all pending runs and wait for completion."""
         while self._task is not None:
-            self._hurry.set()
+            self._wake.set()
             await self._task
 
     async def _work(self) -> None:
         while self._run_ids:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(SWEEP_S):
-                    await self._hurry.wait()
-            self._hurry.clear()
+                    await self._wake.wait()
+            self._wake.clear()
             run_ids, self._run_ids = self._run_ids, set()
             try:
                 if killed := await in_thread(kill_runs, run_ids):
-                    _log.info("killed %d processes that runs had left behind", killed)
+                    _log.info("killed %d orphaned processes of finished runs", killed)
             except Exception:
-                _log.exception("what runs have left behind cannot be looked for")
+                _log.exception("failed to scan for orphaned processes")
             for run_id in run_ids:
                 self._on_swept(run_id)
         self._task = None
 
 
-def _look(wanted: Sequence[tuple[str, int | None]]) -> list[list[psutil.Process]]:
+def _scan(requests: Sequence[tuple[str, int | None]]) -> list[list[psutil.Process]]:
     """Return the live processes for each (run id, root pid), in the same order."""
-    of_run: dict[str, list[psutil.Process]] = {run_id: [] for run_id, _ in wanted}
+    by_run: dict[str, list[psutil.Process]] = {run_id: [] for run_id, _ in requests}
     children: dict[int, list[psutil.Process]] = {}
-    everything: dict[int, psutil.Process] = {}
+    by_pid: dict[int, psutil.Process] = {}
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error, OSError):
-            everything[process.pid] = process
+            by_pid[process.pid] = process
             children.setdefault(process.ppid(), []).append(process)
             run_id = process.environ().get(RUN_ID_VARIABLE, "")
-            if run_id in of_run:
-                of_run[run_id].append(process)
+            if run_id in by_run:
+                by_run[run_id].append(process)
     found = []
-    for run_id, root_pid in wanted:
-        members = {process.pid: process for process in of_run[run_id]}
-        below = [everything[root_pid]] if root_pid is not None and root_pid in everything else []
-        while below:
-            process = below.pop()
+    for run_id, root_pid in requests:
+        members = {process.pid: process for process in by_run[run_id]}
+        stack = [by_pid[root_pid]] if root_pid is not None and root_pid in by_pid else []
+        while stack:
+            process = stack.pop()
             members[process.pid] = process
-            below += children.get(process.pid, [])
-        found.append([process for process in members.values() if lives(process)])
+            stack += children.get(process.pid, [])
+        found.append([process for process in members.values() if is_alive(process)])
     return found
 
 
-async def until_ended(process: psutil.Process) -> None:
+async def wait_for_exit(process: psutil.Process) -> None:
     """Wait until the process exits."""
     while True:
-        if not lives(process):
+        if not is_alive(process):
             return
-        await asyncio.sleep(_LOOK_S)
+        await asyncio.sleep(_POLL_S)
 
 
 def find_runs(run_ids: set[str]) -> list[psutil.Process]:
@@ -149,7 +149,7 @@ def find_runs(run_ids: set[str]) -> list[psutil.Process]:
     found = []
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error, OSError):
-            if process.environ().get(RUN_ID_VARIABLE) in run_ids and lives(process):
+            if process.environ().get(RUN_ID_VARIABLE) in run_ids and is_alive(process):
                 found.append(process)
     return found
 
@@ -161,26 +161,26 @@ def kill_runs(run_ids: set[str]) -> int:
     hung mount.
     """
     killed: set[int] = set()
-    give_up_s = time.monotonic() + KILL_S_MAX
+    deadline_s = time.monotonic() + KILL_S_MAX
     while members := find_runs(run_ids):
         killed.update(member.pid for member in members)
-        each(members, "kill")
-        _await_end(members, 2.0)
-        if time.monotonic() >= give_up_s:
-            left = ", ".join(str(member.pid) for member in members if lives(member))
-            _log.error("processes of runs that have ended cannot be killed: %s", left or "new ones come all the time")
+        signal_all(members, "kill")
+        _block_until_exit(members, 2.0)
+        if time.monotonic() >= deadline_s:
+            left = ", ".join(str(member.pid) for member in members if is_alive(member))
+            _log.error("orphaned processes cannot be killed: %s", left or "they keep respawning")
             break
     return len(killed)
 
 
-def _await_end(processes: list[psutil.Process], timeout_s: float) -> None:
+def _block_until_exit(processes: list[psutil.Process], timeout_s: float) -> None:
     """Block until all processes exit or the timeout passes."""
     deadline_s = time.monotonic() + timeout_s
-    while time.monotonic() < deadline_s and any(lives(process) for process in processes):
+    while time.monotonic() < deadline_s and any(is_alive(process) for process in processes):
         time.sleep(0.02)
 
 
-def lives(process: psutil.Process) -> bool:
+def is_alive(process: psutil.Process) -> bool:
     """Return whether a process is running. Zombies are not: many containers never reap orphans."""
     try:
         return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
@@ -188,7 +188,7 @@ def lives(process: psutil.Process) -> bool:
         return False
 
 
-def each(processes: Iterable[psutil.Process], action: str) -> None:
+def signal_all(processes: Iterable[psutil.Process], action: str) -> None:
     """Call `action` ("terminate" or "kill") on each process that still exists."""
     for process in processes:
         with contextlib.suppress(psutil.Error):

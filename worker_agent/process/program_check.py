@@ -16,9 +16,9 @@ import threading
 from contextlib import suppress
 
 from coordinator.api.v1 import types_pb2
-from worker_agent.cron.command import arguments_of
+from worker_agent.cron.command import build_arguments
 
-REACH_S_MAX = 5.0
+CHECK_TIMEOUT_S = 5.0
 """Counted from the due time. Spinning up a disk or automounting can take a few seconds."""
 
 HEAD_BYTES = 256
@@ -26,40 +26,40 @@ INTERPRETERS_MAX = 5
 """Linux's limits on the length of a shebang line and on nested interpreters."""
 
 
-class Program:
+class ProgramCheck:
     """The check of one program. Use it only on the event loop."""
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self.touched = asyncio.Event()
+        self.done = asyncio.Event()
         """Also set if the program is missing; starting it reports that error."""
 
-    async def problem(self) -> str:
+    async def wait(self) -> str:
         """Wait for the check. Return an error message if it times out, otherwise ""."""
-        if not self.touched.is_set():
+        if not self.done.is_set():
             with suppress(TimeoutError):
-                async with asyncio.timeout(REACH_S_MAX):
-                    await self.touched.wait()
-        return "" if self.touched.is_set() else f"it cannot reach its program {self._name!r}: the disk or mount hangs"
+                async with asyncio.timeout(CHECK_TIMEOUT_S):
+                    await self.done.wait()
+        return "" if self.done.is_set() else f"timed out reading program {self._name!r}: check the disk or mount"
 
 
-class Programs:
+class ProgramChecker:
     """Runs and deduplicates program checks. Use it only on the event loop."""
 
     def __init__(self) -> None:
-        self._touching: dict[tuple[str, str | None], Program] = {}
+        self._pending: dict[tuple[str, str | None], ProgramCheck] = {}
 
-    def touch(self, spec: types_pb2.CronJobSpec) -> Program:
+    def check(self, spec: types_pb2.CronJobSpec) -> ProgramCheck:
         """Start checking a job's program, or return the check already in progress."""
-        key = name, path = arguments_of(spec)[0], spec.environment.get("PATH", os.environ.get("PATH"))
-        if key in self._touching:
-            return self._touching[key]
-        program = self._touching[key] = Program(name)
+        key = name, path = build_arguments(spec)[0], spec.environment.get("PATH", os.environ.get("PATH"))
+        if key in self._pending:
+            return self._pending[key]
+        program = self._pending[key] = ProgramCheck(name)
         loop = asyncio.get_running_loop()
 
         def end() -> None:
-            del self._touching[key]
-            program.touched.set()
+            del self._pending[key]
+            program.done.set()
 
         def work() -> None:
             # ValueError: the path contains a NUL byte.
@@ -70,7 +70,7 @@ class Programs:
 
         try:
             # A hung pool thread would block the agent's exit; a daemon thread does not.
-            threading.Thread(target=work, name=f"touch {name}", daemon=True).start()
+            threading.Thread(target=work, name=f"check {name}", daemon=True).start()
         except RuntimeError:  # Out of threads. Starting the process will fail too, and report it.
             end()
         return program
@@ -81,14 +81,14 @@ def read_program(path: str) -> None:
     for _ in range(INTERPRETERS_MAX):
         with open(path, "rb", buffering=0) as file:
             head = file.read(HEAD_BYTES)
-        words = head[2:].partition(b"\n")[0].split()
-        if not head.startswith(b"#!") or not words:
+        shebang = head[2:].partition(b"\n")[0].split()
+        if not head.startswith(b"#!") or not shebang:
             return
-        path = os.fsdecode(words[0])
+        path = os.fsdecode(shebang[0])
 
 
 def find(name: str, path: str | None) -> str:
     """Resolve `name` against `path` as exec does. Return "" if nothing matches. Blocks."""
-    folders = [""] if os.path.dirname(name) else os.get_exec_path({} if path is None else {"PATH": path})
-    files = (os.path.join(folder, name) for folder in folders)
+    directories = [""] if os.path.dirname(name) else os.get_exec_path({} if path is None else {"PATH": path})
+    files = (os.path.join(directory, name) for directory in directories)
     return next((file for file in files if os.path.isfile(file) and os.access(file, os.X_OK)), "")

@@ -23,7 +23,7 @@ RESTART_S = 0.5
 """Delay before restarting the watchdog, which keeps a crash loop cheap."""
 UNREAD_BYTES_MAX = 1 << 20
 """A watchdog with this much unread input (about 20,000 runs) is considered hung."""
-GOODBYE_S = 5.0
+SHUTDOWN_TIMEOUT_S = 5.0
 """How long to wait for the watchdog to exit at shutdown."""
 
 _log = logging.getLogger(__name__)
@@ -47,23 +47,23 @@ class Watchdog:
 
     def start(self) -> None:
         """Start the watchdog, and restart it whenever it exits."""
-        self._task = asyncio.create_task(self._keep(), name="watchdog of the runs")
+        self._task = asyncio.create_task(self._supervise(), name="watchdog")
 
     def begin(self, run_id: str) -> None:
         """Register a run. Call this before starting its process, or a crash could leave it unsupervised."""
         self._runs.add(run_id)
-        self._say(f"begin {run_id}\n")
+        self._send(f"begin {run_id}\n")
 
     def end(self, run_id: str) -> None:
         """Unregister a run once all its processes have exited."""
         if run_id in self._runs:
             self._runs.remove(run_id)
-            self._say(f"end {run_id}\n")
+            self._send(f"end {run_id}\n")
 
     def set_lease_end(self, until: Monotonic) -> None:
         """Send the new expiry time of the session lease."""
         self._lease_until = until
-        self._say(f"lease {until!r}\n")
+        self._send(f"lease {until!r}\n")
 
     async def stop(self) -> None:
         """Shut the watchdog down and wait for it to exit."""
@@ -78,28 +78,28 @@ class Watchdog:
             process.stdin.write(b"bye\n")
         process.stdin.close()
         try:
-            async with asyncio.timeout(GOODBYE_S):
+            async with asyncio.timeout(SHUTDOWN_TIMEOUT_S):
                 await process.wait()
         except TimeoutError:
             if not self._runs:
                 process.kill()
                 await process.wait()
 
-    async def _keep(self) -> None:
+    async def _supervise(self) -> None:
         while True:
             try:
                 self._process = await asyncio.create_subprocess_exec(*_command(self._grace_s), **_options())
             except OSError as error:
-                _log.error("no watchdog can be started, so runs would outlive this agent if it were killed: %s", error)
+                _log.error("cannot start the watchdog, so runs would survive a crash of this agent: %s", error)
             else:
-                said = [f"lease {self._lease_until!r}\n", *(f"begin {run_id}\n" for run_id in self._runs)]
-                self._say("".join(said))
+                messages = [f"lease {self._lease_until!r}\n", *(f"begin {run_id}\n" for run_id in self._runs)]
+                self._send("".join(messages))
                 status = await self._process.wait()
                 self._process = None
-                _log.warning("the watchdog of the runs ended with status %d; another one is started", status)
+                _log.warning("watchdog exited with status %d; restarting it", status)
             await asyncio.sleep(RESTART_S)
 
-    def _say(self, text: str) -> None:
+    def _send(self, text: str) -> None:
         if self._process is None or self._process.stdin is None or self._process.stdin.is_closing():
             return
         self._process.stdin.write(text.encode("ascii"))

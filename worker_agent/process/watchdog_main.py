@@ -37,33 +37,33 @@ RUN_ID_VARIABLE = "LAUNCH_RUN_ID"
 """Marks every process of a run. Defined here because finder.py imports psutil."""
 LISTEN_S = 1.0
 """Longest single wait. Timers stop while the machine is suspended, but leases keep expiring."""
-LOOK_S = 0.1
+POLL_S = 0.1
 """Polling interval while waiting for processes to exit."""
 READ_BYTES = 1 << 16
-LOOKS_MAX = 100
+KILL_ROUNDS_MAX = 100
 """Bounds the time spent on processes that respawn faster than they are killed."""
 _CLOCK: int | None = getattr(time, "CLOCK_BOOTTIME", None)
 
 
-class Told:
+class AgentState:
     """The state received from the agent. Not a dataclass, because importing that module costs 2 MB."""
 
     def __init__(self) -> None:
         self.runs: set[str] = set()
         self.lease_until_s = float("-inf")
-        self.is_goodbye = False
-        self._acted_on_s = float("-inf")
+        self.is_shut_down = False
+        self._stopped_lease_s = float("-inf")
 
     def hung_in_s(self, now_s: float, late_s: float) -> float:
         """Return the seconds until the agent counts as hung, or infinity if there is nothing to stop."""
-        has_lease = self.lease_until_s > self._acted_on_s
+        has_lease = self.lease_until_s > self._stopped_lease_s
         return self.lease_until_s + late_s - now_s if self.runs and has_lease else float("inf")
 
-    def acted(self) -> None:
+    def mark_stopped(self) -> None:
         """Record that the runs under the current lease were stopped."""
-        self._acted_on_s = self.lease_until_s
+        self._stopped_lease_s = self.lease_until_s
 
-    def take(self, line: bytes) -> None:
+    def apply(self, line: bytes) -> None:
         """Apply one message from the agent."""
         verb, _, subject = line.decode("ascii").partition(" ")
         if verb == "begin":
@@ -73,27 +73,27 @@ class Told:
         elif verb == "lease":
             self.lease_until_s = float(subject)
         else:
-            self.is_goodbye = True
+            self.is_shut_down = True
 
 
-def listen(descriptor: int, grace_s: float) -> Told:
+def listen(descriptor: int, grace_s: float) -> AgentState:
     """Read messages until the input ends and return the final state. Stop the runs whenever the agent hangs."""
-    told, rest, late_s = Told(), b"", grace_s / 2
+    agent_state, rest, late_s = AgentState(), b"", grace_s / 2
     while True:
         if os.name == "posix":
-            hung_in_s = told.hung_in_s(now_s(), late_s)
+            hung_in_s = agent_state.hung_in_s(now_s(), late_s)
             # Read pending input first: it may contain a renewal that was sent in time.
             if not select.select([descriptor], [], [], max(0.0, min(hung_in_s, LISTEN_S)))[0]:
                 if hung_in_s <= 0.0:
-                    say_ended("stands still", end_runs(told.runs, grace_s))
-                    told.acted()
+                    log_stopped("is unresponsive", stop_runs(agent_state.runs, grace_s))
+                    agent_state.mark_stopped()
                 continue
         data = os.read(descriptor, READ_BYTES)
         if not data:
-            return told
+            return agent_state
         *lines, rest = (rest + data).split(b"\n")
         for line in lines:
-            told.take(line)
+            agent_state.apply(line)
 
 
 def now_s() -> float:
@@ -101,54 +101,54 @@ def now_s() -> float:
     return time.monotonic() if _CLOCK is None else time.clock_gettime(_CLOCK)
 
 
-def await_moment(moment_s: float) -> None:
-    """Sleep until `moment_s` on the lease clock, in short steps so that a suspend is noticed."""
-    while (left_s := moment_s - now_s()) > 0:
+def sleep_until(deadline_s: float) -> None:
+    """Sleep until `deadline_s` on the lease clock, in short steps so that a suspend is noticed."""
+    while (left_s := deadline_s - now_s()) > 0:
         time.sleep(min(left_s, 1.0))
 
 
-def end_runs(run_ids: set[str], grace_s: float) -> int:
+def stop_runs(run_ids: set[str], grace_s: float) -> int:
     """Send SIGTERM to the runs' processes and SIGKILL after `grace_s`. Return the number of processes."""
     members = find(run_ids)
-    asked = set(members)
+    signalled = set(members)
     for member in members:
         send(member, signal.SIGTERM)
     deadline_s = now_s() + grace_s
     while members and (left_s := deadline_s - now_s()) > 0:
-        time.sleep(min(left_s, LOOK_S))
+        time.sleep(min(left_s, POLL_S))
         members = find(run_ids)
-    for _ in range(LOOKS_MAX):  # A process can fork between the scan and the kill.
+    for _ in range(KILL_ROUNDS_MAX):  # A process can fork between the scan and the kill.
         members = find(run_ids)
         if not members:
             break
-        asked |= set(members)
+        signalled |= set(members)
         for member in members:
             send(member, getattr(signal, "SIGKILL", signal.SIGTERM))
-        time.sleep(LOOK_S)
-    return len(asked)
+        time.sleep(POLL_S)
+    return len(signalled)
 
 
-Member = tuple[int, float]
+ProcessRef = tuple[int, float]
 """(pid, start time). The start time detects pid reuse."""
 
 
-def find(run_ids: set[str]) -> list[Member]:
+def find(run_ids: set[str]) -> list[ProcessRef]:
     """Return the live processes with one of these run ids, and their descendants."""
-    table = _table_of_proc() if HAS_PROC else _table_of_psutil()
+    table = _scan_proc() if HAS_PROC else _scan_psutil()
     children: dict[int, list[int]] = {}
-    for number, (parent, _, _) in table.items():
-        children.setdefault(parent, []).append(number)
-    below = [number for number, (_, _, run_id) in table.items() if run_id in run_ids]
+    for pid, (parent, _, _) in table.items():
+        children.setdefault(parent, []).append(pid)
+    stack = [pid for pid, (_, _, run_id) in table.items() if run_id in run_ids]
     found: dict[int, float] = {}
-    while below:
-        number = below.pop()
-        if number not in found:
-            found[number] = table[number][1]
-            below += children.get(number, [])
+    while stack:
+        pid = stack.pop()
+        if pid not in found:
+            found[pid] = table[pid][1]
+            stack += children.get(pid, [])
     return list(found.items())
 
 
-def send(member: Member, number: int) -> None:
+def send(member: ProcessRef, signum: int) -> None:
     """Signal a process, unless its pid has been reused."""
     if not HAS_PROC:
         import psutil
@@ -156,7 +156,7 @@ def send(member: Member, number: int) -> None:
         with contextlib.suppress(psutil.Error):
             process = psutil.Process(member[0])
             if process.create_time() == member[1]:
-                process.send_signal(number)
+                process.send_signal(signum)
         return
     with contextlib.suppress(OSError, ValueError):
         try:
@@ -164,12 +164,12 @@ def send(member: Member, number: int) -> None:
         except ProcessLookupError:
             return
         except OSError:  # An old kernel, or a sandbox that blocks the call.
-            if _state_of(member[0])[2] == member[1]:
-                os.kill(member[0], number)
+            if _read_stat(member[0])[2] == member[1]:
+                os.kill(member[0], signum)
             return
         try:
-            if _state_of(member[0])[2] == member[1]:
-                signal.pidfd_send_signal(descriptor, number)
+            if _read_stat(member[0])[2] == member[1]:
+                signal.pidfd_send_signal(descriptor, signum)
         finally:
             os.close(descriptor)
 
@@ -178,14 +178,14 @@ Table = dict[int, tuple[int, float, str]]
 """Maps each live pid to (parent pid, start time, run id)."""
 
 
-def _table_of_proc() -> Table:
+def _scan_proc() -> Table:
     table: Table = {}
     prefix = RUN_ID_VARIABLE.encode() + b"="
     for name in os.listdir("/proc"):
         if not name.isdecimal():
             continue
         with contextlib.suppress(OSError, ValueError):
-            state, parent, started = _state_of(int(name))
+            state, parent, started = _read_stat(int(name))
             if state in "ZX":
                 continue
             run_id = b""
@@ -196,17 +196,17 @@ def _table_of_proc() -> Table:
     return table
 
 
-def _state_of(number: int) -> tuple[str, int, float]:
+def _read_stat(pid: int) -> tuple[str, int, float]:
     """Return a process's (state, parent pid, start time). Raises OSError or ValueError."""
-    with open(f"/proc/{number}/stat", "rb") as file:
+    with open(f"/proc/{pid}/stat", "rb") as file:
         # Skip the program name, which can itself contain parentheses and spaces.
         fields = file.read().rpartition(b")")[2].split()
     if len(fields) < 20:
-        raise ValueError(number)
+        raise ValueError(pid)
     return fields[0].decode("ascii"), int(fields[1]), float(fields[19])
 
 
-def _table_of_psutil() -> Table:
+def _scan_psutil() -> Table:
     import psutil
 
     table: Table = {}
@@ -228,20 +228,20 @@ def main(arguments: list[str]) -> int:
             signal.signal(getattr(signal, name), signal.SIG_IGN)
     os.chdir(os.path.abspath(os.sep))  # Allow the agent's directory to be removed or unmounted.
     grace_s = float(arguments[0])
-    told = listen(sys.stdin.fileno(), grace_s)
-    if told.is_goodbye or not told.runs:
+    agent_state = listen(sys.stdin.fileno(), grace_s)
+    if agent_state.is_shut_down or not agent_state.runs:
         return 0
-    await_moment(told.lease_until_s)
-    say_ended("is gone", end_runs(told.runs, grace_s))
+    sleep_until(agent_state.lease_until_s)
+    log_stopped("died", stop_runs(agent_state.runs, grace_s))
     return 0
 
 
-def say_ended(what_it_does: str, ended: int) -> None:
+def log_stopped(agent_status: str, count: int) -> None:
     """Log how many processes were stopped. Standard error may already be closed."""
-    if ended:
+    if count:
         with contextlib.suppress(OSError):
-            what = "one process" if ended == 1 else f"{ended} processes"
-            sys.stderr.write(f"the worker agent {what_it_does}, and its lease is over: ended {what} of its runs\n")
+            what = "one process" if count == 1 else f"{count} processes"
+            sys.stderr.write(f"the worker agent {agent_status} and its lease expired: stopped {what}\n")
 
 
 if __name__ == "__main__":

@@ -17,7 +17,7 @@ from coordinator.model import Node, NodeState, Shard, WallMs
 from coordinator.model.clock import offset_words
 from coordinator.model.formatting import NAMES_SHOWN, format_duration, format_names
 from coordinator.raft.protocol.clocks import ADVICE
-from coordinator.security.certificates import ENDS_SOON
+from coordinator.security.certificates import RENEWAL_WINDOW
 from coordinator.serving import server_parts
 
 
@@ -337,7 +337,7 @@ def _certificate_problems(state: State, around: Surroundings) -> list[str]:
     ends_ms = {f"master {master.id}": master.certificate_ends_unix_ms for master in around.masters}
     serving = [(id, said) for id, said in around.metrics.items() if (node := state.nodes.get(id)) and node.is_serving]
     ends_ms |= {f"worker {id}": said.certificate_ends_unix_ms for id, said in serving}
-    limit_ms = around.now_ms + ENDS_SOON.total_seconds() * 1_000
+    limit_ms = around.now_ms + RENEWAL_WINDOW.total_seconds() * 1_000
     soon = sorted((at_ms, who) for who, at_ms in ends_ms.items() if 0 < at_ms < limit_ms)
     if not soon:
         return []

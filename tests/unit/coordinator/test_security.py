@@ -20,7 +20,7 @@ from coordinator.security.certificates import (
     CertificateFiles,
     Identity,
     Role,
-    create_authority,
+    create_ca,
     describe,
     id_dns_name,
     issue,
@@ -54,7 +54,7 @@ def handshake(server: CertificateFiles, client: CertificateFiles, name: str) -> 
 
 def test_two_masters_recognise_each_other(tmp_path: Path) -> None:
     """Shows that leaf certificates of one authority make a mutual connection, with both identities readable."""
-    create_authority(tmp_path, "fleet", NOW)
+    create_ca(tmp_path, "fleet", NOW)
     m1, m2 = (Identity("fleet", Role.MASTER, name) for name in ("m1", "m2"))
     client, server = handshake(issue(tmp_path, m1, NOW), issue(tmp_path, m2, NOW), id_dns_name(m1))
     assert tls.peer_identity(client.getpeercert()) == m1
@@ -63,7 +63,7 @@ def test_two_masters_recognise_each_other(tmp_path: Path) -> None:
 
 def test_a_wrong_name_is_refused(tmp_path: Path) -> None:
     """Shows that a master that answers under another's name is refused by who dials."""
-    create_authority(tmp_path, "fleet", NOW)
+    create_ca(tmp_path, "fleet", NOW)
     m1, m2 = (Identity("fleet", Role.MASTER, name) for name in ("m1", "m2"))
     with pytest.raises(ssl.SSLCertVerificationError):
         handshake(issue(tmp_path, m1, NOW), issue(tmp_path, m2, NOW), id_dns_name(Identity("fleet", Role.MASTER, "m3")))
@@ -74,7 +74,7 @@ def test_a_foreign_authority_is_refused_on_both_sides(tmp_path: Path) -> None:
     m1 = Identity("fleet", Role.MASTER, "m1")
     files = []
     for name in ("ours", "theirs"):
-        create_authority(tmp_path / name, "fleet", NOW)
+        create_ca(tmp_path / name, "fleet", NOW)
         files.append(issue(tmp_path / name, m1, NOW))
     for server, client in (files, files[::-1]):
         with pytest.raises(ssl.SSLError):
@@ -83,7 +83,7 @@ def test_a_foreign_authority_is_refused_on_both_sides(tmp_path: Path) -> None:
 
 def test_an_expired_certificate_is_refused(tmp_path: Path) -> None:
     """Shows that a certificate whose time is over makes no connection."""
-    create_authority(tmp_path, "fleet", NOW)
+    create_ca(tmp_path, "fleet", NOW)
     m1, m2 = (Identity("fleet", Role.MASTER, name) for name in ("m1", "m2"))
     old = issue(tmp_path, m1, NOW - datetime.timedelta(days=10), days=5)
     with pytest.raises(ssl.SSLCertVerificationError):
@@ -92,7 +92,7 @@ def test_an_expired_certificate_is_refused(tmp_path: Path) -> None:
 
 def test_only_daemons_may_serve(tmp_path: Path) -> None:
     """Shows that an operator's certificate cannot pose as a master's server."""
-    create_authority(tmp_path, "fleet", NOW)
+    create_ca(tmp_path, "fleet", NOW)
     operator = issue(tmp_path, Identity("fleet", Role.OPERATOR, "ann"), NOW)
     m1 = issue(tmp_path, Identity("fleet", Role.MASTER, "m1"), NOW)
     with pytest.raises(ssl.SSLCertVerificationError):
@@ -101,16 +101,16 @@ def test_only_daemons_may_serve(tmp_path: Path) -> None:
 
 def test_keys_are_private_and_authorities_are_not_overwritten(tmp_path: Path) -> None:
     """Shows that keys have mode 0600, that nothing is left over, and that a second authority is refused."""
-    create_authority(tmp_path, "fleet", NOW)
+    create_ca(tmp_path, "fleet", NOW)
     files = issue(tmp_path, Identity("fleet", Role.WORKER, "w1"), NOW)
     issue(tmp_path, Identity("fleet", Role.WORKER, "w1"), NOW)
     if sys.platform != "win32":
         assert {stat.S_IMODE(path.stat().st_mode) for path in tmp_path.glob("*.key")} == {0o600}
     assert not list(tmp_path.glob("*.new"))
     assert describe(files.certificate).identity == Identity("fleet", Role.WORKER, "w1")
-    assert describe(files.authority).is_authority
+    assert describe(files.ca).is_ca
     with pytest.raises(InvalidRequest, match="already"):
-        create_authority(tmp_path, "fleet", NOW)
+        create_ca(tmp_path, "fleet", NOW)
 
 
 @pytest.mark.parametrize("cluster", ["fleet", "Fleet 2/β", "a_b.c"])
@@ -140,19 +140,19 @@ def test_foreign_uris_are_no_identity(uri: str) -> None:
 
 def test_channels_are_opened_without_the_files(tmp_path: Path) -> None:
     """Shows that files are read when a party starts: later they may be away, or behind another relative path."""
-    create_authority(tmp_path, "fleet", NOW)
+    create_ca(tmp_path, "fleet", NOW)
     files = issue(tmp_path, Identity("fleet", Role.OPERATOR, "ann"), NOW)
     loaded = credentials.load(files)
-    for path in (files.authority, files.certificate, files.key):
+    for path in (files.ca, files.certificate, files.key):
         path.unlink()
     assert loaded.for_channel()
 
 
 def test_a_certificate_for_somebody_else_is_refused_at_start(tmp_path: Path) -> None:
     """Shows that a daemon with the certificate of another daemon, or none, is told so in one line."""
-    create_authority(tmp_path, "fleet", NOW)
+    create_ca(tmp_path, "fleet", NOW)
     files = issue(tmp_path, Identity("fleet", Role.MASTER, "m1"), NOW)
-    with pytest.raises(ConfigError, match="is of coordinator://fleet/master/m1"):
+    with pytest.raises(ConfigError, match="issued to coordinator://fleet/master/m1"):
         credentials.load(files, "fleet", Role.MASTER, "m2")
     files.certificate.write_text("rubbish")
     with pytest.raises(ConfigError, match="not a certificate"):

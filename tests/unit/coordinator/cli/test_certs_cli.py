@@ -21,8 +21,8 @@ from coordinator.dev.errors import LocalError
 from coordinator.dev.local_worker import LocalWorker
 from coordinator.model.errors import ConfigError, InvalidRequest
 from coordinator.security import credentials
-from coordinator.security.certificates import Identity, Role, create_authority, describe, issue, leaf_files
-from coordinator.security.provision import ensure, ensure_cluster, is_good
+from coordinator.security.certificates import Identity, Role, create_ca, describe, issue, leaf_files
+from coordinator.security.provision import ensure, ensure_cluster, has_valid_certificate
 
 NOW = datetime.datetime.now(datetime.UTC)
 MASTERS = (MasterSettings("m1", "127.0.0.1:7101", "127.0.0.1:7151", "127.0.0.1:7201"),)
@@ -59,8 +59,8 @@ def test_from_nothing_to_a_certificate(place: Path, capsys: pytest.CaptureFixtur
     ]
     assert cli_main.run(["certs", "show", "--directory", "for-w4", "-o", "json"]) == 0
     first, second = json.loads(capsys.readouterr().out)["certificates"]
-    assert (first["role"], first["id"], first["cluster"], first["ends_soon"]) == ("authority", "", "fleet", False)
-    assert (second["role"], second["id"], second["cluster"], second["ends_soon"]) == ("worker", "w4", "fleet", True)
+    assert (first["role"], first["id"], first["cluster"], first["expires_soon"]) == ("authority", "", "fleet", False)
+    assert (second["role"], second["id"], second["cluster"], second["expires_soon"]) == ("worker", "w4", "fleet", True)
     assert second["days_left"] == 19
     assert len(second["fingerprint_sha256"]) == 64
     assert cli_main.run(["certs", "show", "for-w4/worker-w4.crt"]) == 0
@@ -84,17 +84,19 @@ def test_the_cluster_is_named_by_its_configuration(place: Path, capsys: pytest.C
 def test_what_cannot_be_is_one_line(place: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Shows the line for each thing that is missing or wrong."""
     assert "--name CLUSTER" in failed(capsys, "certs", "init")
-    assert "make one with `clusterctl certs init`" in failed(capsys, "certs", "issue", "--role", "reader", "--id", "x")
+    assert "create one with `clusterctl certs init`" in failed(
+        capsys, "certs", "issue", "--role", "reader", "--id", "x"
+    )
     assert "no certificates found" in failed(capsys, "certs", "show")
     assert "cannot be the cluster" in failed(capsys, "certs", "init", "--name", "a/b")
     assert cli_main.run(["certs", "init", "--name", "fleet"]) == 0
-    assert "there is an authority" in failed(capsys, "certs", "init", "--name", "fleet")
+    assert "a CA already exists" in failed(capsys, "certs", "init", "--name", "fleet")
     assert "cannot be the id" in failed(capsys, "certs", "issue", "--role", "reader", "--id", "../../x")
     (place / "rubbish.crt").write_text("rubbish")
     assert "not a certificate" in failed(capsys, "certs", "show", "rubbish.crt")
     (place / "certificates" / "authority.key").unlink()
     said = failed(capsys, "certs", "issue", "--role", "reader", "--id", "x")
-    assert "authority.key: no such key; issue certificates where the authority was made" in said
+    assert "authority.key: no such key; issue certificates on the machine that has the CA key" in said
     assert sorted(path.name for path in (place / "certificates").iterdir()) == ["authority.crt"]
 
 
@@ -102,11 +104,11 @@ def test_a_client_without_a_certificate_is_told_what_to_do(place: Path, capsys: 
     """Shows the line when no certificate is found, when there are several, and when the one named is missing."""
     assert "no cluster configuration or client certificate found" in failed(capsys, "status")
     (place / "cluster.toml").write_text(render(CONFIG))
-    assert "no operator-*.crt there" in failed(capsys, "status")
+    assert "no operator-*.crt found" in failed(capsys, "status")
     ensure(place / "certificates", "fleet", [(Role.OPERATOR, "ann"), (Role.OPERATOR, "bob"), (Role.READER, "eve")])
-    assert "there are operator-ann, operator-bob; say which one with --as NAME" in failed(capsys, "status")
+    assert "found operator-ann, operator-bob; select one with --as NAME" in failed(capsys, "status")
     said = failed(capsys, "--as", "zoe", "status")
-    assert "no certificate of 'zoe' there, only operator-ann, operator-bob, reader-eve" in said
+    assert "no certificate for 'zoe', found only operator-ann, operator-bob, reader-eve" in said
     for name in ("eve", "reader-eve"):
         found = Session(identity_name=name).credentials()
         assert found is not None
@@ -137,8 +139,8 @@ def test_where_a_certificate_is_looked_for(place: Path, monkeypatch: pytest.Monk
 def test_another_clusters_certificate_is_refused(tmp_path: Path) -> None:
     """Shows that a client's certificate must be of the configuration's cluster, and an authority signs for its own."""
     ensure(tmp_path, "other", [(Role.OPERATOR, "ann")])
-    with pytest.raises(ConfigError, match="coordinator://fleet/operator/ann is needed"):
-        credentials.of_client(CONFIG, directory=tmp_path)
+    with pytest.raises(ConfigError, match="issue a certificate for coordinator://fleet/operator/ann"):
+        credentials.client_credentials(CONFIG, directory=tmp_path)
     with pytest.raises(ConfigError, match="of cluster 'other', not of 'fleet'"):
         issue(tmp_path, Identity("fleet", Role.OPERATOR, "ann"), NOW)
 
@@ -148,22 +150,22 @@ def test_keys_that_do_not_go_together_are_told(tmp_path: Path) -> None:
     ensure(tmp_path, "fleet", [(Role.MASTER, "m1"), (Role.MASTER, "m2")])
     first, second = (leaf_files(tmp_path, Role.MASTER, name) for name in ("m1", "m2"))
     first.key.write_bytes(second.key.read_bytes())
-    with pytest.raises(ConfigError, match="does not go with"):
+    with pytest.raises(ConfigError, match="cannot be used with"):
         credentials.load(first)
     (tmp_path / "authority.key").write_bytes(second.key.read_bytes())
-    with pytest.raises(ConfigError, match="is not the key of"):
+    with pytest.raises(ConfigError, match="does not match"):
         issue(tmp_path, Identity("fleet", Role.MASTER, "m1"), NOW)
 
 
 def test_a_leaf_does_not_outlive_its_authority(tmp_path: Path) -> None:
     """Shows that the end of a certificate is at most the authority's, and that an ended authority issues nothing."""
-    create_authority(tmp_path / "late", "fleet", NOW - datetime.timedelta(days=3_600))
+    create_ca(tmp_path / "late", "fleet", NOW - datetime.timedelta(days=3_600))
     files = issue(tmp_path / "late", Identity("fleet", Role.READER, "x"), NOW)
-    assert describe(files.certificate).valid_until == describe(files.authority).valid_until
-    create_authority(tmp_path / "over", "fleet", NOW - datetime.timedelta(days=4_000))
-    with pytest.raises(ConfigError, match="make another authority"):
+    assert describe(files.certificate).valid_until == describe(files.ca).valid_until
+    create_ca(tmp_path / "over", "fleet", NOW - datetime.timedelta(days=4_000))
+    with pytest.raises(ConfigError, match="create a new CA"):
         issue(tmp_path / "over", Identity("fleet", Role.READER, "x"), NOW)
-    found = [(files.authority, describe(tmp_path / "over" / "authority.crt"))]
+    found = [(files.ca, describe(tmp_path / "over" / "authority.crt"))]
     assert "authority.crt has expired; create a new CA" in certs_text(found, NOW)
 
 
@@ -179,7 +181,7 @@ def test_a_tool_keeps_what_is_good(tmp_path: Path) -> None:
     (tmp_path / "master-m1.key").unlink()
     ensure_cluster(tmp_path, CONFIG, ["w1"])
     for role, name in ((Role.WORKER, "w1"), (Role.MASTER, "m1")):
-        assert is_good(tmp_path, Identity("fleet", role, name), NOW)
+        assert has_valid_certificate(tmp_path, Identity("fleet", role, name), NOW)
     assert (tmp_path / "authority.crt").read_bytes() == before["authority.crt"]
 
 
@@ -188,7 +190,7 @@ def test_node_join_issues_or_says_what_it_needs(tmp_path: Path) -> None:
     ensure(tmp_path / "ours", "fleet", [(Role.OPERATOR, "ann")])
     first = LocalWorker("w4", tmp_path / "w4")
     first.ensure_certificate("fleet", tmp_path / "ours")
-    assert is_good(first.certificates, Identity("fleet", Role.WORKER, "w4"), NOW)
+    assert has_valid_certificate(first.certificates, Identity("fleet", Role.WORKER, "w4"), NOW)
     assert not list(first.certificates.glob("operator-*"))
     assert first.operator_certificates() == tmp_path / "ours"
     (tmp_path / "ours" / "authority.key").unlink()
@@ -252,7 +254,7 @@ def test_security_options_are_checked() -> None:
 
 def test_names_that_cannot_be_are_refused(tmp_path: Path) -> None:
     """Shows that an id that would be a path, or too long, makes no file."""
-    create_authority(tmp_path, "fleet", NOW)
+    create_ca(tmp_path, "fleet", NOW)
     for name in ("../x", "", "x" * 64, "a b"):
         with pytest.raises(InvalidRequest, match="cannot be the id"):
             issue(tmp_path, Identity("fleet", Role.READER, name), NOW)

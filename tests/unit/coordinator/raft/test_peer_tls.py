@@ -20,7 +20,7 @@ from coordinator.raft.transport.address import PeerAddress
 from coordinator.raft.transport.frames import Message
 from coordinator.raft.transport.link import SEND_BYTES_MAX
 from coordinator.raft.transport.peers import CONGESTED_BYTES, PeerTransport
-from coordinator.security.certificates import CertificateFiles, Identity, Role, create_authority, issue
+from coordinator.security.certificates import CertificateFiles, Identity, Role, create_ca, issue
 from coordinator.security.credentials import Credentials
 
 NOW = datetime.datetime.now(datetime.UTC)
@@ -42,7 +42,7 @@ def loops() -> list[Any]:
 def party(directory: Path, identifier: str, role: Role = Role.MASTER, **changes: Any) -> Credentials:
     """Credentials of the authority in a directory, which is made when it is not there."""
     if not directory.exists():
-        create_authority(directory, CLUSTER, NOW - datetime.timedelta(days=30))
+        create_ca(directory, CLUSTER, NOW - datetime.timedelta(days=30))
     identity = Identity(CLUSTER, role, identifier)
     return Credentials(identity, issue(directory, identity, changes.pop("now", NOW), **changes))
 
@@ -206,7 +206,7 @@ REFUSAL_TIMEOUTS: list[Any] = [
     pytest.param(
         lambda place: party(place, "m1"),
         lambda place: mixed(place, party(place.with_name("foreign"), "m2")),
-        ("m1: cut the connection to 127.0.0.1:", "its certificate is not accepted"),
+        ("m1: cut the connection to 127.0.0.1:", "peer certificate not accepted"),
         id="foreign-certificate-of-one-who-trusts-us",
     ),
     pytest.param(
@@ -218,7 +218,7 @@ REFUSAL_TIMEOUTS: list[Any] = [
     pytest.param(
         lambda place: party(place, "m1"),
         lambda place: None,
-        ("m1: cut the connection to 127.0.0.1:", "it speaks plain text"),
+        ("m1: cut the connection to 127.0.0.1:", "peer uses plaintext"),
         id="plain-text-dialler",
     ),
     pytest.param(
@@ -232,7 +232,7 @@ REFUSAL_TIMEOUTS: list[Any] = [
 
 def mixed(place: Path, foreign: Credentials) -> Credentials:
     """A foreign certificate whose holder accepts ours, so that the refusal has to be ours."""
-    ours = party(place, "m1").files.authority
+    ours = party(place, "m1").files.ca
     return Credentials(foreign.identity, CertificateFiles(ours, foreign.files.certificate, foreign.files.key))
 
 

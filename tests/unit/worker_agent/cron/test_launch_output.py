@@ -59,7 +59,7 @@ def test_a_file_shows_the_first_half_and_the_last_half(
     """Whatever is printed in whatever pieces, after each of them the file shows both halves and no other byte."""
     path = tmp_path_factory.mktemp("output") / "a@1@1"
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(launch_output, "SLACK", slack)
+        patch.setattr(launch_output, "SLACK_BYTES", slack)
         file = OutputFile(path, bytes_max)
         printed = b""
         for piece in pieces:
@@ -77,7 +77,7 @@ def test_a_kill_between_two_writes_leaves_a_file_that_reads_right(
     """Killed after any write to the file, it shows the state before or after the piece that was being added."""
     path = tmp_path_factory.mktemp("output") / "a@1@1"
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(launch_output, "SLACK", 10)
+        patch.setattr(launch_output, "SLACK_BYTES", 10)
         writes = 0
         write_at = launch_output._write_at
 
@@ -108,8 +108,8 @@ def test_names_of_files_go_both_ways() -> None:
     for job_id in ("loop_01", "a.b-c", "../x", "a@b", "tür"):
         key = LaunchKey(job_id, 1_767_268_800_000, 2)
         assert "/" not in key.file_name
-        assert LaunchKey.of_file_name(key.file_name) == key
-    assert LaunchKey.of_file_name("something.else") is None
+        assert LaunchKey.from_file_name(key.file_name) == key
+    assert LaunchKey.from_file_name("something.else") is None
 
 
 # Runs
@@ -220,7 +220,7 @@ async def test_all_together_are_bounded_and_the_oldest_go_first(tmp_path: Path) 
     assert {path.name for path in (tmp_path / "data" / "runs").iterdir()} == names
     outputs = LaunchOutputs(tmp_path / "data", run_bytes_max=1_000, all_bytes_max=2 * BLOCK_BYTES, tail_bytes_max=10)
     await outputs.start()
-    assert outputs.bytes_kept == 2 * BLOCK_BYTES
+    assert outputs.stored_bytes == 2 * BLOCK_BYTES
     await outputs.close()
     assert len(list((tmp_path / "data" / "runs").iterdir())) == 2
 
@@ -241,7 +241,7 @@ async def test_a_disk_that_refuses_costs_the_output_and_not_the_run(
     result = await desk.final(order)
     assert result.state == SUCCEEDED
     assert result.output.endswith(b"\n1999\n")
-    assert len([record for record in caplog.records if "is not kept any further" in record.message]) == 1
+    assert len([record for record in caplog.records if "discarding further output" in record.message]) == 1
     await desk.launcher.stop()
 
 

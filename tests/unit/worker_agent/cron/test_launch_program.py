@@ -32,7 +32,7 @@ async def test_a_program_that_hangs_is_declined_and_stops_nothing_else(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its start would hold up the event loop, and with it the session and all shards. Once it answers again it runs."""
-    monkeypatch.setattr(program_check, "REACH_S_MAX", 0.1)
+    monkeypatch.setattr(program_check, "CHECK_TIMEOUT_S", 0.1)
     program = tmp_path / "program"
     program.write_text("#!/bin/sh\n")
     program.chmod(0o755)
@@ -46,12 +46,12 @@ async def test_a_program_that_hangs_is_declined_and_stops_nothing_else(
         await desk.launcher.launch(order)
         answer = await asyncio.wait_for(desk.final(order), WAIT_S)
         assert has_declined(answer, session_pb2.LAUNCH_DECLINE_BUSY)
-        assert answer.reason == f"it cannot reach its program {str(program)!r}: the disk or mount hangs"
-    touching = [thread for thread in threading.enumerate() if thread.name == f"touch {program}"]
+        assert answer.reason == f"timed out reading program {str(program)!r}: check the disk or mount"
+    touching = [thread for thread in threading.enumerate() if thread.name == f"check {program}"]
     assert len(touching) == 1, "however many launches there are"
-    hanging = desk.launcher._programs.touch(order.spec)
+    hanging = desk.launcher._programs.check(order.spec)
     await holder.communicate(b"")
-    await asyncio.wait_for(hanging.touched.wait(), WAIT_S)
+    await asyncio.wait_for(hanging.done.wait(), WAIT_S)
     order = order_of(str(program), at=4)
     await desk.launcher.launch(order)
     assert (await desk.final(order)).state == SUCCEEDED
@@ -74,7 +74,7 @@ def test_what_cannot_be_killed_holds_no_agent_up(
 ) -> None:
     """A run that hangs in the kernel ends when that lets it; a new agent says so and goes on."""
     monkeypatch.setattr(finder, "find_runs", lambda run_ids: [psutil.Process()])
-    monkeypatch.setattr(finder, "each", lambda processes, action: None)
+    monkeypatch.setattr(finder, "signal_all", lambda processes, action: None)
     monkeypatch.setattr(finder, "KILL_S_MAX", 0.0)
     assert finder.kill_runs({"run"}) == 1
     assert f"cannot be killed: {os.getpid()}" in caplog.text

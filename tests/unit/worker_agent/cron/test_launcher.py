@@ -255,7 +255,7 @@ async def test_a_child_that_left_the_group_is_found_a_little_later(desk: Desk, m
         with contextlib.suppress(psutil.NoSuchProcess):
             left.append(psutil.Process(int(result.output)))
     async with asyncio.timeout(WAIT_S):
-        await asyncio.gather(*(finder.until_ended(process) for process in left))
+        await asyncio.gather(*(finder.wait_for_exit(process) for process in left))
 
 
 async def test_an_agent_that_stops_leaves_nothing_of_runs_that_had_ended(tmp_path: Path) -> None:
@@ -351,7 +351,7 @@ async def test_runs_python_callables(desk: Desk, target: str, output: str) -> No
         ("tests.support.launch_targets:with_default", 3, b"arguments []"),
         ("tests.support.launch_targets:counting", 1, b""),
         ("tests.support.launch_targets:missing", 2, b"has no 'missing'"),
-        ("tests.support.launch_targets:NOT_CALLABLE", 2, b"no callable, but a int"),
+        ("tests.support.launch_targets:NOT_CALLABLE", 2, b"not callable: its type is int"),
         ("tests.no_such_module:run", 2, b"there is no module 'tests.no_such_module'"),
         ("not a target", 2, b"not of the form package.module:function"),
     ],

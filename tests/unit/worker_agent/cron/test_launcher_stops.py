@@ -332,14 +332,14 @@ async def test_runs_that_stop_together_share_the_looking(desk: Desk, monkeypatch
     for order in orders:
         await printed(desk, order, b"child")
     looks = 0
-    look = finder._look
+    look = finder._scan
 
     def count(wanted: list[tuple[str, int | None]]) -> object:
         nonlocal looks
         looks += 1
         return look(wanted)
 
-    monkeypatch.setattr(finder, "_look", count)
+    monkeypatch.setattr(finder, "_scan", count)
     desk.launcher.end_lease("the session lease ended")
     await until_idle(desk.launcher)
     assert looks < 3 * len(orders)

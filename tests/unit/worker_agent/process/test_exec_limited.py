@@ -15,7 +15,7 @@ import pytest
 from coordinator.api.v1 import session_pb2, types_pb2
 from tests.unit.worker_agent.cron.test_launcher import FAILED, SETTINGS, SUCCEEDED, Desk, order_of, script
 from worker_agent.cron import command
-from worker_agent.cron.command import arguments_of
+from worker_agent.cron.command import build_arguments
 from worker_agent.process import exec_limited
 
 pytestmark = pytest.mark.skipif(os.name != "posix", reason="users and limits of POSIX")
@@ -39,9 +39,9 @@ async def result_of(desk: Desk, order: session_pb2.LaunchOrder) -> session_pb2.L
 
 def test_a_job_that_asks_for_nothing_is_started_as_it_is() -> None:
     """Only jobs that ask for something go through process/exec_limited.py."""
-    assert arguments_of(types_pb2.CronJobSpec(command=["true", "x"])) == ["true", "x"]
+    assert build_arguments(types_pb2.CronJobSpec(command=["true", "x"])) == ["true", "x"]
     spec = types_pb2.CronJobSpec(command=["true", "x"], open_files_max=7, working_directory="/tmp")
-    assert arguments_of(spec)[4:] == ["--files", "7", "--directory", "/tmp", "--", "true", "x"]
+    assert build_arguments(spec)[4:] == ["--files", "7", "--directory", "/tmp", "--", "true", "x"]
 
 
 async def test_a_run_starts_in_its_folder(desk: Desk, tmp_path: Path) -> None:

@@ -20,9 +20,9 @@ from tests.unit.worker_agent.cron.test_launcher import Desk, find_with_token, sc
 from worker_agent.cron.command import token_of
 from worker_agent.process import watchdog, watchdog_main
 from worker_agent.process.child import RunProcess
-from worker_agent.process.finder import lives, until_ended
+from worker_agent.process.finder import is_alive, wait_for_exit
 from worker_agent.process.watchdog import Watchdog
-from worker_agent.process.watchdog_main import Told
+from worker_agent.process.watchdog_main import AgentState
 from worker_agent.session.machine import NO_LEASE
 
 WAIT_S = 20.0
@@ -44,9 +44,9 @@ class Host:
     async def until_all_ended(self) -> float:
         """When the run with its child and the watchdog were gone."""
         async with asyncio.timeout(LEASE_S + WAIT_S):
-            await asyncio.gather(*(until_ended(it) for it in (self.run, self.child)))
+            await asyncio.gather(*(wait_for_exit(it) for it in (self.run, self.child)))
             ended_s = monotonic_s()
-            await until_ended(self.watchdog)
+            await wait_for_exit(self.watchdog)
         return ended_s
 
 
@@ -103,7 +103,7 @@ async def test_an_agent_that_stops_leaves_no_watchdog(tmp_path: Path) -> None:
 
 
 def _any_lives(it: Host) -> bool:
-    return any(lives(left) for left in (it.run, it.child, it.watchdog))
+    return any(is_alive(left) for left in (it.run, it.child, it.watchdog))
 
 
 async def test_the_next_agent_ends_the_runs_itself(tmp_path: Path) -> None:
@@ -113,13 +113,13 @@ async def test_the_next_agent_ends_the_runs_itself(tmp_path: Path) -> None:
         await it.process.wait()
         desk = Desk(tmp_path)
         await desk.launcher.start()
-        assert not lives(it.run)
+        assert not is_alive(it.run)
         assert monotonic_s() < it.lease_end_s, "the machine is too slow for this test"
         order = script("import time; time.sleep(600)", at=1)
         await desk.launcher.launch(order)
         await desk.running(order)
         async with asyncio.timeout(LEASE_S + WAIT_S):
-            await until_ended(it.watchdog)
+            await wait_for_exit(it.watchdog)
         assert len(await asyncio.to_thread(find_with_token, token_of(order.launch))) == 1
         await desk.launcher.stop(0.0)
 
@@ -174,26 +174,26 @@ def test_what_the_watchdog_is_told() -> None:
     reader, writer = os.pipe()
     os.write(writer, b"lease -inf\nbegin a\nbegin b\nend a\nlease 12.5\nend c\nbye")
     os.close(writer)
-    told = watchdog_main.listen(reader, 0.0)
+    agent_state = watchdog_main.listen(reader, 0.0)
     os.close(reader)
-    assert (told.runs, told.lease_until_s, told.is_goodbye) == ({"b"}, 12.5, False)
-    told.take(b"bye")
-    assert told.is_goodbye
+    assert (agent_state.runs, agent_state.lease_until_s, agent_state.is_shut_down) == ({"b"}, 12.5, False)
+    agent_state.apply(b"bye")
+    assert agent_state.is_shut_down
 
 
 def test_when_an_agent_is_taken_to_stand_still() -> None:
     """A little after the end of a lease under which something runs, once for each lease; never without one."""
-    told = Told()
-    told.take(b"lease 100.0")
-    assert told.hung_in_s(99.0, 0.5) == math.inf, "nothing runs"
-    told.take(b"begin a")
-    assert told.hung_in_s(99.0, 0.5) == 1.5
-    told.acted()
-    assert told.hung_in_s(200.0, 0.5) == math.inf, "it was acted on"
-    told.take(b"lease 300.0")
-    assert told.hung_in_s(299.0, 0.5) == 1.5
-    told.take(b"lease -inf")
-    assert told.hung_in_s(400.0, 0.5) == math.inf, "it was given back"
+    agent_state = AgentState()
+    agent_state.apply(b"lease 100.0")
+    assert agent_state.hung_in_s(99.0, 0.5) == math.inf, "nothing runs"
+    agent_state.apply(b"begin a")
+    assert agent_state.hung_in_s(99.0, 0.5) == 1.5
+    agent_state.mark_stopped()
+    assert agent_state.hung_in_s(200.0, 0.5) == math.inf, "it was acted on"
+    agent_state.apply(b"lease 300.0")
+    assert agent_state.hung_in_s(299.0, 0.5) == 1.5
+    agent_state.apply(b"lease -inf")
+    assert agent_state.hung_in_s(400.0, 0.5) == math.inf, "it was given back"
 
 
 @posix_only
@@ -203,8 +203,8 @@ async def test_runs_of_an_agent_that_stands_still_end_with_its_lease(tmp_path: P
         os.kill(it.process.pid, signal.SIGSTOP)
         try:
             async with asyncio.timeout(LEASE_S + WAIT_S):
-                await asyncio.gather(*(until_ended(each) for each in (it.run, it.child)))
+                await asyncio.gather(*(wait_for_exit(each) for each in (it.run, it.child)))
             assert monotonic_s() > it.lease_end_s
-            assert lives(it.watchdog), "the agent may go on"
+            assert is_alive(it.watchdog), "the agent may go on"
         finally:
             os.kill(it.process.pid, signal.SIGCONT)
