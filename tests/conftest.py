@@ -8,8 +8,17 @@ from __future__ import annotations
 
 import os
 
+import pytest
 from hypothesis import settings
+
+from tests.tiers import mark_full_tier
 
 settings.register_profile("integration", derandomize=True)
 if os.environ.get("CI"):
     settings.load_profile("integration")
+
+
+@pytest.hookimpl(tryfirst=True)  # Before `-m` selects by marker.
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Mark the tests of the full tier."""
+    mark_full_tier(items)

@@ -8,9 +8,9 @@ import sys
 import tempfile
 from pathlib import Path
 
+from tools.dev.environment import ROOT
 from tools.dev.reference_config import update_reference
 
-ROOT = Path(__file__).resolve().parents[2]
 GENERATED = Path("coordinator/api/v1")
 """The output directory matches the protobuf package, so generated imports need no patching."""
 

@@ -1,11 +1,8 @@
-"""Every check and test, with the command that continuous integration uses.
+"""Run the static checks and the tests.
 
-The checks come first and do not stop each other; pytest comes last, so that its closing line is the last line. It runs
-three times, each with as many processes as there are cores (pytest-xdist): what computes, test by test; then what
-starts daemons of its own and mostly waits for them, file by file, since the tests of a file may share a cluster, or the
-ports of the quickstart; and behind both of them, from the start, the simulations. They know no time but their own, so
-they take what the others leave of the processor, which is half of it, and are shown when the others are through.
-Arguments that are not known here go to one plain pytest: `tools/test -k planner`.
+The default tier needs only Python. --all adds real servers (downloaded from Debian), tests that need root, long fault
+injection and all simulation seeds; see tests/tiers.py. Other arguments go to a single pytest process and select within
+the tier: `tools/test -k planner`, `tools/test --all tests/integration/test_consul.py`.
 """
 
 from __future__ import annotations
@@ -18,126 +15,106 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
-ROOT = Path(__file__).resolve().parents[2]
+from tools.dev.environment import ROOT
+
 SERVERS_REQUIRED = "COORDINATOR_TESTS_REQUIRE_SERVERS"
-"""Set for the tests: one whose server cannot be had then fails, instead of being left out."""
-
-
-@dataclass(frozen=True, slots=True)
-class Step:
-    """One check."""
-
-    name: str
-    command: tuple[str, ...]
-
-
-COMPUTING = ("tests/unit", "tests/property")
-"""Folders of tests that wait for hardly anything but the processor."""
+"""When this variable is set, a test whose server cannot be installed fails instead of being skipped."""
+CPU_BOUND = ("tests/unit", "tests/property")
 SIMULATIONS = "tests/sim"
-"""The folder of tests in virtual time: however late they get the processor, they see the same."""
+SIMULATION_TIMEOUT_S = 900
+"""Generous, because a simulation gets only the CPU time that the other tests leave."""
 NICE = 19
-"""As nice as can be."""
-SIMULATION_S_MAX = 900
-"""For one of them, however little the others leave of the processor."""
 
-CHECKS = (
-    Step("ruff", (sys.executable, "-m", "ruff", "check", ".")),
-    Step("mypy --strict", (sys.executable, "-m", "mypy")),
-    Step("generated code", (sys.executable, "-m", "tools.dev.generate", "--check")),
-    Step("ruff format", (sys.executable, "-m", "ruff", "format", "--check", ".")),
-)
-
-
-def heading(text: str) -> None:
-    """A line that can be found in a long log."""
-    print(f"\n== {text} {'=' * max(4, 96 - len(text))}", flush=True)
-
-
-def run(step: Step, environment: dict[str, str]) -> bool:
-    """Runs one step; True when it passed."""
-    heading(step.name)
-    begun_s = time.monotonic()
-    passed = subprocess.run(step.command, cwd=ROOT, env=environment, check=False).returncode == 0
-    print(f"-- {step.name}: {'passed' if passed else 'FAILED'} in {time.monotonic() - begun_s:.1f} s", flush=True)
-    return passed
-
-
-def install_servers(environment: dict[str, str]) -> bool:
-    """Installs the servers that the integration tests talk to; True when they are there."""
-    installer = ROOT / "tools" / "install-consul"
-    return run(Step("servers for the tests: Consul", (str(installer),)), environment) if installer.exists() else True
+CHECKS = {
+    "ruff": ("ruff", "check", "."),
+    "ruff format": ("ruff", "format", "--check", "."),
+    "import layers": ("lint-imports", "--no-cache"),
+    "mypy --strict": ("mypy",),
+    "generated code": (sys.executable, "-m", "tools.dev.generate", "--check"),
+}
 
 
 def main(arguments: list[str]) -> int:
-    """Entry of `tools/test`: 0 when every check and every test passed."""
-    parser = argparse.ArgumentParser(
-        prog="tools/test", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    which = parser.add_mutually_exclusive_group()
-    which.add_argument("--checks", action="store_true", help="only the checks: ruff, mypy, generated code")
-    which.add_argument("--tests", action="store_true", help="only the tests")
+    """Run every step, even after a failure, and return 0 if all passed."""
+    parser = argparse.ArgumentParser(prog="tools/test", description=__doc__, allow_abbrev=False)
+    parser.add_argument("--all", action="store_true", help="run the full tier, as CI does")
+    parser.add_argument("--durations", type=int, metavar="N", help="show the N slowest tests of each group (0: all)")
+    only = parser.add_mutually_exclusive_group()
+    only.add_argument("--checks", action="store_true", help="run only the static checks")
+    only.add_argument("--tests", action="store_true", help="run only the tests")
     options, rest = parser.parse_known_args(arguments)
-    # The environment's own programs first: the tests start `coordinator`, `worker-agent` and `clusterctl` by name.
-    programs = str(Path(sys.executable).parent)
-    environment = os.environ | {
-        "PATH": programs + os.pathsep + os.environ.get("PATH", ""),
-        SERVERS_REQUIRED: "1",
-    }
-    if environment.pop("PYTHONDONTWRITEBYTECODE", ""):
-        # Nothing in the checkout then; but each of some hundred daemons would compile for a quarter of its start.
-        environment["PYTHONPYCACHEPREFIX"] = str(Path(sys.prefix) / "bytecode")
-    failed = []
-    if not options.tests:
-        failed = [step.name for step in CHECKS if not run(step, environment)]
-    if options.checks:
-        return 1 if failed else 0
-    if not install_servers(environment):
-        failed.append("servers for the tests")
+    os.environ["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), *os.get_exec_path()])
+    os.environ[SERVERS_REQUIRED] = "1"
+    # The last -m wins, so `tools/test -m campaign` overrides this selection.
+    pytest = [sys.executable, "-m", "pytest", "-m", "not campaign" if options.all else "not campaign and not full"]
+    if options.durations is not None:
+        pytest.append(f"--durations={options.durations}")
+
+    failed = [] if options.tests else run_steps(CHECKS.items())
+    if not options.checks:
+        if options.all and not rest:  # In advance, so that the download does not count against a test's timeout.
+            failed += run_steps([("install Consul", [sys.executable, "tools/dev/bootstrap.py", "install-consul"])])
+        failed += run_steps([("tests", [*pytest, *rest])]) if rest else run_suite(pytest)
     if failed:
-        heading(f"FAILED so far: {', '.join(failed)}; the tests run all the same")
-    heading("tests")
-    status = run_pytest(rest, environment) if rest else run_all_tests(environment)
-    return status or (1 if failed else 0)
+        heading(f"FAILED: {', '.join(failed)}")
+    return 1 if failed else 0
 
 
-def run_pytest(arguments: Sequence[str], environment: dict[str, str]) -> int:
-    """One pytest in the foreground; its exit status."""
-    return subprocess.run(_pytest(arguments), cwd=ROOT, env=environment, check=False).returncode
+def heading(text: str) -> None:
+    """Print a line that is easy to find in a long log."""
+    print(f"\n== {text} ".ljust(101, "="), flush=True)
 
 
-def run_all_tests(environment: dict[str, str]) -> int:
-    """Every test but the campaigns; 0 when all passed."""
-    with tempfile.TemporaryFile() as output, behind(_pytest(simulations()), environment, output) as simulating:
-        status = run_pytest(computing(), environment)
-        status = run_pytest(waiting(), environment) or status
-        _set_nice_of_session(simulating.pid, 0)  # Now it is what is waited for.
-        status = simulating.wait() or status
-        heading("the simulations, which ran behind these tests")
+def run_steps(steps: Iterable[tuple[str, Sequence[str]]]) -> list[str]:
+    """Run (name, command) pairs in order and return the names of those that failed."""
+    failed = []
+    for name, command in steps:
+        heading(name)
+        started_s = time.monotonic()
+        if status := subprocess.call(command, cwd=ROOT):
+            failed.append(name)
+        print(f"-- {name}: {'FAILED' if status else 'passed'} in {time.monotonic() - started_s:.1f} s", flush=True)
+    return failed
+
+
+def run_suite(pytest: Sequence[str]) -> list[str]:
+    """Run the tests in three groups on all cores, and return the names of the groups that failed.
+
+    Integration tests are distributed by file, because the tests of a file may share a cluster. They mostly wait, so
+    the simulations run in the background throughout; those use virtual time and are unaffected by delays.
+    """
+    parallel = [*pytest, f"--numprocesses={os.cpu_count() or 1}"]
+    unit = [*parallel, "--dist=worksteal", *CPU_BOUND]
+    integration = [*parallel, "--dist=loadfile", "tests", *(f"--ignore={path}" for path in (*CPU_BOUND, SIMULATIONS))]
+    simulations = [*parallel, "--dist=worksteal", f"--timeout={SIMULATION_TIMEOUT_S}", SIMULATIONS]
+    with tempfile.TemporaryFile() as output, in_background(simulations, output) as process:
+        failed = run_steps([("unit and property tests", unit), ("integration tests", integration)])
+        heading("simulations")
+        _set_session_nice(process.pid, 0)
+        if process.wait():
+            failed.append("simulations")
         output.seek(0)
         shutil.copyfileobj(output, sys.stdout.buffer)
-        sys.stdout.flush()
-    return status
+    return failed
 
 
 @contextmanager
-def behind(command: Sequence[str], environment: dict[str, str], output: IO[bytes]) -> Iterator[subprocess.Popen[bytes]]:
-    """A process that takes the processor only where nobody else wants it; ended with the block."""
+def in_background(command: Sequence[str], output: IO[bytes]) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a command at the lowest priority, and terminate it when the block ends."""
     is_posix = os.name == "posix"
     process = subprocess.Popen(
         command,
         cwd=ROOT,
-        env=environment,
         stdin=subprocess.DEVNULL,
         stdout=output,
         stderr=subprocess.STDOUT,
         start_new_session=is_posix,
-        preexec_fn=_stand_back if is_posix else None,
+        preexec_fn=_lower_priority if is_posix else None,
     )
     try:
         yield process
@@ -150,41 +127,15 @@ def behind(command: Sequence[str], environment: dict[str, str], output: IO[bytes
             process.wait()
 
 
-def _stand_back() -> None:
-    """Puts this process and those that it starts behind all others."""
+def _lower_priority() -> None:
     os.nice(NICE)
-    _set_nice_of_session("self", NICE)
+    _set_session_nice("self", NICE)
 
 
-def _set_nice_of_session(process: int | str, nice: int) -> None:
-    """Linux may share the processor among sessions first, and look at how nice the processes are in each only then."""
+def _set_session_nice(process: int | str, nice: int) -> None:
+    """Set a session's priority. With autogrouping, Linux divides CPU time among sessions before processes."""
     with suppress(OSError):
         Path(f"/proc/{process}/autogroup").write_text(str(nice))
-
-
-def simulations() -> list[str]:
-    """pytest's arguments for what knows virtual time only."""
-    return [SIMULATIONS, f"--timeout={SIMULATION_S_MAX}", *_shared_by("worksteal")]
-
-
-def computing() -> list[str]:
-    """pytest's arguments for the rest of what computes."""
-    return [*COMPUTING, *_shared_by("worksteal")]
-
-
-def waiting() -> list[str]:
-    """pytest's arguments for everything else."""
-    return ["tests", *(f"--ignore={folder}" for folder in (*COMPUTING, SIMULATIONS)), *_shared_by("loadfile")]
-
-
-def _shared_by(distribution: str) -> list[str]:
-    return ["--numprocesses", str(os.cpu_count() or 1), "--dist", distribution]
-
-
-def _pytest(arguments: Sequence[str]) -> list[str]:
-    # Campaigns (long random runs) have a command of their own.
-    selection = [] if "-m" in arguments else ["-m", "not campaign"]
-    return [sys.executable, "-m", "pytest", *selection, *arguments]
 
 
 if __name__ == "__main__":

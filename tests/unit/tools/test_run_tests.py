@@ -1,4 +1,4 @@
-"""What tools/test has run behind the rest: it yields to everything else, and does not outlive its block."""
+"""The background process of tools/test has the lowest priority and does not outlive its block."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tools.dev.run_tests import NICE, behind
+from tools.dev.run_tests import NICE, in_background
 
 SAYS = "import os; print(os.nice(0), os.getsid(0), flush=True)"
 STAYS = "; import time; time.sleep(600)"
@@ -19,17 +19,17 @@ pytestmark = pytest.mark.skipif(os.name != "posix", reason="only POSIX knows how
 
 
 @contextmanager
-def python_behind(code: str) -> Iterator[tuple[subprocess.Popen[bytes], str]]:
-    """A Python behind the rest, and the first line that it says; it starts as fast as a Python can."""
+def python_in_background(code: str) -> Iterator[tuple[subprocess.Popen[bytes], str]]:
+    """Run Python code in the background; yield the process and its first line of output."""
     reading, writing = os.pipe()
     with open(reading, "rb") as said, open(writing, "wb") as output:
-        with behind([sys.executable, "-I", "-S", "-c", code], dict(os.environ), output) as process:
+        with in_background([sys.executable, "-I", "-S", "-c", code], output) as process:
             yield process, said.readline().decode()
 
 
 def test_it_yields_to_everything_else() -> None:
     """It is as nice as can be, and in a session of its own, which may be so too."""
-    with python_behind(SAYS) as (process, said):
+    with python_in_background(SAYS) as (process, said):
         assert said.split() == [str(NICE), str(process.pid)]
         assert process.wait() == 0
 
@@ -38,7 +38,7 @@ def test_it_ends_with_its_block() -> None:
     """Whoever interrupts the tests in front leaves nothing behind that goes on."""
 
     def interrupted() -> None:
-        with python_behind(SAYS + STAYS) as (process, _):
+        with python_in_background(SAYS + STAYS) as (process, _):
             started.append(process)
             raise KeyboardInterrupt
 
@@ -51,7 +51,7 @@ def test_it_ends_with_its_block() -> None:
 def test_its_output_is_kept() -> None:
     """What it says is in the file, for those who read it in the end."""
     with tempfile.TemporaryFile() as output:
-        with behind([sys.executable, "-I", "-S", "-c", SAYS], dict(os.environ), output) as process:
+        with in_background([sys.executable, "-I", "-S", "-c", SAYS], output) as process:
             assert process.wait() == 0
         output.seek(0)
         assert output.read().startswith(f"{NICE} ".encode())
