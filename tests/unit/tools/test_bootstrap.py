@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 import threading
@@ -125,6 +126,8 @@ def test_an_environment_in_use_is_never_removed(
 ) -> None:
     """Shows that an environment stays while a process runs from it, however long ago a tool used it."""
     if not has_proc:
+        if shutil.which("ps") is None:
+            pytest.skip("needs ps")
         monkeypatch.setattr(environments, "PROCESSES", tmp_path / "nosuch")
     cache = tmp_path / "cache"
     old = cache / "old"
