@@ -1,4 +1,7 @@
-"""PySyncObj made durable, deterministic and safe to expose: one RaftNode per master."""
+"""Raft consensus for the masters, built on PySyncObj. Each master runs one `RaftNode`.
+
+`protocol` holds the consensus rules, `storage` the log and snapshots, and `transport` the peer connections.
+"""
 
 from coordinator.raft.interface import Machine, RaftStatus
 from coordinator.raft.node import RaftNode

@@ -1,4 +1,4 @@
-"""What RaftNode takes and tells: the machine that it replicates, and how it stands."""
+"""Types in RaftNode's interface: the replicated state machine, status reports and listeners."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ ENCODE_PAUSE_S = 0.002
 
 
 def encode_throttled(state: State) -> bytes:
-    """The state's bytes, made in a thread beside the event loop, with a rest after every millisecond of work.
+    """Encode a state in a background thread, sleeping after each millisecond of work to release the GIL.
 
-    uvloop takes the interpreter anew for every callback. A thread that computes lets go of it only when asked for 5 ms,
-    or later on a busy machine, so a leader stood still for 0.2 to 0.5 s with hardly anything to compute itself.
+    uvloop reacquires the GIL for every callback, and a CPU-bound thread yields it only after 5 ms or more. Without the
+    sleeps, an otherwise idle leader stalled for 0.2 to 0.5 s.
     """
     return encode_snapshot(state, pause=lambda: time.sleep(ENCODE_PAUSE_S))
 
@@ -38,25 +38,27 @@ def _admitted(state: State) -> Mapping[str, AdmittedMaster]:
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """The state machine that is replicated; tests bring their own. Of `State` this package reads only `index`."""
+    """The replicated state machine. Tests supply their own; this package treats `State` as opaque, apart from its index
+    and time.
+    """
 
     apply: Apply = apply_bytes
     encode: Callable[[State], bytes] = encode_throttled
     decode: Callable[[bytes], State] = decode_snapshot
     cluster_id: Callable[[State], str] = _cluster_id
-    """The cluster's identity in a state; empty before there is one."""
+    """Returns a state's cluster id, or "" before bootstrap."""
     admitted: Callable[[State], Mapping[str, AdmittedMaster]] = _admitted
-    """The masters whose disk was replaced, by id."""
+    """Returns the masters whose disk was replaced, by id."""
     admission: Callable[[bytes], tuple[str, str] | None] = admission
-    """Master and disk of a serialized admission; None for any other command."""
+    """Returns `(master_id, disk_id)` for a serialized AdmitMaster command, and None for any other."""
 
 
 @dataclass(frozen=True, slots=True)
 class RaftStatus:
-    """How one master stands in the consensus."""
+    """One master's Raft role and log position."""
 
     role: str
-    """"follower", "candidate", "leader", "learner" or "stopped"."""
+    """One of "follower", "candidate", "leader", "learner" or "stopped"."""
     leader_id: str | None
     term: int
     commit_index: int
@@ -64,36 +66,36 @@ class RaftStatus:
     log_entries: int
     log_bytes: int
     connected_peers: tuple[str, ...]
-    """Ids, sorted."""
+    """Sorted master ids."""
 
 
 @dataclass(frozen=True, slots=True)
 class PeerProgress:
-    """Another master, as this one sees it over their connection."""
+    """The leader's view of a connected peer."""
 
     disk_id: str
-    """Random name of its data directory."""
+    """Random id of the peer's data directory."""
     is_learner: bool
-    """True while that disk does not vote."""
+    """True if that disk is not a voter."""
     is_initial_member: bool
-    """True when it is the disk that this master saw, empty, when its own was founded, in the life of this process."""
+    """True if this process saw the same disk, still empty, when it bootstrapped."""
     matched_index: int
-    """At the leader: index up to which its log is known to be the leader's."""
+    """Highest index at which the peer's log is known to match the leader's."""
 
 
 @dataclass(slots=True)
 class Listeners:
-    """Who is called back for what was applied, and for who leads."""
+    """Callbacks for applied entries and leadership changes."""
 
     transition: list[Callable[[Transition], None]] = field(default_factory=list)
     leadership: list[Callable[[bool, int], None]] = field(default_factory=list)
 
     def applied(self, transition: Transition) -> None:
-        """Tells of a transition."""
+        """Notify listeners of an applied entry."""
         _call(self.transition, transition)
 
     def leadership_changed(self, is_leader: bool, term: int) -> None:
-        """Tells that this master leads now, or no longer."""
+        """Notify listeners that this master gained or lost leadership."""
         _call(self.leadership, is_leader, term)
 
 
@@ -102,4 +104,4 @@ def _call(listeners: list[Callable[..., None]], *arguments: object) -> None:
         try:
             listener(*arguments)
         except Exception:
-            log.exception("a listener of the consensus failed")
+            log.exception("Raft listener failed")

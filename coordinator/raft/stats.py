@@ -1,4 +1,4 @@
-"""Figures of one master's consensus for those who watch it; counting costs an addition where the thing happens."""
+"""Raft monitoring statistics, cheap enough to update on the hot path."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from coordinator.raft.protocol.clocks import ClockStats
 from coordinator.raft.transport.frames import Message
 
 SYNC_BOUNDS_S = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0)
-"""Upper bounds of the histogram of syncs: 0.1 ms is a good NVMe disk, 10 ms a spinning one, 1 s a failing one."""
+"""Bucket bounds for fsync latency: 0.1 ms is a good NVMe disk, 10 ms a spinning one, 1 s a failing one."""
 
 
 class DurationHistogram:
-    """A histogram of durations in seconds. Invariant: `counts` has one place more than `bounds`, for what is longer."""
+    """A histogram of durations in seconds. Invariant: `counts` has one bucket per bound, plus an overflow bucket."""
 
     def __init__(self, bounds: tuple[float, ...] = SYNC_BOUNDS_S) -> None:
         self.bounds = bounds
@@ -22,28 +22,28 @@ class DurationHistogram:
         self.sum_s = 0.0
 
     def observe(self, seconds: float) -> None:
-        """Counts one duration."""
+        """Record one duration."""
         self.counts[bisect_left(self.bounds, seconds)] += 1
         self.sum_s += seconds
 
     def buckets(self) -> list[tuple[str, float]]:
-        """Upper bound and how many took at most that long, ascending; the last bound is "+Inf"."""
+        """Return `(upper bound, cumulative count)` pairs in ascending order, ending with "+Inf"."""
         total = 0
-        found: list[tuple[str, float]] = []
+        buckets: list[tuple[str, float]] = []
         for bound, count in zip((*map(str, self.bounds), "+Inf"), self.counts, strict=True):
             total += count
-            found.append((bound, total))
-        return found
+            buckets.append((bound, total))
+        return buckets
 
 
 def message_type(message: Message) -> str:
-    """The name of a message's frame; PySyncObj calls two of them the same."""
+    """Return a message's metric label. PySyncObj uses one type for both appends and snapshot chunks."""
     return "install_snapshot" if "serialized" in message else str(message["type"])
 
 
 @dataclass(slots=True)
 class Traffic:
-    """Messages that one master exchanged with its peers, by kind."""
+    """Counts of peer messages, by type."""
 
     sent: Counter[str] = field(default_factory=Counter)
     received: Counter[str] = field(default_factory=Counter)
@@ -54,7 +54,7 @@ class SnapshotStats:
     """The newest snapshot on disk."""
 
     index: int = 0
-    """Log index that it includes; 0 for none."""
+    """Last log index that it includes, or 0 if there is no snapshot."""
     size_bytes: int = 0
     state_unix_s: float = 0.0
     """Time of the newest log entry that it includes."""
@@ -62,25 +62,25 @@ class SnapshotStats:
 
 @dataclass(frozen=True, slots=True)
 class RaftStats:
-    """What RaftStatus leaves to those who draw graphs."""
+    """Monitoring details that supplement `RaftStatus`."""
 
     last_index: int
-    """Last entry of the log."""
+    """Index of the last log entry."""
     commit_index: int
     applied_index: int
     has_lease: bool
     elections: int
-    """Elections that this master has held since it started."""
+    """Elections started by this process."""
     pre_votes: int
-    """Times that it has asked beforehand whether it would win one."""
+    """Pre-vote rounds started by this process."""
     syncs: DurationHistogram
-    """How long the journal's syncs took."""
+    """Journal fsync latency."""
     traffic: Traffic
     proposals: int
-    """Commands of this master's callers that wait for their outcome."""
+    """Local proposals awaiting a result."""
     queued_bytes: dict[str, int]
-    """What waits for each connected peer to read it, by its id."""
+    """Size of each connected peer's send queue, by id."""
     peer_lag: dict[str, int]
-    """At a leader: entries that each other master is not known to have, by its id; empty elsewhere."""
+    """Entries that each follower has not acknowledged, by id. Empty except on the leader."""
     snapshot: SnapshotStats
     clocks: ClockStats

@@ -1,10 +1,9 @@
-"""The leader admits masters that missed the founding, though they were there.
+"""Promote masters that were present at bootstrap but just missed becoming voters.
 
-A new disk votes by itself only while nobody has any history (raft/voters.py, rule 2). Who sees the last of the others
-some milliseconds too late, at the first start of a cluster, would stay a learner until somebody told the leader to
-admit it, and until then a cluster of three could not do without either of the two that vote. So a leader that was
-founded itself in the life of this process admits those whose disk it saw, empty, at that moment. An admission is safe
-whichever disk it names (rule 3); that nobody has to be asked is because this disk takes nobody's place.
+A new disk promotes itself only while no master has any history (coordinator/raft/protocol/voters.py, rule 2). A master
+that connects to its last peer a few milliseconds late would stay a learner, leaving a three-master cluster unable to
+tolerate a failure. So a leader that bootstrapped in its current process admits the empty disks that it saw then.
+Admitting any disk is safe (rule 3). No operator approval is needed, because these disks replace nothing.
 """
 
 from __future__ import annotations
@@ -16,13 +15,13 @@ from coordinator.api.v1 import command_pb2
 from coordinator.model.errors import CoordinatorError
 from coordinator.server.rpc.context import MasterContext
 
-LOOK_S = 0.5
+POLL_INTERVAL_S = 0.5
 
 _log = logging.getLogger(__name__)
 
 
 async def admit_initial_voters(master: MasterContext) -> None:
-    """Looks for them as long as this master leads; whoever calls cancels it with that."""
+    """Keep admitting initial members that are still learners. The caller cancels this when leadership ends."""
     raft = master.raft
     while True:
         for other in master.config.masters:
@@ -30,10 +29,10 @@ async def admit_initial_voters(master: MasterContext) -> None:
             if progress is None or not (progress.is_initial_member and progress.is_learner and progress.matched_index):
                 continue
             if other.id not in raft.state.masters:
-                _log.info("%s was there at the founding, but too late to vote: admitting it", other.id)
+                _log.info("%s was present at bootstrap but is still a learner: admitting it", other.id)
                 admit = command_pb2.AdmitMaster(master_id=other.id, disk_id=progress.disk_id)
                 try:
                     await raft.propose(command_pb2.Command(cause="founding", admit_master=admit))
                 except CoordinatorError as error:
-                    _log.info("%s is not admitted yet: %s", other.id, error)
-        await asyncio.sleep(LOOK_S)
+                    _log.info("could not admit %s, will retry: %s", other.id, error)
+        await asyncio.sleep(POLL_INTERVAL_S)

@@ -187,7 +187,7 @@ def test_leadership_is_handed_to_the_master_that_is_named(
     assert cluster.client([leader]).masters.transfer().leader_id != third
     assert cluster.client().masters.transfer(leader_id=third).leader_id != third
     assert cli_main.run(["--config", config, "masters", "transfer", "m9"]) == 1
-    assert "there is no master 'm9'" in capsys.readouterr().err
+    assert "unknown master 'm9'" in capsys.readouterr().err
     with pytest.raises(InvalidRequest, match="use one of m1, m2, m3"):
         cluster.client().masters.transfer("m9")
 

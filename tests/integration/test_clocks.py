@@ -70,12 +70,12 @@ async def test_a_leader_whose_clock_steps_hands_over(tmp_path: Path, caplog: pyt
         with pytest.raises(Refused, match=f"the wall clock of master {old.self_id} {AHEAD}"):
             await new.transfer_leadership(old.self_id)
         # The log has it at the next look, which under load comes after the hand-over.
-        await until(lambda: any("it refuses to lead" in line for line in caplog.messages))
+        await until(lambda: any("this master refuses to lead" in line for line in caplog.messages))
         clocks[old.self_id].step_s = 0.0
         await until(lambda: any("agrees with the other masters' again" in line for line in caplog.messages))
-        told = [line for line in caplog.messages if "it refuses to lead" in line]
+        told = [line for line in caplog.messages if "this master refuses to lead" in line]
         assert len(told) == 1
-        assert re.match(f"{old.self_id}: its wall clock {AHEAD} the other masters'", told[0])
+        assert re.match(f"{old.self_id}: wall clock {AHEAD} the other masters'", told[0])
         await until(lambda: metrics_of(new)[f'peer_clock_offset_seconds{{peer="{old.self_id}"}}'] < 1)
         await new.transfer_leadership(old.self_id)
     finally:
@@ -130,5 +130,5 @@ def test_a_master_whose_clock_is_wrong_never_leads(shifted: LocalCluster) -> Non
     shifted.kill(second := shifted.wait_leader())
     assert shifted.wait_leader(other_than=second) == first
     log = shifted.process("m3").log.read_text()
-    assert log.count("it refuses to lead") == 1
+    assert log.count("this master refuses to lead") == 1
     assert "m3: became leader in term" not in log

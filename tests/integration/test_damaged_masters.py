@@ -48,10 +48,10 @@ def log_of(directory: Path) -> Path:
 DAMAGES: dict[str, tuple[Callable[[Path], object], str]] = {
     "the vote": (lambda directory: flip(directory / "vote.json", 20), "vote.json, offset 0"),
     "the snapshot": (lambda directory: flip(directory / "snapshot", 200), "snapshot, offset 20"),
-    "the log": (lambda directory: flip(log_of(directory), 60), "a checksum does not match"),
+    "the log": (lambda directory: flip(log_of(directory), 60), "checksum mismatch"),
     "the log's end is gone": (
         lambda directory: log_of(directory).write_bytes(log_of(directory).read_bytes()[:-1]),
-        "it once held entry",
+        "it was durable up to entry",
     ),
 }
 

@@ -184,7 +184,7 @@ def test_rubbish_from_a_master_that_is_known_is_cut_off_and_named(cluster: Local
                 name = "{}:{}".format(*connection.getsockname())
                 connection.sendall(data)
                 assert is_closed(connection, HELLO_S_MAX), data[:40]
-            named = f"cut the connection to master {id} at {name}"
+            named = f"closed the connection to master {id} at {name}"
             wait_until(lambda named=named: named in leaders_log(cluster), 5.0, named)  # type: ignore[misc]
     finally:
         cluster.start([id])

@@ -315,7 +315,7 @@ async def test_damaged_snapshot_refuses_to_start(tmp_path: Path) -> None:
         content = bytearray(snapshot.read_bytes())
         content[-2] ^= 1
         snapshot.write_bytes(bytes(content))
-        with pytest.raises(Damaged, match="snapshot, offset 20: the checksum does not match"):
+        with pytest.raises(Damaged, match="snapshot, offset 20: checksum mismatch"):
             await masters.make(leader.self_id).start()
 
 
@@ -422,7 +422,7 @@ async def test_hostile_bytes_cut_the_connection(
         writer.write(content)
         await until_cut(reader)
         writer.close()
-        assert sum("m1: cut the connection" in line for line in caplog.messages) == 1
+        assert sum("m1: closed the connection" in line for line in caplog.messages) == 1
         await masters.leader()
         await masters.nodes["m1"].propose(command("still here"))
 
@@ -437,7 +437,7 @@ async def test_silent_master_is_cut_off(tmp_path: Path, caplog: pytest.LogCaptur
         await until(lambda: "m2" in masters.nodes["m1"].status().connected_peers)
         await until_cut(reader)
         writer.close()
-        assert "silent for 1.2 s" in caplog.text
+        assert "nothing received for 1.2 s" in caplog.text
 
 
 async def test_a_connection_that_was_given_up_is_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -480,7 +480,7 @@ async def test_master_of_another_cluster_stays_out(tmp_path: Path, caplog: pytes
         stranger = masters.nodes["m3"] = masters.make("m3", cluster_name="other")
         stranger._directory = tmp_path / "other"
         await stranger.start()
-        await until(lambda: "it belongs to cluster 'other', this one is 'test'" in caplog.text)
+        await until(lambda: "peer belongs to cluster 'other', expected 'test'" in caplog.text)
         assert stranger.status().connected_peers == ()
         await masters.nodes["m1"].propose(command("two are enough"))
 

@@ -55,7 +55,7 @@ def test_a_lost_disk_is_replaced(tmp_path: Path, capsys: pytest.CaptureFixture[s
         client.change_settings(replicas=3)
         lost = follower_of(cluster)
         assert cli_main.run(["--config", config, "masters", "replace", lost]) == 1
-        assert "votes, there is nothing to replace" in " ".join(capsys.readouterr().err.split())
+        assert "already a voter, so there is nothing to replace" in " ".join(capsys.readouterr().err.split())
         kept = lose_disk(cluster, lost)
         assert cli_main.run(["--config", config, "--timeout", "3", "masters", "replace", lost]) == 1
         assert "is not connected to the leader" in " ".join(capsys.readouterr().err.split())

@@ -164,7 +164,7 @@ def test_the_peer_port_takes_only_masters_under_their_own_name(cluster: LocalClu
 
     def is_named() -> bool:
         text = log.read_text()
-        named = (f"it calls itself 'm2', but its certificate is of {uri}" in text for _, uri in others)
+        named = (f"identifies as 'm2', but its certificate is for {uri}" in text for _, uri in others)
         return all(named) and "peer uses plaintext" in text and "certificate has expired" in text
 
     wait_until(is_named, TIMEOUT_S, "m1 names them all")

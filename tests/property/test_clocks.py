@@ -44,7 +44,7 @@ class Fleet:
         reading = self.clocks[one].stamp(self.ids[other], self.now_s(one), relay_all=relay_all)
         for clock in self._manual:
             clock.advance(delay_s)
-        self.clocks[other].take(self.ids[one], reading, self.now_s(other))
+        self.clocks[other].receive(self.ids[one], reading, self.now_s(other))
 
     def play(self, story: list[tuple[int, int, float, bool]]) -> None:
         count = len(self.walls)

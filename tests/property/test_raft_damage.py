@@ -247,7 +247,7 @@ def test_a_cut_of_a_log_that_was_stopped_cleanly_is_found(stopped: Path, tmp_pat
     content = path.read_bytes()
     for size in range(0, len(content), 5):
         path.write_bytes(content[:size])
-        with pytest.raises(Damaged, match="it once held entry 200 safely"):
+        with pytest.raises(Damaged, match="it was durable up to entry 200"):
             open_journal(directory)
         assert path.read_bytes() == content[:size], "what is refused is left as it is"
 
@@ -302,5 +302,5 @@ def test_an_empty_segment_with_a_wrong_number_is_found(tmp_path: Path) -> None:
     header = bytearray(path.read_bytes()[:16])
     header[-1] ^= 4
     path.write_bytes(bytes(header))
-    with pytest.raises(Damaged, match="it says that it begins at entry 5"):
+    with pytest.raises(Damaged, match="first index 5 in the header"):
         open_journal(tmp_path)

@@ -205,7 +205,7 @@ def test_a_term_that_would_end_all_elections_is_refused(directories: Iterator[Pa
     with network(next(directories)) as net:
         master = net.masters[net.elect()]
         sender = next(iter(net.links[net.elect()].nodes.values()))
-        with pytest.raises(ProtocolViolation, match="no number of elections"):
+        with pytest.raises(ProtocolViolation, match="term exceeds the maximum"):
             master.receive(sender, message_of(frame))
 
 
@@ -216,7 +216,7 @@ def test_an_answer_from_the_future_does_not_lengthen_the_lease(directories: Iter
         master = net.masters[leader]
         answer = peer_pb2.NextNodeIndex(next_node_index=1, term=master.term, sent_at_us=2**62)
         for node in net.links[leader].nodes.values():
-            with pytest.raises(ProtocolViolation, match="not sent yet"):
+            with pytest.raises(ProtocolViolation, match="send time in the future"):
                 master.receive(node, message_of(peer_pb2.PeerFrame(next_node_index=answer)))
         for other in net.links[leader].nodes:
             net.cut(leader, other)
@@ -301,7 +301,7 @@ def test_what_a_stranger_makes_a_master_hold_is_bounded() -> None:
         assert tracemalloc.get_traced_memory()[0] < 64 << 10
     finally:
         tracemalloc.stop()
-    with pytest.raises(ProtocolViolation, match="4097 bytes where at most 4096"):
+    with pytest.raises(ProtocolViolation, match="4097 bytes exceeds the limit of 4096"):
         list(splitter.feed((HELLO_BYTES_MAX + 1).to_bytes(4, "big")))
     with pytest.raises(ValueError, match="at most"):
         pack(peer_pb2.PeerFrame(apply_command=peer_pb2.ApplyCommand(command=bytes(FRAME_BYTES_MAX))))

@@ -119,7 +119,7 @@ WITHOUT = {
         Mutation(journal_type=TrustsTheCache),
         Plan(seconds=5.0, fault_every_s=0.25, kinds=(*["failing_disk"] * 3, "power"), think_s=0.02),
         20,
-        "a checksum does not match",
+        "checksum mismatch",
     ),
     "clamp_of_the_commit_index": Row(
         Mutation(consensus_type=Unclamped),

@@ -1,9 +1,8 @@
-"""What an append may do to a follower's log.
+"""Validate and adjust AppendEntries on a follower.
 
-A follower never cuts entries that do not contradict the leader (journal.py), so behind what an append covered there may
-be entries that the leader does not have. Therefore the commit index of a message is lowered to what that message
-covers, and a message that begins below the follower's own commit index is lifted up to it: committed entries are the
-leader's too.
+A follower truncates its log only on a conflict (storage/journal.py), so entries beyond the end of an append may not
+exist on the leader. The message's commit index is therefore capped at the last index that the message covers. A message
+that starts below the follower's commit index is trimmed to start there, since committed entries always match.
 """
 
 from __future__ import annotations
@@ -15,26 +14,26 @@ from coordinator.raft.transport.frames import Message, ProtocolViolation
 
 
 def adjust_append(message: Message, journal: Journal, commit_index: int, leader_id: str) -> None:
-    """Changes a leader's append to what this follower may take in.
+    """Adjust an AppendEntries message in place so that this follower can safely process it.
 
-    Raises ProtocolViolation for one that no sound leader sends, Damaged when the leader lacks what was committed.
+    Raises ProtocolViolation if it is malformed, and Damaged if it conflicts with a committed entry.
     """
     previous, entries = message["prevLogIdx"], message["entries"]
     for offset, (command, index, term) in enumerate(entries):
         if term > message["term"]:
             raise ProtocolViolation(f"entry {index} of term {term} from a leader of term {message['term']}")
         if index != previous + 1 + offset:
-            raise ProtocolViolation(f"entry {index} where {previous + 1 + offset} must stand")
+            raise ProtocolViolation(f"got entry {index}, expected {previous + 1 + offset}")
         if command != NO_OP and not is_command(command):
-            raise ProtocolViolation(f"entry {index} of an unknown type or size")
+            raise ProtocolViolation(f"entry {index} has an unknown type or size")
     if previous < commit_index:
         for _, index, term in entries:
-            own = journal.term_at(index) if index <= commit_index else None
-            if own is not None and own != term:
+            local_term = journal.term_at(index) if index <= commit_index else None
+            if local_term is not None and local_term != term:
                 raise Damaged(
-                    f"leader {leader_id} has entry {index} of term {term}, this master committed it in term {own}: "
-                    "one of them lost its disk; move the data directory of the one that did away, and run `clusterctl "
-                    "masters replace` for it"
+                    f"leader {leader_id} has entry {index} in term {term}, but this master committed it in term "
+                    f"{local_term}: one of them lost its disk; move that master's data directory away and run "
+                    "`clusterctl masters replace` for it"
                 )
         message["entries"] = entries = [entry for entry in entries if entry[1] > commit_index]
         message["prevLogIdx"] = previous = commit_index

@@ -1,23 +1,22 @@
-"""When a leader appends what was proposed: at once, or together with more. Passive, pure.
+"""Decide when the leader appends queued proposals (group commit). No I/O.
 
-A batch costs a sync and an append per follower, however many commands are in it, and a gRPC server takes in one call
-per turn of the event loop: were each call appended at once, each would pay for all of that. So
+A batch costs one fsync and one append per follower, whatever its size. The gRPC server accepts one call per event loop
+iteration, so without batching every call would pay that cost.
 
-- while a batch is on its way, what comes in gathers; it is appended when the batch is committed;
-- when that has happened, those who just got their answer may be back soon: where several were seen at once, the next
-  batch waits until as many are there, for LINGER_S at most. Taking the calls in is work that is to be done anyhow, so
-  waiting costs a busy leader nothing (PostgreSQL's `commit_delay` and `commit_siblings` rest on the same thought). How
-  many to expect grows with every batch that more came behind, and falls to who was there when some did not come;
-- both waits go on, to BURST_S_MAX, while the calls come closer together than BURST_GAP_S: a leader that has hardly time
-  to take them in would else append them three at a time, and have even less.
+- While a batch is in flight, new proposals queue until it commits, for at most COMMIT_WAIT_S_MAX.
+- After a commit, its callers are likely to propose again. The next batch waits up to LINGER_S for as many proposals as
+  were recently concurrent. A busy leader loses nothing, because it spends that time accepting the calls (compare
+  PostgreSQL's `commit_delay` and `commit_siblings`). The estimate grows when proposals queue behind a batch, and drops
+  to the actual batch size when fewer arrive.
+- Both waits extend up to BURST_S_MAX while proposals arrive less than BURST_GAP_S apart. Otherwise an overloaded leader
+  would append tiny batches and fall further behind.
 
-A caller who is alone waits for nothing. No batch is waited for longer than COMMIT_WAIT_S_MAX unless calls crowd, so
-masters
-that are far apart keep several on their way, and where no majority answers, commands reach the log all the same. What
-is urgent, as all that the leader's own controllers decide, waits for nobody and takes along what is queued.
+A single caller never waits. Because the waits are bounded, high-latency clusters keep several batches in flight, and
+commands reach the log even without a quorum. Urgent proposals, such as those from the leader's controllers, flush the
+queue immediately.
 
-With 64 callers on two cores, through the API: 0.08 syncs per commit in the place of 0.28, and 1.3 to 1.5 times the
-commits per second; with 8 callers 1.4 times, with 2 callers 1.2 times.
+Measured through the API on two cores: with 64 callers, syncs per commit fall from 0.28 to 0.08 and throughput rises 1.3
+to 1.5 times. Throughput rises 1.4 times with 8 callers and 1.2 times with 2.
 """
 
 from __future__ import annotations
@@ -29,33 +28,33 @@ BURST_S_MAX = 0.03
 
 
 class Batcher:
-    """What one leader has queued and what it has on its way. Times are seconds of its monotonic clock."""
+    """Tracks a leader's queued proposals and its batch in flight. Times are monotonic seconds."""
 
     def __init__(self) -> None:
         self.queued = 0
-        """Commands that wait for being appended."""
+        """Number of commands waiting to be appended."""
         self._batch_size = 0
         self._last_index = 0
         self._until_s = 0.0
-        """When the present wait ends, unless calls crowd; then at `_burst_until_s` at the latest."""
+        """End of the current wait. A burst can extend it to `_burst_until_s`."""
         self._burst_until_s = 0.0
         self._proposed_s = 0.0
         self._concurrency = 1
-        """As many callers as lately were there at once."""
+        """Recent number of concurrent callers."""
         self.is_urgent = False
-        """What is queued shall not wait for company."""
+        """Whether the queue holds an urgent command."""
         self._target_size = 0
-        """Once the latest batch is committed: as many as the next one waits for; 0 before."""
+        """Number of commands that the next batch waits for; 0 until the previous batch commits."""
         self.paused_until_s = 0.0
-        """Nothing at all is appended before then: a follower is to have the whole log (Raft thesis 3.10)."""
+        """Nothing is appended before this time, so that a transfer target can catch up (Raft thesis 3.10)."""
 
     def proposed(self, now_s: float) -> None:
-        """One more command waits."""
+        """Record a newly queued command."""
         self.queued += 1
         self._proposed_s = now_s
 
     def should_wait(self, commit_index: int, now_s: float) -> bool:
-        """True while what is queued is better not appended yet."""
+        """Return whether appending the queued commands should be delayed."""
         if commit_index >= self._last_index and not self._target_size:
             self._target_size = self._concurrency = max(
                 self._concurrency, self._batch_size + self.queued if self.queued else 1
@@ -71,12 +70,12 @@ class Batcher:
         self._until_s, self._burst_until_s = now_s + seconds, now_s + BURST_S_MAX
 
     def appended(self, last_index: int, now_s: float) -> None:
-        """All that was queued is in the log, whose last entry is this, or was passed on to the leader."""
+        """Record that the queue was appended up to `last_index`, or forwarded to the leader."""
         was_urgent, self.is_urgent = self.is_urgent, False
         if self.queued:
             if self.queued < self._target_size and not was_urgent:
                 self._concurrency = self.queued
-            # Who is urgent is the leader itself, and comes back when it has decided something, not for its answer.
+            # Urgent commands come from controllers, which do not propose again just because they got a result.
             self._batch_size, self.queued, self._target_size = 0 if was_urgent else self.queued, 0, 0
             self._last_index = last_index
             self._wait(now_s, COMMIT_WAIT_S_MAX)

@@ -1,20 +1,17 @@
-"""What a master does about its wall clock: it does not stand for election, or hands its leadership on. Passive.
+"""Keep leadership away from masters whose wall clock is badly skewed.
 
-Order rules:
-
-1. The clock is looked at when a majority has said that it would vote (pre-vote): those answers tell the clocks, so a
-   master that refuses still asks, and still tells its own. It does not stand.
-2. While a connected peer's clock is not known, as after a start of all masters, it is waited for, an election timeout
-   at most: otherwise a master with a bad clock could win before it hears that.
-3. Leadership is more than a clock. Who refused for REFUSAL_TIMEOUTS election timeouts while nobody else was elected
-stands all
-   the same: it may be the only one with the whole log. It hands over as soon as another has it.
-4. A leader that refuses asks the follower with the best clock among those with the longest log to take over, at every
-   step for TRANSFER_ATTEMPT_TIMEOUTS election timeouts (nothing is appended meanwhile, so that the follower gets
-   everything), then lets
-   commands through for PAUSE_S, and so on. Without a follower whose clock is good it leads on. It looks at its clock
-   before commands are appended in the same step, so that no entry gets the time of a clock that just stepped: the
-   time in the log never goes back, and what is remembered for so long (answers by request id) would be forgotten.
+Rules:
+1. The clock is checked after winning a pre-vote, because pre-vote messages carry the clock readings. A skewed master
+   still runs pre-votes and reports its clock, but does not campaign.
+2. A candidate waits up to one election timeout for the clocks of all connected peers. Otherwise, after a full restart,
+   a skewed master could win before it learns of the skew.
+3. Availability comes first. After REFUSAL_TIMEOUTS election timeouts without a leader, a skewed master campaigns
+   anyway, since it may have the only complete log. It transfers leadership once a follower has caught up.
+4. A skewed leader transfers leadership to the eligible follower with the longest log, breaking ties by clock. It tries
+   at every step for TRANSFER_ATTEMPT_TIMEOUTS election timeouts, with appends paused so that the follower can catch up.
+   It then accepts commands for PAUSE_S and tries again. With no eligible follower, it remains leader. The check
+   precedes the appends of the same step, so no entry is stamped by a clock that just jumped. Log time never goes
+   backwards, and a jump would expire state such as the results cached by request id.
 """
 
 from __future__ import annotations
@@ -32,14 +29,14 @@ REFUSAL_TIMEOUTS = 8
 TRANSFER_ATTEMPT_TIMEOUTS = 1
 PAUSE_S = 1.0
 TRANSFER_WAIT_TIMEOUTS = 3
-"""Election timeouts for a follower that was asked; after two without an outcome the leader steps down anyhow."""
+"""Election timeouts to wait for a requested transfer. The leader steps down after two in any case."""
 CHECK_INTERVAL_S = 0.02
-"""A leader compares its clock with the others' so often, and at once when its own has stepped."""
+"""How often the leader checks its clock. A jump of STEP_S or more triggers an immediate check."""
 STEP_S = 0.1
 
 
 class ClockGuard:
-    """One master's. `is_active_voter` tells whether a peer's disk votes."""
+    """Applies the rules above on one master. `is_current_disk(id)` reports whether a peer's disk may vote."""
 
     def __init__(
         self,
@@ -57,17 +54,17 @@ class ClockGuard:
         self._refused_since_s: float | None = None
         self._check_at_s = 0.0
         self._wall_offset_s = 0.0
-        """The wall clock minus the monotonic one, at the latest look."""
+        """Wall clock minus monotonic clock at the last check."""
         self._attempt_until_s = 0.0
 
-    # Standing for election
+    # Campaigning
 
     def on_leader_contact(self) -> None:
-        """Somebody leads."""
+        """Reset the refusal timer, since the cluster has a leader."""
         self._refused_since_s = None
 
     def may_campaign(self, *, has_waited: bool) -> bool:
-        """False for a master whose clock forbids it, or that should hear more clocks first (order rules 1 to 3)."""
+        """Return False if the local clock is too skewed, or peer readings are still awaited (rules 1 to 3)."""
         at_s = now_s()
         if not self.clocks.status(at_s).refuses_to_lead:
             return has_waited or all(
@@ -80,7 +77,7 @@ class ClockGuard:
     # Leading
 
     def transfer_if_skewed(self, transfer: Callable[[str], int]) -> None:
-        """To be called at every step: a leader that refuses has a follower take over (order rule 4)."""
+        """Transfer leadership if the local clock is too skewed (rule 4). Call at every step."""
         at_s = now_s()
         if not self._engine.is_leader():
             return
@@ -97,11 +94,11 @@ class ClockGuard:
         if at_s >= self._attempt_until_s or not followers:
             self._check_at_s, self._attempt_until_s = at_s + PAUSE_S, 0.0
         elif transfer(followers[0]) == FAIL_REASON.SUCCESS:
-            # Asking again would put off that it steps down when that one does not take over (elections.py, rule 4).
+            # Repeating the request would delay stepping down after a failed transfer (elections.py, rule 4).
             self._check_at_s, self._attempt_until_s = at_s + TRANSFER_WAIT_TIMEOUTS * self._election_timeout_s, 0.0
 
     def _eligible_followers(self, at_s: float) -> list[str]:
-        """Connected followers with good clocks that may lead: those with the longest log first, then the best clock."""
+        """Return the connected voters with acceptable clocks, ordered by longest log and then by smallest skew."""
         connected = {str(node.id): node for node in self._others if self._engine.isNodeConnected(node)}
         peer_statuses = self.clocks.peer_statuses(at_s)
         eligible = [
@@ -112,7 +109,10 @@ class ClockGuard:
         return sorted(eligible, key=lambda id: -self._engine.match_index(connected[id]))
 
     def choose_target(self, target_id: str | None) -> str | None:
-        """Who is to take over: as asked; with nobody named, one with a good clock if others refuse, else any (None)."""
+        """Choose a transfer target: `target_id` if given, otherwise the best eligible follower if any peer is skewed.
+
+        None leaves the choice to the engine.
+        """
         at_s = now_s()
         if target_id is not None or not any(
             status.refuses_to_lead for status in self.clocks.peer_statuses(at_s).values()
@@ -121,6 +121,6 @@ class ClockGuard:
         return next(iter(self._eligible_followers(at_s)), None)
 
     def ineligible_status(self, id: str) -> ClockStatus | None:
-        """The verdict on a peer that is not to lead; None for any other."""
+        """Return a peer's clock status if it disqualifies the peer from leading, otherwise None."""
         status = self.clocks.peer_statuses(now_s()).get(id)
         return status if status is not None and status.refuses_to_lead else None

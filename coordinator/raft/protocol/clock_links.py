@@ -1,4 +1,4 @@
-"""The links between masters, with clock readings (clocks.py) put on what leaves and taken off what comes in."""
+"""Piggyback clock readings (clocks.py) on Raft messages."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from coordinator.raft.protocol.engine import Links, now_s
 from coordinator.raft.transport.frames import Message
 
 STAMPED = frozenset({"append_entries", "next_node_idx", "request_vote", "response_vote", "pre_vote", "pre_vote_answer"})
-WITHOUT_LEADER = frozenset({"pre_vote", "pre_vote_answer"})
-"""Messages that always tell of all clocks: whoever is about to stand shall know them."""
+RELAY_ALL = frozenset({"pre_vote", "pre_vote_answer"})
+"""Message types that always relay all known clocks, because a candidate needs them before it campaigns."""
 
 
 class ClockedLinks:
-    """Links as the consensus uses them; all but what is named here is that of the links below."""
+    """Wraps `Links` to attach and extract clock readings. Everything else is delegated."""
 
     def __init__(self, links: Links, clocks: Clocks) -> None:
         self._links = links
@@ -27,7 +27,7 @@ class ClockedLinks:
 
     @property
     def on_unsent(self) -> Callable[[Node, Message], None]:
-        """Called for what had no link to go over."""
+        """Callback for messages that could not be sent."""
         return self._links.on_unsent
 
     @on_unsent.setter
@@ -35,25 +35,25 @@ class ClockedLinks:
         self._links.on_unsent = callback
 
     def send(self, node: Node, message: Message) -> bool:
-        """Sends a message, with the wall clock as it is now."""
+        """Send a message, attaching a clock reading if its type carries one."""
         if message["type"] in STAMPED:
-            relay_all = message["type"] in WITHOUT_LEADER
+            relay_all = message["type"] in RELAY_ALL
             message["clock"] = self.clocks.stamp(str(node.id), now_s(), relay_all=relay_all)
         return self._links.send(node, message)
 
     def setOnMessageReceivedCallback(self, callback: Callable[[Node, Message], object]) -> None:
-        """Has messages handed over once their reading is taken."""
+        """Register a message handler, which runs after the clock reading is extracted."""
 
-        def take(node: Node, message: Message) -> None:
+        def on_message(node: Node, message: Message) -> None:
             reading = message.pop("clock", None)
             if reading is not None:
-                self.clocks.take(str(node.id), reading, now_s())
+                self.clocks.receive(str(node.id), reading, now_s())
             callback(node, message)
 
-        self._links.setOnMessageReceivedCallback(take)
+        self._links.setOnMessageReceivedCallback(on_message)
 
     def setOnNodeConnectedCallback(self, callback: Callable[[Node], object]) -> None:
-        """Has it told when a peer comes; a reading over another connection is not to be echoed."""
+        """Register a connection handler. Timestamps from an earlier connection are never echoed."""
 
         def connected(node: Node) -> None:
             self.clocks.connected(str(node.id))
@@ -62,15 +62,12 @@ class ClockedLinks:
         self._links.setOnNodeConnectedCallback(connected)
 
     def is_congested(self, node: Node) -> bool:
-        """As the links below say."""
         return self._links.is_congested(node)
 
     def disk_of(self, id: str) -> str:
-        """As the links below say."""
         return self._links.disk_of(id)
 
     def election_timeout_s_min(self, id: str) -> float:
-        """As the links below say."""
         return self._links.election_timeout_s_min(id)
 
     def __getattr__(self, name: str) -> Any:

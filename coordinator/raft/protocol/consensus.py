@@ -1,26 +1,24 @@
-"""One master's part in the consensus: the rules that PySyncObj is held to. Passive: no clock of its own, no task.
+"""One master's Raft state machine: the safety rules enforced around PySyncObj. It owns no timers or tasks.
 
-PySyncObj (engine.py) keeps what is well tested in it: elections, terms, votes, counting acknowledgements,
-committing, calling back. What it does unsafely or slowly is done here; DESIGN.md section 4 has the findings.
+PySyncObj (engine.py) still handles what it does well: elections, terms, votes, counting acknowledgements, committing
+and callbacks. This module replaces the parts that are unsafe or slow.
 
-Order rules:
-
-1. Time is stamped by the master that appends: `admit` is the one way into the log, also for what a follower
-   forwarded, so the leader stamps over the follower's stamp.
-2. Nothing unpickles: `apply` hands the payload to the machine. If the machine raises, this master stops for
-   good (`ApplyFailed`); PySyncObj would try the entry again for ever.
-3. What an append may do to a follower's log is append_rules.py's.
-4. A snapshot never takes a follower back, and its acknowledgement covers the snapshot alone. While a received one is
-   checked in its thread nothing is appended; the leader is answered, so that it keeps its lease. That is sound
-   because what the snapshot includes is committed: whoever leads meanwhile has it too.
-5. An answer carries the follower's term, and counts only in that term: one that outlived a change of leader
-   could otherwise commit what the follower no longer has.
-6. What followers are sent, and how much at once, is replication.py's.
-7. "Committed" means on the disks of a majority. A step begins with one sync for all that came in since the last
-   one (group commit). Only then do the answers leave that acknowledge it, and only then does PySyncObj count, so
-   the leader's own entry counts once it is synced too. Appends leave before the leader's sync: the followers'
-   disks work at the same time as its own.
-8. Who may stand, vote and rely on leading is elections.py's; whose disk counts at all is voters.py's.
+Rules:
+1. The master that appends an entry timestamps it. `admit` is the only path into the log, so the leader overwrites the
+   timestamp of a forwarded command.
+2. Nothing is unpickled: `apply` passes the payload to the state machine. If that raises, this master stops with
+   `ApplyFailed`. PySyncObj would retry the entry forever.
+3. append_rules.py limits what an append may do to a follower's log.
+4. A snapshot never moves a follower backwards, and its acknowledgement covers only the snapshot. While a thread
+   verifies a received snapshot, the follower appends nothing but still responds, so the leader keeps its lease. This is
+   safe because the snapshot holds only committed entries, which every later leader also has.
+5. A response carries the follower's term and counts only in that term. A response delayed across a leader change could
+   otherwise commit entries that the follower no longer has.
+6. replication.py decides what followers are sent, and how much at a time.
+7. An entry is committed once it is on disk on a majority. Each step starts with one fsync for everything received since
+   the previous step (group commit). Only then are acknowledgements sent and counted, including the leader's own. The
+   leader sends appends before it syncs, so that all disks write in parallel.
+8. elections.py governs campaigns, votes and the lease. voters.py decides which disks count.
 """
 
 from __future__ import annotations
@@ -52,22 +50,22 @@ from coordinator.raft.storage.snapshot import Snapshot, SnapshotStore
 from coordinator.raft.transport.frames import Message, ProtocolViolation
 
 TERM_MAX = 1 << 62
-"""A term is kept on disk for ever and only grows, in 64 bits: one beyond this would end all elections."""
+"""Terms are persistent, 64 bits wide and only grow. Accepting a larger one could make elections impossible."""
 TRANSFER_HOLD_S = 0.05
-"""How long nothing is appended after a follower was asked to take over, or could not be."""
+"""How long appends pause after a leadership transfer attempt, successful or not."""
 
 Apply = Callable[[State, bytes, int, WallMs], Transition]
 
 
 class ApplyFailed(Exception):
-    """The machine raised, which it never may; the entry would fail on every master, so nothing goes on here."""
+    """The state machine raised an exception. The entry would fail on every master, so this one stops."""
 
 
 class Consensus:
-    """`step` and `receive` are called; nothing runs by itself.
+    """Raft on one master, driven by calls to `step` and `receive`.
 
-    `transitions` collects what was applied until `take_transitions`. Raises ApplyFailed, Damaged or OSError from `step`
-    and `receive` when the master must stop.
+    Both raise ApplyFailed, Damaged or OSError if the master must stop. Applied entries accumulate until
+    `take_transitions` is called.
     """
 
     def __init__(
@@ -98,11 +96,11 @@ class Consensus:
         self._has_caught_up = False
         self._others = others = [transport.nodes[id] for id in sorted(transport.nodes)]
         self._pending_responses: list[tuple[Node, Message]] = []
-        """Answers that wait for the disk."""
+        """Responses held back until the next fsync."""
         self._request_sent_us = 0
-        """`sent_at_us` of the append that is being taken in."""
+        """`sent_at_us` of the append being processed."""
         self._leader_sent_us = 0
-        """`sent_at_us` of the latest append or chunk of a leader that was followed."""
+        """`sent_at_us` of the latest append or snapshot chunk accepted from a leader."""
         outbox = Outbox(self._transport, lambda: self.elections.is_transfer)
         self._engine = SyncEngine(self, transport.self_id, others, settings, outbox, rng.getrandbits(62))
         self.voters = Voters(transport.self_id, membership or Membership(), journal, transport.disk_of)
@@ -114,7 +112,7 @@ class Consensus:
         self.voters.applied(self.state, self.applied_index)
 
     def _load_storage(self) -> None:
-        """Puts the journal, the snapshot store and what is on disk in the place of PySyncObj's own."""
+        """Load the persisted state, and replace PySyncObj's journal and serializer with ours."""
         engine, journal, snapshots = self._engine, self._journal, self._snapshots
         snapshot = snapshots.load(journal.holds)
         journal.needed_from = lambda: snapshots.needed_from
@@ -125,22 +123,23 @@ class Consensus:
             journal.add(NO_OP, 1, 0)
         elif journal[0][1] != 1:
             raise Damaged(
-                f"{journal.start_location}: the log begins at entry {journal[0][1]}, with no snapshot before; {ADVICE}"
+                f"{journal.start_location}: the log begins at entry {journal[0][1]}, but no snapshot covers the "
+                f"earlier entries; {ADVICE}"
             )
         last_term = journal[-1][2]
-        # The term is durable before any entry of it is, so a lower one means that the vote is of an older term.
+        # A term is persisted before any of its entries, so a lower stored term means that the vote is stale.
         voted_for = journal.getVotedForNodeId() if journal.getCurrentTerm() >= last_term else None
         engine.install_storage(journal, snapshots, max(journal.getCurrentTerm(), last_term), voted_for)
         engine.set_applied(snapshot.index if snapshot is not None else 1, has_snapshot=snapshot is not None)
         snapshots.current_state = lambda: self.state
-        # A leader's log has all that was committed, so it needs nobody's snapshot.
+        # A leader has every committed entry and never needs another master's snapshot.
         snapshots.applied_index = lambda: self._last_index if self.is_raft_leader else self.applied_index
         snapshots.may_send = lambda node: not self._transport.is_congested(node)
         snapshots.on_corrupt = engine.rewrite_snapshot
         self._transport.setOnMessageReceivedCallback(self.receive)
         self._transport.on_unsent = self._on_unsent
 
-    # What the node asks and does
+    # Called by RaftNode
 
     @property
     def term(self) -> int:
@@ -159,9 +158,9 @@ class Consensus:
 
     @property
     def leader_id(self) -> str | None:
-        """Who leads, as far as this master knows; None while it is cut off from the one that it knew.
+        """The current leader, or None if it is unknown or disconnected.
 
-        PySyncObj never forgets one without an election, and a master that reaches nobody holds none.
+        PySyncObj forgets a leader only in an election, and an isolated master never starts one.
         """
         node = self._engine.leader()
         is_reachable = node is not None and (self.is_raft_leader or self._engine.isNodeConnected(node))
@@ -169,17 +168,17 @@ class Consensus:
 
     @property
     def is_raft_leader(self) -> bool:
-        """True from the election on."""
+        """Whether this master is the elected leader. See also `is_ready_leader`."""
         return self._engine.is_leader()
 
     @property
     def is_ready_leader(self) -> bool:
-        """True for a leader that has applied everything that was committed before its term."""
+        """Whether this master is the leader and has applied all entries from earlier terms."""
         return self.is_raft_leader and self.applied_index >= self._engine.no_op_index()
 
     @property
     def role(self) -> str:
-        """One of "follower", "candidate", "leader", and "learner" where its disk does not vote."""
+        """One of "follower", "candidate" or "leader"; "learner" if the local disk is not a voter."""
         return (
             ("follower", "candidate", "leader")[self._engine.role_number()]
             if self.voters.is_active_voter
@@ -193,12 +192,12 @@ class Consensus:
 
     @property
     def has_caught_up(self) -> bool:
-        """True once this master has applied all that some leader told it to be committed; stays true."""
+        """Whether this master has ever applied the log up to a leader's commit index."""
         return self._has_caught_up
 
     @property
     def wants_step(self) -> bool:
-        """True when another step would do something without any message: sync, or commit where a master is alone."""
+        """Whether another step has work to do without new input: sync, respond, apply, or commit as the sole master."""
         is_alone = not self._others and self.is_raft_leader and self.commit_index < self._last_index
         return (
             bool(self._pending_responses)
@@ -209,12 +208,12 @@ class Consensus:
 
     @property
     def has_lease(self) -> bool:
-        """True for a leader that is certain, at this moment, that nobody else leads."""
+        """Whether this master holds the leader lease, which guarantees that there is no other leader."""
         return self.is_ready_leader and self.elections.has_lease()
 
     @property
     def may_read(self) -> bool:
-        """True for a leader whose `state` shows everything that was acknowledged anywhere, at this moment."""
+        """Whether reading `state` right now is linearizable."""
         return self.has_lease and self.applied_index == self.commit_index
 
     @property
@@ -222,7 +221,7 @@ class Consensus:
         return int(self._journal[-1][1])
 
     def stats(self, traffic: Traffic, queued_bytes: dict[str, int], proposals: int) -> RaftStats:
-        """Figures for those who watch; what others count is handed in."""
+        """Combine the consensus counters with the given transport and proposal counters."""
         last = self._last_index
         followers = self._others if self.is_raft_leader else ()
         return RaftStats(
@@ -242,12 +241,12 @@ class Consensus:
         )
 
     def propose(self, payload: bytes, callback: Callback, *, is_urgent: bool = False) -> None:
-        """Queues a command; the next step appends or forwards it, or one soon after (batching.py)."""
+        """Queue a command for a following step to append or forward (see batching.py)."""
         self._engine.propose(payload, callback)
         self._batcher.is_urgent |= is_urgent
 
     def step(self) -> None:
-        """Syncs, answers, elects, commits, applies, appends and sends, as far as it is time to."""
+        """Do all work that is due: sync, respond, campaign, commit, apply, append and send."""
         self._install_received()
         self._make_durable()
         may_campaign = self.elections.advance()
@@ -262,7 +261,7 @@ class Consensus:
             self._has_caught_up |= 0 < self._leader_commit_index <= self.applied_index
 
     def _make_durable(self) -> None:
-        """Order rule 7."""
+        """Sync the journal, then send the responses that waited for it (rule 7)."""
         if self._journal.is_dirty and self._protections.sync_before_response:
             self._journal.sync()
         pending, self._pending_responses = self._pending_responses, []
@@ -270,23 +269,23 @@ class Consensus:
             self._transport.send(node, message)
 
     def take_transitions(self) -> list[Transition]:
-        """What was applied since the last call, in order. A whole new state is a Transition without changes."""
+        """Return the transitions applied since the last call, in order. A snapshot appears as one with no changes."""
         transitions, self._transitions = self._transitions, []
         return transitions
 
     def forget(self, is_done: Callable[[Callback], bool]) -> None:
-        """Drops the callbacks that nobody waits for any more."""
+        """Drop the proposal callbacks for which `is_done` returns True."""
         self._engine.forget(is_done)
 
     def become_voter(self) -> None:
-        """This master's disk may speak from now on (voters.py); in the present term it gives no vote any more."""
+        """Promote the local disk to voter (voters.py). It abstains for the rest of the current term."""
         self._engine.abstain()
         self.voters.is_voter = True
 
     def transfer(self, target_id: str | None) -> int:
-        """Asks a follower that has everything to take over; FAIL_REASON of asking.
+        """Ask an up-to-date follower to take over, and return the FAIL_REASON of the request.
 
-        Where none has, this leader appends nothing for a moment, so that asking again succeeds.
+        Appends pause briefly, so that a lagging follower can catch up before the next attempt.
         """
         self._batcher.paused_until_s = now_s() + TRANSFER_HOLD_S
         reason = self._engine.transfer_to(self.elections.clock_guard.choose_target(target_id))
@@ -295,21 +294,21 @@ class Consensus:
         return reason
 
     def write_snapshot(self) -> None:
-        """Has a snapshot written at the next step."""
+        """Request a snapshot at the next step."""
         self._engine.forceLogCompaction()
 
     def close(self) -> None:
-        """Closes the files. Its connections may outlive it for a moment; what still comes over them is not taken in."""
+        """Close the files and ignore any messages that still arrive."""
         self._transport.setOnMessageReceivedCallback(lambda node, message: None)
         self._snapshots.close()
         self._journal.close()
 
-    # What comes in
+    # Incoming messages
 
     def receive(self, node: Node, message: Message) -> None:
-        """Takes a peer's message. Raises ProtocolViolation for one that no sound peer sends."""
+        """Handle a peer's message. Raises ProtocolViolation if no correct peer could have sent it."""
         if max(message.get("term", 0), message.get("voter_term", 0)) > TERM_MAX:
-            raise ProtocolViolation("a term that no number of elections can reach")
+            raise ProtocolViolation(f"term exceeds the maximum of {TERM_MAX}")
         counts = True
         match message["type"]:
             case "request_vote" | "pre_vote" | "response_vote" | "pre_vote_answer" if not self._is_current_disk(node):
@@ -319,7 +318,7 @@ class Consensus:
             case "append_entries":
                 self._request_sent_us = message["sent_at_us"]
                 if message["term"] < self.term:
-                    # Not heard as a leader, so no lease may be counted from its sending.
+                    # The sender is a stale leader, so the response must not extend its lease.
                     self._request_sent_us = 0
                     self.respond_to_append(node, False, None, False)
                     return
@@ -327,11 +326,11 @@ class Consensus:
                 self._leader_sent_us = message["sent_at_us"]
                 self._leader_commit_index = message["commit_index"]
                 if self._snapshots.is_checking:
-                    # Taken for a chunk that has nothing in it: a sign of life.
+                    # Treat the message as an empty chunk, which acts as a heartbeat.
                     message.pop("prevLogIdx", None)
                     message["serialized"] = None
                 if "serialized" in message:
-                    # The commit index is beyond anything that a chunk shows of our own log.
+                    # A chunk proves nothing about the local log, so it must not advance the commit index.
                     message["commit_index"] = self.commit_index
                 else:
                     self._adjust_append(node, message)
@@ -351,7 +350,7 @@ class Consensus:
                 self.elections.handle_pre_vote_response(node, message)
                 return
             case "apply_command" if not is_command(message["command"]):
-                raise ProtocolViolation("a forwarded command that cannot be one")
+                raise ProtocolViolation("malformed forwarded command")
         before, last = self._engine.next_index(node), self._last_index
         last_response_s = 0.0 if counts else self._engine.last_response_s(node)
         self._engine.deliver(node, message)
@@ -359,40 +358,40 @@ class Consensus:
             self._engine.discount_response(node, last_response_s)
         if "serialized" in message:
             self.respond_to_append(node, False, None, False)
-        # A new leader's shorter log took the place of own entries; others may have them still, and nobody tells soon.
+        # A new leader may have truncated local entries. Peers may still hold them, so their outcome is unknown.
         self._engine.fail_commit_waiters(self._last_index + 1, last, FAIL_REASON.UNKNOWN_OUTCOME)
         if message["type"] == "next_node_idx" and message["success"] and not message["reset"]:
-            # PySyncObj goes back to what was acknowledged, and would send again what is on its way.
+            # PySyncObj rewinds to the acknowledged index and would resend entries that are in flight.
             self._engine.set_next_index(node, max(before, self._engine.next_index(node)))
 
     def _adjust_append(self, node: Node, message: Message) -> None:
         adjust_append(message, self._journal, self.commit_index, str(node.id))
 
     def _is_current_response(self, message: Message) -> bool:
-        """True for an answer in this leader's term (order rule 5). Raises ProtocolViolation for an impossible one."""
+        """Return whether a response belongs to this leader's term (rule 5). Raises ProtocolViolation if invalid."""
         if message["term"] > self.term:
             self._engine.become_follower(message["term"])
         if not self.is_raft_leader or (message["term"] != self.term and self._protections.check_response_term):
             return False
         if message["success"] and not 1 <= message["next_node_idx"] <= self._last_index + 1:
-            raise ProtocolViolation(f"it acknowledged up to {message['next_node_idx'] - 1}, beyond the log")
+            raise ProtocolViolation(f"peer acknowledged index {message['next_node_idx'] - 1}, beyond the log")
         if message["sent_at_us"] > now_s() * 1e6 + 1:
-            raise ProtocolViolation("it answers what this master has not sent yet, which would lengthen the lease")
+            raise ProtocolViolation("response echoes a send time in the future, which would extend the lease")
         return True
 
     def _is_current_disk(self, node: Node) -> bool:
         return self.voters.is_current_disk(str(node.id))
 
     def admit(self, command: bytes, *, is_forwarded: bool) -> bytes | None:
-        """The log entry for a command, with this master's time (order rule 1); None for what cannot be one.
+        """Build a command's log entry with the local time (rule 1), or return None to reject the command.
 
-        A forwarded command comes as a log entry with the time of the master that forwarded it.
+        A forwarded command arrives as a log entry stamped by the forwarding master.
         """
         if is_forwarded and not is_command(command):
             return None
         entry = stamp(payload_of(command) if is_forwarded else command, self._wall_ms())
         if self.voters.admission(entry) is not None:
-            # One at a time, and only by a leader that has committed in its term.
+            # Allow one membership change at a time, and only after the leader has committed in its own term.
             if not self.is_ready_leader or self._is_admission_queued or self.voters.has_pending_admission:
                 return None
             self._is_admission_queued = True
@@ -402,7 +401,7 @@ class Consensus:
         return entry
 
     def connection_changed(self, node: Node) -> None:
-        """A peer came or went: what was on the way is lost."""
+        """Handle a peer connecting or disconnecting. Messages in flight are lost."""
         engine = self._engine
         self.replication.connection_changed(node)
         self.elections.connection_changed()
@@ -410,20 +409,20 @@ class Consensus:
             engine.fail_all_forwarded(FAIL_REASON.UNKNOWN_OUTCOME)
 
     def _on_unsent(self, node: Node, message: Message) -> None:
-        """A forwarded command that did not leave is definitely not applied; PySyncObj would wait for its answer."""
+        """Fail a forwarded command that was never sent, and so never applied. PySyncObj would keep waiting."""
         if message["type"] == "apply_command" and "request_id" in message:
             self._engine.fail_forwarded(message["request_id"], FAIL_REASON.MISSING_LEADER)
 
-    # What PySyncObj's overridden methods do
+    # Hooks called by SyncEngine
 
     def apply(self, command: bytes) -> command_pb2.CommandResult | None:
-        """Applies the entry behind `applied_index`. Raises ApplyFailed, and never swallows."""
+        """Apply the entry after `applied_index`. Raises ApplyFailed on any error."""
         index = self.applied_index + 1
         if command == NO_OP:
             return None
         try:
             if not is_command(command):
-                raise ValueError(f"an entry of type {command[:1]!r} with {len(command)} bytes")
+                raise ValueError(f"invalid entry of type {command[:1]!r} with {len(command)} bytes")
             transition = self._apply(self.state, payload_of(command), index, time_of(command))
         except Exception as error:
             raise ApplyFailed(f"log entry {index} cannot be applied: {type(error).__name__}: {error}") from error
@@ -433,33 +432,33 @@ class Consensus:
         return transition.result
 
     def may_drain_queue(self) -> bool:
-        """False while another master is to take over with this log, and while commands gather (batching.py)."""
+        """Return False during a leadership transfer and while a batch is filling (batching.py)."""
         is_batching = self.is_raft_leader and self._batcher.should_wait(self.commit_index, now_s())
         return not is_batching and not self.elections.is_transferring()
 
     def on_queue_drained(self) -> None:
-        """The queue is empty: what was in it is in the log, or on its way to the leader."""
+        """Record that all queued commands were appended or forwarded."""
         self._is_admission_queued = False
         self._batcher.appended(self._last_index, now_s())
 
     def election_timeout_s(self) -> float:
-        """How long to wait for a leader this time."""
+        """Return a new randomized election timeout."""
         return self._rng.uniform(self._settings.election_timeout_s_min, self._settings.election_timeout_s_max)
 
     def replicate(self, *, is_heartbeat: bool) -> None:
-        """Sends appends."""
+        """Send the appends that are due."""
         self.replication.send_due(is_heartbeat=is_heartbeat)
 
     def respond_to_append(self, node: Node, reset: bool, next_index: int | None, success: bool) -> None:
-        """Answers an append or a snapshot, with the term (order rule 5)."""
+        """Queue the response to an append or a snapshot, tagged with the current term (rule 5)."""
         if success and next_index is None:
-            # After a snapshot. What the log kept behind it was not compared with the leader's (order rule 4).
+            # Acknowledge only the snapshot. Later entries were not compared with the leader's log (rule 4).
             assert self._installed_index is not None
             next_index = self._installed_index + 1
         elif next_index is None:
             next_index = self._last_index + 1
         elif reset and next_index <= self._last_index and self._protections.resume_at_commit:
-            # Another term at this place: everything up to the commit index is the same, so resume there at once.
+            # The terms conflict at this index. The logs match up to the commit index, so resume there.
             next_index = self.commit_index + 1
         response: Message = {
             "type": "next_node_idx",
@@ -477,7 +476,7 @@ class Consensus:
             self._snapshots.drop_previous()
 
     def _install_received(self) -> None:
-        """Takes over a snapshot that a leader sent, once the store has checked it and put it in place."""
+        """Switch to a snapshot from the leader once the store has verified and persisted it."""
         snapshot = self._snapshots.take_received()
         if snapshot is None:
             return

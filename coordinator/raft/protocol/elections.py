@@ -1,29 +1,27 @@
-"""Who may lead, and for how long it may rely on that: pre-votes, steady voters, the leader's lease. Passive.
+"""Pre-vote, leader stickiness and the leader lease.
 
-Invariant: while a leader's lease runs, no other master is elected. The lease runs from the moment at which the leader
-*sent* what a majority has answered, for LEASE_SHARE of the shortest election timeout; a voter does not vote within
-the shortest election timeout after it *received* that (Raft thesis, sections 4.2.3 and 6.4). Receiving comes after
-sending, and the share leaves room for clocks whose rates differ by a fifth.
+Invariant: no other master is elected while a leader's lease is valid. The lease starts when the leader *sent* an append
+that a majority answered, and lasts LEASE_SHARE of the minimum election timeout. A voter does not vote within the
+minimum election timeout after it *received* that append (Raft thesis 4.2.3 and 6.4). Receiving follows sending, and the
+margin tolerates clock rates that differ by 20%.
 
-What no clock shows is not covered: a hypervisor that stops a whole machine with all of its clocks (a snapshot, the last
-step of a live migration) gives a leader the rest of its lease back, in which it may answer reads from before.
+Limitation: a hypervisor can freeze a machine together with all its clocks, for a VM snapshot or a live migration. The
+leader then resumes with the rest of its lease and may serve stale reads.
 
-Order rules:
-
-1. A voter that hears a leader ignores candidates: it neither votes nor takes over their term. A leader whose lease
-   runs hears itself. A voter that has just started may have heard a leader before it forgot, so it counts as having
-   heard one at its start.
-2. Nobody stands for election before a majority has said that it would vote for it (pre-vote, thesis 9.6). So a master
-   that was cut off comes back with the term that it left with, and deposes nobody. Two that stand in one term each
-   vote for themselves, and another election timeout passes without a leader: so of two that ask at the same moment one
-   withdraws, and who said yes lets the other stand before it asks itself. Without this one failover in thirty took
-   twice as long: timeouts are looked at every half append period, and whenever a message comes.
-3. Should a follower have a later term all the same (it stood, and lost), its answer says so and the leader steps down:
+Rules:
+1. A voter with an active leader ignores candidates: it neither votes nor adopts their term. A leader with a valid lease
+   counts as its own active leader. Startup counts as leader contact, since there may have been one just before the
+   restart.
+2. A master campaigns only after winning a pre-vote (thesis 9.6), so a partitioned master rejoins with its old term and
+   does not depose the leader. A split vote costs another election timeout. To avoid it, one of two simultaneous
+   pre-candidates withdraws, and a master that grants a pre-vote delays its own. Timeouts are checked only every half
+   append period and on each message, so they often coincide: without this, one failover in thirty took twice as long.
+3. A follower can still have a higher term, after losing an election. Its response then makes the leader step down;
    otherwise neither would ever accept the other.
-4. A leader that has asked a follower to take over breaks rule 1 on purpose, so from then on it has no lease in its
-   term; if it still leads after two election timeouts it steps down, so that the next term has a lease again. It also
-   appends nothing more (thesis 3.10), or the follower would lack that and lose the election; commands wait meanwhile.
-5. Whose wall clock is far off does not stand, though a majority would vote for it (clock_guard.py).
+4. A leadership transfer bypasses rule 1, so the leader gives up its lease for the rest of the term. If it still leads
+   after two election timeouts, it steps down so that the next term has a lease again. It also stops appending (thesis
+   3.10), or the target would fall behind and lose the election. Commands queue in the meantime.
+5. A master with a badly skewed wall clock does not campaign, even after winning a pre-vote (clock_guard.py).
 """
 
 from __future__ import annotations
@@ -47,22 +45,22 @@ LEASE_SHARE = 0.8
 
 @dataclass(frozen=True, slots=True)
 class Protections:
-    """What keeps PySyncObj from losing data, each to be switched off by the tests that show why it is there."""
+    """Safety measures added to PySyncObj. Tests disable each one to prove that it is needed."""
 
     sync_before_response: bool = True
-    """An answer leaves, and an entry counts, only once the entry is on disk."""
+    """An entry is acknowledged and counted only once it is on disk."""
     leader_stickiness: bool = True
-    """Voters ignore candidates while they hear a leader, and pre-votes come first."""
+    """Voters with an active leader ignore candidates, and elections require a pre-vote."""
     lease_from_send_time: bool = True
-    """The lease begins when the append was sent, not when its answer came."""
+    """The lease starts when an append is sent, not when its response arrives."""
     check_response_term: bool = True
-    """An answer of another term counts for nothing."""
+    """Responses from other terms are ignored."""
     resume_at_commit: bool = True
-    """A follower that differs names the place after its commit index."""
+    """On a log conflict, the follower asks for the entry after its commit index."""
 
 
 class Outbox:
-    """What PySyncObj sends through: adds to a candidate's request whether the leader asked for the election."""
+    """Wraps `Links` for PySyncObj, to flag the vote requests that are part of a leadership transfer."""
 
     def __init__(self, links: Links, is_transfer: Callable[[], bool]) -> None:
         self._links = links
@@ -78,7 +76,7 @@ class Outbox:
 
 
 class Elections:
-    """One master's view of who leads."""
+    """One master's election and lease state."""
 
     def __init__(
         self,
@@ -97,24 +95,24 @@ class Elections:
         self._links, self._send = links, links.send
         self._lease_s = LEASE_SHARE * settings.election_timeout_s_min
         self.clock_guard = ClockGuard(engine, others, settings, links.clocks, voters.is_current_disk)
-        self._heard_s = now_s()
+        self._leader_contact_s = now_s()
         self.pre_votes = 0
-        """Times that this master has asked for pre-votes."""
+        """Number of pre-vote rounds started."""
         self._pre_vote_term = 0
-        """The term that the running pre-vote is for."""
+        """Term of the pre-vote in progress, or 0."""
         self._granted: set[Node] = set()
         self._acked_sent_us: dict[Node, int] = {}
-        """When the latest append that each follower has answered was sent, in this term."""
+        """Send time of the latest append that each follower answered in this term."""
         self._lease_term = 0
         self._transfer_term = 0
         self._transfer_s = -math.inf
         self.is_transfer = False
-        """True when the election that PySyncObj holds next was asked for by the leader."""
+        """Whether the next election was requested by the leader."""
 
     # The lease
 
     def has_lease(self) -> bool:
-        """True while this leader may rely on it that nobody else leads."""
+        """Return whether this master is the leader and its lease is valid."""
         return self._engine.is_leader() and now_s() < self._lease_until_s()
 
     def _lease_until_s(self) -> float:
@@ -130,12 +128,12 @@ class Elections:
         return latest[needed - 1] / 1e6 + self._lease_s
 
     def connection_changed(self) -> None:
-        """The lease goes by the shortest election timeout: while settings are changed masters have different ones."""
-        told = [self._links.election_timeout_s_min(str(node.id)) for node in self._others]
-        self._lease_s = LEASE_SHARE * min(self._settings.election_timeout_s_min, *told)
+        """Recompute the lease from the smallest election timeout. Masters can differ during a rolling change."""
+        peer_timeouts_s = [self._links.election_timeout_s_min(str(node.id)) for node in self._others]
+        self._lease_s = LEASE_SHARE * min(self._settings.election_timeout_s_min, *peer_timeouts_s)
 
     def on_response(self, node: Node, sent_at_us: int) -> None:
-        """A follower of this term has answered what was sent at `sent_at_us`."""
+        """Record a follower's response, in the current term, to the append sent at `sent_at_us`."""
         if self._lease_term != self._engine.raftCurrentTerm:
             self._lease_term = int(self._engine.raftCurrentTerm)
             self._acked_sent_us.clear()
@@ -144,38 +142,38 @@ class Elections:
         self._acked_sent_us[node] = max(sent_at_us, self._acked_sent_us.get(node, 0))
 
     def on_transfer_requested(self) -> None:
-        """This leader has asked a follower to take over (order rule 4)."""
+        """Record that this leader asked a follower to take over (rule 4)."""
         self._transfer_term = int(self._engine.raftCurrentTerm)
         self._transfer_s = now_s()
 
     def is_transferring(self) -> bool:
-        """True for a leader that has asked a follower to take over."""
+        """Return whether this leader has asked a follower to take over."""
         return self._engine.is_leader() and self._transfer_term == self._engine.raftCurrentTerm
 
-    # Hearing a leader
+    # Leader stickiness
 
     def on_leader_contact(self) -> None:
-        """An append or a chunk of the present leader came in."""
-        self._heard_s = now_s()
+        """Record an append or snapshot chunk from the current leader."""
+        self._leader_contact_s = now_s()
         self._pre_vote_term = 0
         self.clock_guard.on_leader_contact()
 
     def _has_active_leader(self) -> bool:
         if not self._protections.leader_stickiness:
             return False
-        return self.has_lease() or now_s() - self._heard_s < self._settings.election_timeout_s_min
+        return self.has_lease() or now_s() - self._leader_contact_s < self._settings.election_timeout_s_min
 
     def may_vote(self, message: Message) -> bool:
-        """False for a candidate that is to be ignored (order rule 1), and at a learner (voters.py)."""
+        """Return False if the candidate must be ignored (rule 1) or this master is a learner (voters.py)."""
         if not self._voters.is_active_voter:
             return False
         is_transfer = message["is_transfer"] and message["term"] == self._engine.raftCurrentTerm + 1
         return is_transfer or not self._has_active_leader()
 
-    # Standing for election
+    # Campaigning
 
     def advance(self) -> bool:
-        """Asks before an election. To be called before PySyncObj's tick: True when it may stand for election there."""
+        """Start a pre-vote if one is due. Call before PySyncObj's tick; returns whether that tick may campaign."""
         engine = self._engine
         if engine.is_leader():
             is_stuck = now_s() > self._transfer_s + 2 * self._settings.election_timeout_s_max
@@ -187,12 +185,12 @@ class Elections:
                 engine.postpone_election()
             return False
         self.is_transfer = engine.is_transfer_target()
-        is_free = not self._protections.leader_stickiness or not self._others or self.is_transfer
-        if is_free or not engine.has_election_due():
-            return is_free
+        skip_pre_vote = not self._protections.leader_stickiness or not self._others or self.is_transfer
+        if skip_pre_vote or not engine.has_election_due():
+            return skip_pre_vote
         has_majority = self._pre_vote_term == engine.raftCurrentTerm + 1 and self._has_majority()
         if has_majority and self.clock_guard.may_campaign(has_waited=True):
-            return True  # The majority said yes.
+            return True
         engine.postpone_election()
         self._pre_vote_term = int(engine.raftCurrentTerm) + 1
         self.pre_votes += 1
@@ -209,11 +207,11 @@ class Elections:
         return len(self._granted) + 1 > (len(self._others) + 1) / 2
 
     def handle_pre_vote(self, node: Node, message: Message) -> None:
-        """Says whether this master would vote for `node`."""
+        """Tell `node` whether this master would vote for it."""
         index, term = self._engine.last_entry()
-        is_complete = (message["last_log_term"], message["last_log_index"]) >= (term, index)
+        is_up_to_date = (message["last_log_term"], message["last_log_index"]) >= (term, index)
         may_vote = self._voters.is_active_voter and not self._has_active_leader()
-        is_granted = message["term"] > self._engine.raftCurrentTerm and is_complete and may_vote
+        is_granted = message["term"] > self._engine.raftCurrentTerm and is_up_to_date and may_vote
         if is_granted:
             self._yield_to_candidate(node, message)
         self._send(
@@ -227,7 +225,7 @@ class Elections:
         )
 
     def _yield_to_candidate(self, node: Node, message: Message) -> None:
-        """Lets a peer stand that this master would vote for, unless it asks too and has a majority or more to show."""
+        """Let `node` campaign first, unless this master's own pre-vote has a majority or wins the tie-break."""
         is_rival = message["term"] == self._pre_vote_term
         if is_rival and self._has_majority():
             return
@@ -238,10 +236,10 @@ class Elections:
             self._pre_vote_term = 0
 
     def handle_pre_vote_response(self, node: Node, message: Message) -> None:
-        """Counts the answer; with a majority PySyncObj stands for election at its next tick."""
+        """Count a pre-vote response. With a majority, PySyncObj campaigns at its next tick."""
         engine = self._engine
         if message["voter_term"] > engine.raftCurrentTerm:
-            # This master was away for an election or more; with its old term nobody would ever vote for it.
+            # This master missed an election. It cannot win votes until it adopts the newer term.
             engine.become_follower(message["voter_term"])
             self._pre_vote_term = 0
             return

@@ -1,12 +1,11 @@
-"""PySyncObj 0.3.17: the only file that knows its private names. Its user is consensus.py, which has the rules.
+"""Adapter for PySyncObj 0.3.17, and the only module that uses its private names. consensus.py holds the rules.
 
-`SyncEngine` is PySyncObj with the methods overridden that are unsafe or slow in it, each handed on to `Hooks`;
-PySyncObj finds them under their mangled names. Below them stand the accessors, one per private thing that
-consensus.py needs. The version is pinned exactly in pyproject.toml; whoever raises it reads `syncobj.py` again,
-and tests/unit/coordinator/raft/test_engine.py fails where a name has moved.
+`SyncEngine` overrides the unsafe or slow methods under their mangled names and delegates them to `Hooks`. It also
+provides an accessor for each private field that the protocol needs. pyproject.toml pins the exact version. Reread
+`syncobj.py` before upgrading; tests/unit/coordinator/raft/test_engine.py detects names that have changed.
 
-Time for elections and leases comes from `pysyncobj.syncobj.monotonicTime`, which is model/clock.py's clock: PySyncObj's
-own stands still while the machine sleeps. A simulation replaces that one name.
+Elections and leases read `pysyncobj.syncobj.monotonicTime`. It is set to the clock in coordinator/model/clock.py,
+because PySyncObj's own clock stops during system suspend. The simulator patches the same name.
 """
 
 from __future__ import annotations
@@ -27,36 +26,36 @@ from coordinator.model.clock import monotonic_s
 from coordinator.raft.storage.journal import Entry, Journal
 from coordinator.raft.transport.frames import Message
 
-# PySyncObj brings its own versions of these two for Windows, and puts them in Python's place everywhere: for the whole
-# process, and there they only raise. Python has had them on every system since 3.4.
+# Importing PySyncObj replaces these functions, process-wide, with Windows shims that raise on other systems. Restore
+# the originals, which exist on every platform since Python 3.4.
 socket.inet_pton = _socket.inet_pton
 socket.inet_ntop = _socket.inet_ntop
 
 pysyncobj.syncobj.monotonicTime = monotonic_s
 
 COMPACTION_S = 3600.0
-"""A snapshot is written at least so often when there is anything new."""
+"""Maximum interval between snapshots, provided that the log has new entries."""
 LOG_BYTES_MAX = 64 << 20
-"""Of commands behind the latest snapshot; above that one is written, however few they are. They are in memory too."""
+"""Log size that triggers a snapshot regardless of the entry count. The log is also held in memory."""
 COMPACTION_RETRY_S = 10.0
 APPLY_S = 0.02
-"""How long one step may apply what was committed. An entry may hold 200 commands, some 10 ms."""
+"""Time budget for applying entries in one step. One entry can hold 200 commands and take about 10 ms."""
 
 Callback = Callable[[command_pb2.CommandResult | None, int], None]
 """Called once with (result, FAIL_REASON): the result is None unless the reason is SUCCESS."""
 
 
 CANDIDATE, LEADER = 1, 2
-"""PySyncObj's numbers of these roles."""
+"""PySyncObj's role numbers."""
 
 
 def now_s() -> float:
-    """The monotonic clock that PySyncObj reads, in seconds."""
+    """Return PySyncObj's monotonic time in seconds."""
     return float(pysyncobj.syncobj.monotonicTime())
 
 
 class Links(Protocol):
-    """What carries messages: PeerTransport, or a simulated network. Also a `pysyncobj.transport.Transport`."""
+    """A message transport: PeerTransport or a simulated network. Must also be a `pysyncobj.transport.Transport`."""
 
     self_id: str
     nodes: dict[str, Node]
@@ -76,42 +75,42 @@ class Links(Protocol):
 
 
 class Hooks(Protocol):
-    """What consensus.py does in the place of PySyncObj."""
+    """The operations that `Consensus` performs on behalf of PySyncObj."""
 
     def admit(self, command: bytes, *, is_forwarded: bool) -> bytes | None:
-        """The log entry for a command that came in; None to deny it."""
+        """Return the log entry for a command, or None to reject it."""
 
     def apply(self, command: bytes) -> command_pb2.CommandResult | None:
-        """Applies the entry behind the last applied one."""
+        """Apply the next committed entry."""
 
     def may_drain_queue(self) -> bool:
-        """False while what was proposed stays queued, neither appended nor forwarded."""
+        """Return whether queued proposals may be appended or forwarded now."""
 
     def on_queue_drained(self) -> None:
-        """All that was queued is appended now, or on its way to the leader."""
+        """Record that all queued proposals were appended or forwarded."""
 
     def election_timeout_s(self) -> float:
-        """How long to wait for a leader this time."""
+        """Return a new randomized election timeout."""
 
     def replicate(self, *, is_heartbeat: bool) -> None:
-        """Sends appends."""
+        """Send the appends that are due."""
 
     def respond_to_append(self, node: Node, reset: bool, next_index: int | None, success: bool) -> None:
-        """Answers an append."""
+        """Respond to an append."""
 
     def connection_changed(self, node: Node) -> None:
-        """A peer came or went."""
+        """Handle a peer connecting or disconnecting."""
 
 
 class _NoPoller:
-    """PySyncObj polls its own sockets at the end of a tick; there are none."""
+    """Replaces the poller that PySyncObj runs after each tick, since it owns no sockets here."""
 
     def poll(self, timeout: float) -> None:
         pass
 
 
 class SyncEngine(SyncObj):  # type: ignore[misc]
-    """PySyncObj with its unsafe parts handed on. No properties: PySyncObj reads all of them before it is made."""
+    """PySyncObj with its unsafe parts delegated. Add no properties: its constructor would evaluate them too early."""
 
     def __init__(
         self, hooks: Hooks, self_id: str, others: list[Node], settings: RaftSettings, transport: Links, random_bits: int
@@ -119,16 +118,16 @@ class SyncEngine(SyncObj):  # type: ignore[misc]
         self._hooks = hooks
         self._compaction_retry_at_s = 0.0
         self.elections = 0
-        """Elections that this master has held."""
+        """Number of elections started."""
         super().__init__(Node(self_id), others, conf=_conf(settings), transport=transport)
-        # A forwarded command's answer is known by its number alone: in each life of the process other numbers, or the
-        # answer to a command of the life before would acknowledge one that the leader never got.
+        # Responses to forwarded commands are matched by id alone. Start at a random id, so that a response meant for
+        # the previous process cannot acknowledge a command that the leader never received.
         self._SyncObj__commandsLocalCounter = random_bits
 
-    # Overridden: PySyncObj calls these
+    # Overrides called by PySyncObj
 
     def _applyCommand(self, command: bytes, callback: Any, commandType: int | None = None) -> None:
-        # A tuple as callback is (node, request id) of a forwarded command; None is one that wants no answer.
+        # For a forwarded command, `callback` is (node, request id), or None if no response is wanted.
         entry = self._hooks.admit(command, is_forwarded=callback is None or isinstance(callback, tuple))
         if entry is None:
             self._SyncObj__callErrCallback(FAIL_REASON.REQUEST_DENIED, callback)
@@ -140,8 +139,8 @@ class SyncEngine(SyncObj):  # type: ignore[misc]
         super()._SyncObj__setState(role)
 
     def _SyncObj__setCurrentTerm(self, term: int, voted_for: str | None) -> None:
-        # PySyncObj forgets a leader's request to take over with an append of a later term, but not with its vote in it:
-        # it would stand against the leader that it has just elected, and nobody would ask who hears that one.
+        # PySyncObj clears a pending transfer on an append from a later term, but not on a vote in that term. It would
+        # then campaign against the leader that it just elected, bypassing leader stickiness.
         if term != self.raftCurrentTerm:
             self._SyncObj__transferInProgress = False
         super()._SyncObj__setCurrentTerm(term, voted_for)
@@ -152,8 +151,8 @@ class SyncEngine(SyncObj):  # type: ignore[misc]
             self._hooks.on_queue_drained()
 
     def _SyncObj__applyLogEntries(self) -> bool:
-        # PySyncObj applies all that is committed at once. After a restart that is the whole log behind the snapshot,
-        # and nobody hears the new leader meanwhile.
+        # PySyncObj applies all committed entries at once. After a restart that is the entire log since the snapshot,
+        # which would block the new leader's heartbeats.
         commit_index, until_s = self._SyncObj__raftCommitIndex, now_s() + APPLY_S
         try:
             while self._SyncObj__raftLastApplied < commit_index:
@@ -169,14 +168,14 @@ class SyncEngine(SyncObj):  # type: ignore[misc]
         self._SyncObj__raftCommitIndex: int = index
 
     def _SyncObj__tryLogCompaction(self) -> None:
-        # Again and again: nothing may be new at a start, and a write may fail.
+        # Retry periodically: there may be nothing to snapshot just after startup, and a write can fail.
         if self._SyncObj__raftLog.size_bytes > LOG_BYTES_MAX and now_s() >= self._compaction_retry_at_s:
             self._compaction_retry_at_s = now_s() + COMPACTION_RETRY_S
             self.forceLogCompaction()
         super()._SyncObj__tryLogCompaction()
 
     def rewrite_snapshot(self) -> None:
-        """Has a snapshot written although there may be one of the same entry, as PySyncObj would not."""
+        """Force a snapshot even if one exists at the same index, which PySyncObj would skip."""
         self._SyncObj__lastSerializedEntry = 0
         self.forceLogCompaction()
 
@@ -202,10 +201,10 @@ class SyncEngine(SyncObj):  # type: ignore[misc]
         super()._SyncObj__onNodeDisconnected(node)
         self._hooks.connection_changed(node)
 
-    # Accessors: consensus.py calls these
+    # Accessors
 
     def install_storage(self, journal: Journal, snapshots: Any, term: int, voted_for: str | None) -> None:
-        """Puts our journal and snapshot store in the place of PySyncObj's own, and our null in that of its poller."""
+        """Replace PySyncObj's journal, serializer and poller, and restore the term and vote."""
         self._poller = _NoPoller()
         self._SyncObj__serializer = snapshots
         self._SyncObj__raftLog = journal
@@ -213,20 +212,20 @@ class SyncEngine(SyncObj):  # type: ignore[misc]
         self._SyncObj__votedForNodeId = voted_for
 
     def set_applied(self, index: int, *, has_snapshot: bool) -> None:
-        """The state includes everything up to `index`, which is committed; on disk too when there is a snapshot."""
+        """Mark the entries up to `index` as committed and applied, and optionally as covered by a snapshot."""
         self._SyncObj__raftLastApplied = index
         self._commit_up_to(max(self.raftCommitIndex, index))
         if has_snapshot:
             self._SyncObj__lastSerializedEntry = index - 1
 
     def deliver(self, node: Node, message: Message) -> None:
-        """Has PySyncObj take a message."""
+        """Pass a message to PySyncObj."""
         self._SyncObj__onMessageReceived(node, message)
 
     def tick(self, *, may_campaign: bool) -> None:
-        """PySyncObj's own step, in which it stands for election only where `may_campaign`.
+        """Run one PySyncObj tick, suppressing elections unless `may_campaign` is set.
 
-        It reads the clock itself, later than who decided that, so its election may have come due in between.
+        PySyncObj reads the clock again, so its election timer can expire after the caller checked it.
         """
         if may_campaign:
             self.doTick(0.0)
@@ -240,41 +239,41 @@ class SyncEngine(SyncObj):  # type: ignore[misc]
                 self._SyncObj__raftElectionDeadline = deadline_s
 
     def heartbeat_after(self, seconds: float) -> None:
-        """When `replicate` is to be called as heartbeat again."""
+        """Schedule the next heartbeat."""
         self._SyncObj__newAppendEntriesTime = now_s() + seconds
 
     def has_election_due(self) -> bool:
-        """True when PySyncObj would stand for election at its next tick."""
+        """Return whether PySyncObj would campaign at its next tick."""
         is_due = self._SyncObj__raftElectionDeadline < now_s()
         return is_due and self.role_number() != LEADER and bool(self._SyncObj__connectedNodes)
 
     def is_transfer_target(self) -> bool:
-        """True while the leader's request to take over is being followed."""
+        """Return whether this master is acting on the leader's request to take over."""
         return bool(self._SyncObj__transferInProgress)
 
     def postpone_election(self) -> None:
-        """Waits another election timeout, without a leader: who waits for one is told that there is none."""
+        """Restart the election timer, forget the leader, and fail the proposals forwarded to it."""
         self._SyncObj__raftElectionDeadline = now_s() + self._hooks.election_timeout_s()
         self._SyncObj__raftLeader = None
         self.fail_all_forwarded(FAIL_REASON.LEADER_CHANGED)
 
     def delay_campaign(self, seconds: float) -> None:
-        """Does not stand for election within so many seconds."""
+        """Prevent campaigning for at least `seconds`."""
         self._SyncObj__raftElectionDeadline = max(self._SyncObj__raftElectionDeadline, now_s() + seconds)
 
     def campaign(self) -> None:
-        """Has PySyncObj stand for election at its next tick."""
+        """Make PySyncObj start an election at its next tick."""
         self._SyncObj__raftElectionDeadline = 0.0
 
     def transfer_to(self, id: str | None) -> int:
-        """Asks a follower that has everything to take over, the most complete one for None; FAIL_REASON of asking."""
+        """Ask an up-to-date follower (the most complete one if `id` is None) to take over. Returns a FAIL_REASON."""
         reasons: list[int] = []
         target = None if id is None else Node(id)
         self.transferLeadership(target, lambda _, reason: reasons.append(reason))
         return reasons[0]
 
     def become_follower(self, term: int) -> None:
-        """Gives up what it was; a later term is taken over without a vote in it."""
+        """Step down, adopting `term` without a vote if it is higher."""
         if term > self.raftCurrentTerm:
             self._SyncObj__setCurrentTerm(term, None)
         self._SyncObj__setState(0)
@@ -282,84 +281,83 @@ class SyncEngine(SyncObj):  # type: ignore[misc]
         self._SyncObj__raftElectionDeadline = now_s() + self._hooks.election_timeout_s()
 
     def is_leader(self) -> bool:
-        """True from the election on."""
+        """Return whether this master is the elected leader."""
         return bool(self._isLeader())
 
     def leader(self) -> Node | None:
-        """Who leads, as far as is known; never forgotten without an election."""
+        """Return the last known leader, even if it is unreachable."""
         return self._getLeader()
 
     def propose(self, command: bytes, callback: Callback) -> None:
-        """Queues a command; `callback` hears its outcome."""
+        """Queue a command. `callback` receives the outcome."""
         self._applyCommand(command, callback)
 
     def role_number(self) -> int:
-        """0 follower, 1 candidate, 2 leader."""
+        """Return 0 for a follower, 1 for a candidate and 2 for a leader."""
         return int(self._SyncObj__raftState)
 
     def last_entry(self) -> tuple[int, int]:
-        """Index and term of the last entry of the log."""
+        """Return the index and term of the last log entry."""
         _, index, term = self._SyncObj__raftLog[-1]
         return int(index), int(term)
 
     def no_op_index(self) -> int:
-        """Index of the entry with which this leader began."""
+        """Return the index of the no-op entry that opened this leader's term."""
         return int(self._SyncObj__noopIDx)
 
     def next_index(self, node: Node) -> int:
-        """Index that a leader sends a follower next; 0 when it has never led."""
+        """Return the next index to send to a follower, or 0 if this master has never led."""
         return int(self._SyncObj__raftNextIndex.get(node, 0))
 
     def set_next_index(self, node: Node, index: int) -> None:
-        """See `next_index`."""
+        """Set the next index to send to a follower."""
         self._SyncObj__raftNextIndex[node] = index
 
     def match_index(self, node: Node) -> int:
-        """Index up to which a follower's log is known to be the leader's; 0 when it is not known."""
+        """Return the highest index known to be replicated on a follower, or 0."""
         return int(self._SyncObj__raftMatchIndex.get(node, 0))
 
     def discount_response(self, node: Node, last_response_s: float) -> None:
-        """Makes an answer count for nothing but what to send next: no match, no sign of life since
-        `last_response_s`."""
+        """Undo a non-voter response's effect on the match index and liveness, keeping only the next index."""
         self._SyncObj__raftMatchIndex[node] = 0
         self._SyncObj__lastResponseTime[node] = last_response_s
 
     def last_response_s(self, node: Node) -> float:
-        """When a follower has last answered this leader."""
+        """Return the time of a follower's last response."""
         return float(self._SyncObj__lastResponseTime[node])
 
     def abstain(self) -> None:
-        """Has this master count as having voted in the present term."""
+        """Use up this master's vote in the current term."""
         self._SyncObj__setCurrentTerm(self.raftCurrentTerm, self.selfNode.id)
 
     def entries_from(self, index: int, count_max: int, bytes_max: int) -> list[Entry]:
-        """Entries from `index` on; at least one when there is any, and the last may exceed `bytes_max`."""
+        """Return entries starting at `index`: at least one if any exists. The last may exceed `bytes_max`."""
         entries: list[Entry] = self._SyncObj__getEntries(index, count_max, bytes_max)
         return entries
 
-    # Callbacks of proposals: they wait for the leader's answer, then for the commit
+    # Proposal callbacks, which wait first for the leader's response and then for the commit
 
     def fail_forwarded(self, request_id: int, reason: int) -> None:
-        """Ends one that waits for the leader's answer."""
+        """Fail one proposal that awaits the leader's response."""
         callback = self._SyncObj__commandsWaitingReply.pop(request_id, None)
         if callback is not None:
             callback(None, reason)
 
     def fail_all_forwarded(self, reason: int) -> None:
-        """Ends all that wait for the leader's answer."""
+        """Fail all proposals that await the leader's response."""
         waiting: dict[int, Callback] = self._SyncObj__commandsWaitingReply
         for request_id in sorted(waiting):
             waiting.pop(request_id)(None, reason)
 
     def fail_commit_waiters(self, first: int, last: int, reason: int) -> None:
-        """Ends all that wait for the commit of an entry from `first` to `last`."""
+        """Fail the proposals that await the commit of entries `first` to `last`, inclusive."""
         commits = self._SyncObj__commandsWaitingCommit
         for index in [index for index in sorted(commits) if first <= index <= last]:
             for _, callback in commits.pop(index):
                 callback(None, reason)
 
     def forget(self, is_done: Callable[[Callback], bool]) -> None:
-        """Drops the callbacks that nobody waits for any more."""
+        """Drop the callbacks for which `is_done` returns True."""
         replies = self._SyncObj__commandsWaitingReply
         for number in [number for number, callback in replies.items() if is_done(callback)]:
             del replies[number]
@@ -379,7 +377,7 @@ def _conf(settings: RaftSettings) -> Any:
         leaderFallbackTimeout=settings.quorum_timeout_s,
         # Unused by our transport, but PySyncObj compares it with the election timeout.
         connectionTimeout=settings.election_timeout_s_max,
-        # True only means that PySyncObj sends nothing between heartbeats and makes no pipe: `step` sends.
+        # Stops PySyncObj from sending between heartbeats and from creating a pipe. `Consensus.step` sends instead.
         appendEntriesUseBatch=True,
         commandsQueueSize=settings.proposals_max,
         commandsWaitLeader=False,

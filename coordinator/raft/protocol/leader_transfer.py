@@ -1,7 +1,7 @@
-"""A leader hands its leadership on (Raft thesis 3.10): to a follower that has the whole log, or soon will.
+"""Leadership transfer (Raft thesis 3.10).
 
-Under load no follower has everything at any moment. So the leader is asked again and again, and appends nothing
-between (`Consensus.transfer`): what is on its way arrives within a round trip, and then one has it all.
+The target needs the complete log, which no follower has under load. The transfer is therefore retried with appends
+paused (`Consensus.transfer`), and the entries in flight arrive within one round trip.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ async def transfer_leadership(
     settings: RaftSettings,
     lost: asyncio.Event,
 ) -> None:
-    """Returns once `lost` tells that the leadership is gone. Raises Refused, TimedOut (nobody took over)."""
+    """Request a transfer and wait for `lost`, which signals that this master stepped down.
+
+    Raises Refused if there is no eligible target, and TimedOut if the target does not take over.
+    """
     if target_id and (status := consensus.elections.clock_guard.ineligible_status(target_id)):
         message = (
             f"the wall clock of master {target_id} is {offset_words(status.offset_s)} the other masters'; {ADVICE}"
@@ -39,7 +42,7 @@ async def transfer_leadership(
         connected = transport.connected_ids
         is_connected = target_id in connected if target_id else bool(connected)
         if not is_connected or loop.time() >= deadline_s:
-            target = f"master {target_id}" if target_id else "any other master"
+            target = f"master {target_id}" if target_id else "the other masters"
             message = f"{target} cannot take over: unknown, not connected, or behind"
             raise Refused(RefusalReason.PRECONDITION, message)
         await asyncio.sleep(POLL_S)
@@ -47,4 +50,4 @@ async def transfer_leadership(
         async with asyncio.timeout(settings.propose_timeout_s):
             await lost.wait()
     except TimeoutError:
-        raise TimedOut("the other master did not take over; look who leads before trying again") from None
+        raise TimedOut("the target did not take over in time; check the current leader before retrying") from None

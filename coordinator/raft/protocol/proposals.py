@@ -1,7 +1,7 @@
-"""Commands on their way through the consensus, on the side of those who wait for them.
+"""Track local proposals until they commit, fail or time out.
 
-What is definitely not applied because the leader was changing is proposed again until the deadline; what may be applied
-never is. Every proposal ends at its deadline, also when the engine never calls back.
+A proposal that a leader change definitely rejected is retried until its deadline. One that may have been applied is
+never retried. Every proposal ends by its deadline, even if the engine never calls back.
 """
 
 from __future__ import annotations
@@ -27,15 +27,16 @@ from coordinator.raft.protocol.consensus import Consensus
 from coordinator.raft.protocol.engine import Callback
 
 RETRY_S = 0.02
-"""Pause before a command that was definitely not applied is proposed again; a fraction of an election."""
+"""Delay before retrying a rejected proposal; a fraction of an election timeout."""
 _RETRYABLE = frozenset({FAIL_REASON.MISSING_LEADER, FAIL_REASON.NOT_LEADER, FAIL_REASON.DISCARDED})
 
 
 def error_of(reason: int) -> CoordinatorError:
-    """The exception for a FAIL_REASON other than SUCCESS. pysyncobj/syncobj.py shows which are definite:
+    """Convert a FAIL_REASON other than SUCCESS to an exception.
 
-    QUEUE_FULL, MISSING_LEADER, NOT_LEADER and REQUEST_DENIED are said before anything was appended; DISCARDED when
-    another entry was committed at the command's index. LEADER_CHANGED, in spite of its documentation, leaves it open.
+    In pysyncobj/syncobj.py, QUEUE_FULL, MISSING_LEADER, NOT_LEADER and REQUEST_DENIED occur before anything is
+    appended, and DISCARDED means that another entry committed at the same index. These failures are definite.
+    LEADER_CHANGED is indefinite, despite its documentation.
     """
     match reason:
         case FAIL_REASON.QUEUE_FULL:
@@ -43,16 +44,18 @@ def error_of(reason: int) -> CoordinatorError:
         case FAIL_REASON.MISSING_LEADER | FAIL_REASON.NOT_LEADER:
             return NoLeader("the leader is changing; try again")
         case FAIL_REASON.DISCARDED:
-            return NoLeader("a new leader put another command in the place of this one; try again")
+            return NoLeader("a new leader discarded this command; try again")
         case FAIL_REASON.REQUEST_DENIED:
-            return InvalidRequest("the leader does not take this command; do the masters have the same configuration?")
+            return InvalidRequest(
+                "the leader rejected this command; check that all masters have the same configuration"
+            )
         case _:
-            return OutcomeUnknown("the leader changed while the command was on its way; it may be applied")
+            return OutcomeUnknown("the leader changed while the command was in flight; it may be applied")
 
 
 @dataclass(slots=True)
 class _Waiter:
-    """A proposal that waits for its outcome; the engine calls it once, or never."""
+    """The callback of a pending proposal. The engine calls it at most once."""
 
     future: asyncio.Future[command_pb2.CommandResult]
     reason: int | None = None
@@ -68,7 +71,7 @@ class _Waiter:
 
 
 class Proposals:
-    """All proposals of one master. `consensus` is None while it takes no part; `wake` has a step done soon."""
+    """One master's pending proposals. `consensus` is None while the node is stopped; `wake` schedules a step."""
 
     def __init__(self, self_id: str, settings: RaftSettings, wake: Callable[[], None]) -> None:
         self.consensus: Consensus | None = None
@@ -77,9 +80,9 @@ class Proposals:
         self._settings = settings
         self._wake = wake
         self.in_flight = 0
-        """Commands that wait for their outcome; at most proposals_max."""
+        """Number of proposals awaiting a result. Invariant: at most `proposals_max`."""
         self._waiting: dict[asyncio.Future[command_pb2.CommandResult], None] = {}
-        """In the order in which they came: a simulation plays the same twice."""
+        """An ordered set, to keep simulations deterministic."""
         self._has_expired = False
         self._next_barrier: asyncio.Future[None] | None = None
         self._barrier_runner: asyncio.Task[None] | None = None
@@ -112,14 +115,14 @@ class Proposals:
                 async with asyncio.timeout_at(deadline):
                     await self.leader_known.wait()
         if loop.time() >= deadline:
-            raise NoLeader(f"master {self._self_id} reaches no leader; is a majority of the masters running?")
+            raise NoLeader(f"master {self._self_id} cannot reach a leader; is a majority of the masters running?")
 
     async def _propose_once(
         self, loop: asyncio.AbstractEventLoop, payload: bytes, deadline: float, is_urgent: bool
     ) -> command_pb2.CommandResult | int:
-        """The result, or the reason for which the command may be proposed again."""
+        """Propose once, and return the result or a retryable FAIL_REASON."""
         if self.consensus is None:
-            raise NoLeader(f"master {self._self_id} does not run")
+            raise NoLeader(f"master {self._self_id} is not running")
         waiter = _Waiter(loop.create_future())
         timer = loop.call_at(deadline, self._expire, waiter.future)
         self._waiting[waiter.future] = None
@@ -138,16 +141,16 @@ class Proposals:
 
     def _expire(self, future: asyncio.Future[command_pb2.CommandResult]) -> None:
         if not future.done():
-            future.set_exception(TimedOut("no answer within the deadline; the command may be applied"))
+            future.set_exception(TimedOut("timed out waiting for the commit; the command may be applied"))
 
     def prune(self) -> None:
-        """Has the engine forget proposals that nobody waits for; cheap when there is none."""
+        """Remove abandoned proposals from the engine. Cheap if there are none."""
         if self._has_expired and self.consensus is not None:
             self._has_expired = False
             self.consensus.forget(_is_done)
 
     def halt(self) -> None:
-        """Ends all that waits: this master takes no part any more."""
+        """Fail all pending proposals because the node has stopped."""
         self.consensus = None
         self.leader_known.clear()
         for future in list(self._waiting):
@@ -155,7 +158,7 @@ class Proposals:
                 future.set_exception(OutcomeUnknown(f"master {self._self_id} stopped; the command may be applied"))
 
     async def close(self) -> None:
-        """Ends the barriers too; to be called after `halt`."""
+        """Cancel the barrier task. Call after `halt`."""
         if self._barrier_runner:
             self._barrier_runner.cancel()
             await asyncio.gather(self._barrier_runner, return_exceptions=True)
@@ -163,11 +166,11 @@ class Proposals:
     # Barriers
 
     async def barrier(self, timeout_s: float | None = None) -> None:
-        """See RaftNode.barrier. Who comes while one is on its way shares the next: an older one proves too little."""
+        """See RaftNode.barrier. Callers share the next barrier, because one in flight may miss recent writes."""
         loop = asyncio.get_running_loop()
         if self._next_barrier is None:
             self._next_barrier = loop.create_future()
-            # When everybody has left before it failed, nobody needs to hear of it.
+            # Suppress asyncio's "exception was never retrieved" warning if all waiters have left.
             self._next_barrier.add_done_callback(lambda done: done.cancelled() or done.exception())
         if self._barrier_runner is None:
             self._barrier_runner = loop.create_task(self._run_barriers(), name="raft barriers")
@@ -175,7 +178,7 @@ class Proposals:
         try:
             await asyncio.wait_for(shared, self._settings.propose_timeout_s if timeout_s is None else timeout_s)
         except TimeoutError:
-            raise TimedOut("no majority of the masters answered within the deadline") from None
+            raise TimedOut("timed out waiting for a majority of the masters") from None
 
     async def _run_barriers(self) -> None:
         try:
@@ -194,7 +197,7 @@ class Proposals:
             self._barrier_runner = None
 
     async def _commit_barrier(self) -> None:
-        """Commits one. Where nobody knows what became of it another one does as well: it changes nothing."""
+        """Commit one barrier. It changes nothing, so it is retried even if its outcome is unknown."""
         barrier = command_pb2.Command(cause="barrier", barrier=command_pb2.Barrier())
         while True:
             try:
@@ -210,6 +213,8 @@ def _is_done(callback: Callback) -> bool:
 
 
 def check_size(size_bytes: int, bytes_max: int) -> None:
-    """Raises InvalidRequest for a command that is too large to be proposed."""
+    """Raise InvalidRequest if a command is too large to propose."""
     if size_bytes > bytes_max:
-        raise InvalidRequest(f"the command has {size_bytes} bytes, at most {bytes_max} are allowed; send less")
+        raise InvalidRequest(
+            f"the command has {size_bytes} bytes, at most {bytes_max} are allowed; split it into smaller requests"
+        )

@@ -1,13 +1,12 @@
-"""The leader's side of replication: what each follower is sent, and what its answers show. Passive, as consensus.py is.
+"""Log replication and flow control on the leader.
 
-At most APPENDS_IN_FLIGHT_MAX unanswered appends per follower, so commands gather meanwhile; the heartbeat goes
-regardless. Nothing but heartbeats to a follower whose connection is congested.
+Each follower has at most APPENDS_IN_FLIGHT_MAX unanswered appends; further entries accumulate into the next one.
+Heartbeats are exempt. A congested follower receives only heartbeats.
 
-That an entry is committed, followers are told with the next append: a message of its own would cost each master as much
-as the entry did, and would have a follower apply the entry while the next one waits for its disk. Such a message goes
-at once only while a follower's callers wait for what they proposed, and else with the first step after
-COMMIT_NOTIFY_DELAY_S without
-an append; there is one every half append period.
+The commit index normally travels with the next append. A separate message would cost as much as the entry itself, and
+the follower would be applying one entry while the next waits for its fsync. A separate message is sent immediately only
+if a follower's callers are waiting for the commit. Otherwise it is sent at the first step after COMMIT_NOTIFY_DELAY_S
+without an append. Steps run at least every half append period.
 """
 
 from __future__ import annotations
@@ -21,15 +20,15 @@ from coordinator.raft.storage.snapshot import SnapshotStore
 from coordinator.raft.transport.frames import Message
 
 APPEND_BYTES = 1 << 20
-"""Bytes of commands in one AppendEntries, the last one excepted: with the largest command it fits a frame."""
+"""Command bytes per AppendEntries, excluding the last entry. Even with the largest command, it fits in a frame."""
 APPEND_ENTRIES_MAX = 4096
 APPENDS_IN_FLIGHT_MAX = 2
 COMMIT_NOTIFY_DELAY_S = 0.005
-"""A caller who writes one thing after the other is back well within it."""
+"""Long enough for a sequential writer to send its next command."""
 
 
 class Replication:
-    """What one leader knows of its followers."""
+    """The leader's replication progress for each follower."""
 
     def __init__(
         self, engine: SyncEngine, journal: Journal, snapshots: SnapshotStore, transport: Links, settings: RaftSettings
@@ -44,18 +43,18 @@ class Replication:
         self._commit_sent: dict[Node, int] = {}
         self._commit_index = 0
         self._committed_s = 0.0
-        """When the commit index was first seen as it is."""
+        """When the commit index last changed."""
         self.awaited_index = 0
-        """Callers of followers wait for entries up to this one."""
+        """Highest index of a forwarded command, whose caller is waiting on a follower."""
         self._learners: dict[Node, int] = {}
-        """Followers whose latest answer did not count, and how far their log is known to be this leader's."""
+        """Match index of each follower whose latest response came from a non-voting disk."""
         self._has_responded: set[Node] = set()
-        """Followers that have answered over the present connection, in this leader's time."""
+        """Followers that have responded to this leader on their current connection."""
 
-    # What answers show
+    # Responses
 
     def on_response(self, node: Node, message: Message, *, counts: bool) -> None:
-        """A follower has answered in this term; `counts` when its disk speaks for it (voters.py)."""
+        """Record a response in the current term. `counts` is True if it came from a voting disk (voters.py)."""
         self._in_flight[node] = max(0, self._in_flight.get(node, 0) - 1)
         self._has_responded.add(node)
         if counts:
@@ -65,27 +64,27 @@ class Replication:
             self._learners[node] = known
 
     def match_index(self, node: Node) -> int:
-        """Index up to which a follower's log is known to be this leader's."""
+        """Return the highest index known to be replicated on a follower or learner."""
         return self._learners.get(node, self._engine.match_index(node))
 
     def peer_progress(self, id: str) -> tuple[bool, int] | None:
-        """Whether a follower's latest answer counted, and up to which index its log is the leader's.
+        """Return `(is voter, match index)` according to a follower's latest response.
 
-        None before it has answered over the present connection: what an earlier one showed may be of another disk.
+        Returns None until it responds on the current connection, since earlier responses may be from another disk.
         """
         node = self._transport.nodes[id]
         return (node not in self._learners, self.match_index(node)) if node in self._has_responded else None
 
     def clear(self) -> None:
-        """This master does not lead (any more)."""
+        """Reset all progress. Called while this master is not the leader."""
         self._learners.clear()
         self._has_responded.clear()
-        # What a deposed leader sent is answered with a later term, which counts for nothing, or not at all.
+        # A deposed leader's appends get no response in their own term, so these counts would never drain.
         self._in_flight.clear()
         self._commit_sent.clear()
 
     def connection_changed(self, node: Node) -> None:
-        """A peer came or went: what was on the way is lost."""
+        """Reset a peer's progress when it connects or disconnects. Messages in flight are lost."""
         self._learners.pop(node, None)
         self._has_responded.discard(node)
         self._in_flight.pop(node, None)
@@ -94,16 +93,16 @@ class Replication:
         if matched := self._engine.match_index(node):
             self._engine.set_next_index(node, matched + 1)
 
-    # What followers are sent
+    # Sending
 
     def send_due(self, *, is_heartbeat: bool) -> None:
-        """Sends each follower what it lacks, and news of the commit index; a heartbeat goes in any case."""
+        """Send missing entries and commit index updates. A heartbeat goes to every connected follower."""
         if is_heartbeat:
             self._engine.heartbeat_after(self._settings.heartbeat_interval_s)
         last_index, commit_index = int(self._journal[-1][1]), self._engine.raftCommitIndex
         if commit_index != self._commit_index:
             self._commit_index, self._committed_s = commit_index, now_s()
-        # What of the commit index is worth a message of its own.
+        # The highest commit index that justifies a separate message.
         notify_index = (
             commit_index
             if now_s() >= self._committed_s + COMMIT_NOTIFY_DELAY_S
@@ -113,16 +112,16 @@ class Replication:
             if not self._engine.isNodeConnected(node):
                 continue
             next_index = min(self._engine.next_index(node), last_index + 1)
-            lacks = next_index <= last_index or self._commit_sent.get(node, 0) < notify_index
+            is_behind = next_index <= last_index or self._commit_sent.get(node, 0) < notify_index
             has_room = self._in_flight.get(node, 0) < APPENDS_IN_FLIGHT_MAX
-            if not is_heartbeat and not (lacks and has_room):
+            if not is_heartbeat and not (is_behind and has_room):
                 continue
             if next_index <= self._journal[0][1]:
                 self._send_snapshot(node, is_heartbeat=is_heartbeat)
             else:
                 self._send_append(node, next_index)
 
-    def _head(self) -> Message:
+    def _header(self) -> Message:
         return {
             "type": "append_entries",
             "term": self._engine.raftCurrentTerm,
@@ -138,14 +137,17 @@ class Replication:
         self._commit_sent[node] = self._engine.raftCommitIndex
         self._in_flight[node] = self._in_flight.get(node, 0) + 1
         before = {"prevLogIdx": next_index - 1, "prevLogTerm": self._journal.term_at(next_index - 1)}
-        self._transport.send(node, self._head() | before | {"entries": entries})
+        self._transport.send(node, self._header() | before | {"entries": entries})
 
     def _send_snapshot(self, node: Node, *, is_heartbeat: bool) -> None:
-        """Sends chunks until the connection has enough; without any only a heartbeat, as its answer asks again."""
-        head = self._head()
+        """Send chunks until the link is congested.
+
+        An empty chunk is sent only as a heartbeat, because its response would trigger another one.
+        """
+        header = self._header()
         while (chunk := self._snapshots.getTransmissionData(node)) is not None or is_heartbeat:
             is_heartbeat = False
-            if not self._transport.send(node, head | {"serialized": chunk}) or chunk is None:
+            if not self._transport.send(node, header | {"serialized": chunk}) or chunk is None:
                 return
             if chunk[2]:
                 self._engine.set_next_index(node, self._journal[1][1] + 1)

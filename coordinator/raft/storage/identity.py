@@ -1,17 +1,16 @@
-"""Who a master's data directory is: the file `identity.json`, with what must outlive the process.
+"""The persistent identity of a master's data directory, stored in `identity.json`.
 
-- **The cluster.** Its identity is part of the replicated state, but a master that has just started may not have
-  applied that part yet, and by then it has long said hello to its peers. So it is kept beside the log as well, from
-  the moment at which the state shows it: masters of two clusters (an old one, and one restored from its backup) refuse
-  each other although names and addresses are the same.
-- **Which masters there are.** What a majority is follows from the configuration alone, so a master that came back with
-  another table could elect itself beside those who kept theirs. A disk that votes does so only among the same ones.
-- **The disk's name**, random, made with the directory: an empty directory is another disk.
-- **Whether it votes**, and since which index of the log: a snapshot may be older, and name the disk before it. A new
-  one does not vote, see voters.py. A directory that has a vote file has forgotten nothing, so it votes also when this
+- **Cluster id.** It is part of the replicated state, but the peer handshake happens before a restarted master applies
+  that state. It is copied here as soon as it is known. A cluster and one restored from its backup then reject each
+  other, even with the same names and addresses.
+- **Master ids.** The quorum depends only on the configuration, so a master restarted with a different list could elect
+  a second leader. A voting disk therefore requires the same list.
+- **Disk id.** Generated randomly with the directory, so an emptied directory is a different disk.
+- **Voter status**, with the log index of the promotion, because an older snapshot may name the previous disk. A new
+  disk is a learner (protocol/voters.py). A directory with a vote file has lost nothing, so it is a voter even if this
   file is missing.
-- **Where masters that were moved are**, since which index: the log behind the snapshot is known to be committed only
-  once a leader says so, and who cannot be reached does not help to elect one.
+- **Addresses of moved masters**, with their log index. Entries after the snapshot are applied only once there is a
+  leader, and electing one may require reaching those masters.
 """
 
 from __future__ import annotations
@@ -36,21 +35,21 @@ def _random_disk_id() -> str:
 
 
 class Identity:
-    """Who a data directory is; made when there is none yet."""
+    """The contents of `identity.json`. Every update is durable when it returns."""
 
     def __init__(self, directory: Path, new_disk_id: Callable[[], str] = _random_disk_id) -> None:
-        """Raises Damaged when the file cannot be trusted, OSError when the disk fails."""
+        """Load or create the file. Raises Damaged if it is corrupt, and OSError if the disk fails."""
         self._path = directory / FILE_NAME
         self.cluster_id = ""
-        """Empty while it is unknown."""
+        """Empty until known."""
         self.masters: list[str] = []
-        """Ids, sorted, of all masters of the cluster; empty where an older version wrote the file."""
+        """Sorted ids of all masters. Empty if an older version wrote the file."""
         self.disk_id = new_disk_id()
         self.is_voter = (directory / VOTE_NAME).exists()
         self.voter_from = 0
-        """Index that it had applied when it came to vote: a state that includes it knows of this disk."""
+        """Applied index at the time of promotion. Any state at or after this index knows about this disk."""
         self.addresses: dict[str, str] = {}
-        """Peer addresses of the masters that are not where the configuration says, by id."""
+        """Peer addresses that override the configuration, by master id."""
         self._addresses_from = 0
         try:
             content = self._path.read_bytes()
@@ -66,10 +65,10 @@ class Identity:
             self.masters, self.voter_from = body.get("masters", []), body.get("voter_from", 0)
             self.addresses, self._addresses_from = body.get("addresses", {}), body.get("addresses_from", 0)
         except (ValueError, KeyError, TypeError, AttributeError):
-            raise Damaged(f"{self._path}, offset 0: cannot be read as a master's identity; {ADVICE}") from None
+            raise Damaged(f"{self._path}, offset 0: corrupt identity file; {ADVICE}") from None
 
     def set_cluster_id(self, cluster_id: str) -> None:
-        """The state shows this cluster, empty for none yet; durable when it returns. Raises Damaged for another."""
+        """Record the cluster id, ignoring "". Raises Damaged if a different id is already recorded."""
         if cluster_id in ("", self.cluster_id):
             return
         if self.cluster_id:
@@ -81,7 +80,7 @@ class Identity:
         self._store()
 
     def set_masters(self, ids: Iterable[str]) -> None:
-        """The configuration has these; durable when it returns. Raises ConfigError when the disk votes among others."""
+        """Record the configured masters. Raises ConfigError if this disk is a voter in a different set."""
         masters = sorted(ids)
         if masters == self.masters:
             return
@@ -89,20 +88,20 @@ class Identity:
             found = f"the configuration's masters are {', '.join(masters)}"
             known = f"the data directory {self._path.parent} belongs to a cluster of {', '.join(self.masters)}"
             advice = (
-                "start all of them with the table that they had, stop the workers, take a `clusterctl backup`, and "
-                "`clusterctl restore` it with the new table"
+                "start all masters with the previous list, stop the workers, run `clusterctl backup`, then run "
+                "`clusterctl restore` with the new list"
             )
-            raise ConfigError([f"{found}, but {known}, and that never changes: {advice}"])
+            raise ConfigError([f"{found}, but {known}; the set of masters cannot change in place: {advice}"])
         self.masters = masters
         self._store()
 
     def become_voter(self, index: int = 0) -> None:
-        """The disk votes from now on, with everything up to `index` applied; durable when it returns."""
+        """Record the promotion to voter at applied index `index`."""
         self.is_voter, self.voter_from = True, index
         self._store()
 
     def set_addresses(self, addresses: dict[str, str], index: int) -> None:
-        """The state at `index` has these; an older state than the one before says nothing. Durable when it returns."""
+        """Record the address overrides as of log index `index`, unless newer ones are already stored."""
         if index >= self._addresses_from and addresses != self.addresses:
             self.addresses, self._addresses_from = addresses, index
             self._store()

@@ -1,30 +1,29 @@
-"""The Raft log on disk: append-only segments with a checksum per record, and term and vote beside them.
+"""The on-disk Raft log: append-only segments with a checksum per record, plus the term and vote.
 
-PySyncObj's own FileJournal is not used. It rewrites the file in place when the log is cut, so that a kill in
-the middle loses acknowledged entries, and it truncates whenever an append overlaps what is there.
+This replaces PySyncObj's FileJournal, which compacts in place (a crash then loses acknowledged entries) and truncates
+on every overlapping append.
 
-What is kept, and in which order:
-
-1. A record is handed to the operating system before `add` returns, so a killed process loses nothing. It is safe
-   from a power cut once `sync` has returned; consensus.py calls that once per step, for all that came in since the
-   last one, before anything is acknowledged or counted.
-2. Truncation happens only on a real conflict: another term at the same index (Raft, figure 2, receiver rules
-   3 and 4). So `deleteEntriesFrom`, which PySyncObj calls on every overlap, does nothing, and `add` truncates.
-   What follows from that for the commit index is in consensus.py.
-3. Entries go only after the snapshot that holds them is on disk (`deleteEntriesTo`): from memory at once, from the
-   disk by whole segments, and only those that neither this snapshot nor the one before it needs (`needed_from`); a
-   segment is never rewritten. What the disk still holds of older entries is cut in memory at the next start (`align`).
-4. Term and vote are fsynced and renamed before `setCurrentTerm` returns, thus before any message shows them.
-5. Damage: what a power cut leaves at the end of the last segment is a torn write and is dropped: a record that is
-   cut off, or of which a sector was never written and so is zero. Anything else raises Damaged with file and offset;
-   that includes a last record with a wrong checksum but all its bytes, which was synced once and decayed since.
-6. Lost sectors can look like a torn write, or like nothing at all when they end between two records. So the vote file
-   also says how far the log certainly reached (`mark`): written with every term, before every new segment, after every
-   snapshot, and at a clean stop. A log that ends before that has lost what may be acknowledged, and refuses. A mark is
-   lowered before the log is cut on purpose. What a kill leaves behind the latest mark is not covered: there a
-   synced record cannot be told from one that never was.
-7. After a sync that failed, the system shows bytes that the disk lacks, and the next sync would succeed without them
-   ("fsyncgate"). So whatever no mark covers is written once more at the start, the same bytes at the same place.
+Rules:
+1. `add` writes the record to the operating system, so it survives a process crash. It survives power loss once `sync`
+   returns. `Consensus` syncs once per step, before anything is acknowledged or counted.
+2. The log is truncated only on a real conflict: a different term at the same index (Raft paper, figure 2, receiver
+   rules 3 and 4). So `add` truncates, and `deleteEntriesFrom`, which PySyncObj calls on every overlap, does nothing.
+   protocol/append_rules.py handles the consequences for the commit index.
+3. Entries are compacted (`deleteEntriesTo`) only after a snapshot that covers them is durable. They leave memory at
+   once. On disk, a segment is never rewritten, and is deleted only if neither the latest nor the previous snapshot
+   needs it (`needed_from`). At startup, `align` drops the leftover entries from memory.
+4. The term and vote are synced and renamed into place before `setCurrentTerm` returns, and thus before any message
+   reveals them.
+5. A torn write at the end of the last segment is dropped. That is a record that is truncated or has an unwritten
+   (all-zero) sector. Any other corruption raises Damaged with the file and offset. This includes a complete last record
+   with a bad checksum, which was once synced and has since decayed.
+6. Lost sectors can look like a torn write, or go unnoticed if the loss starts at a record boundary. The vote file
+   therefore holds a high-water mark of the durable log (`mark`). It is written with every term, before every new
+   segment, after every snapshot and at clean shutdown. A log that ends before the mark may have lost acknowledged
+   entries and fails to open. The mark is lowered before a deliberate truncation. Records past the mark are not
+   protected after a crash, since synced and unsynced records look the same.
+7. After a failed fsync, the page cache can hold bytes that the disk lacks, and the next fsync succeeds without writing
+   them ("fsyncgate"). At startup, everything past the mark is therefore written again in place.
 """
 
 from __future__ import annotations
@@ -62,7 +61,7 @@ Entry = tuple[bytes, int, int]
 """(command, index, term), as PySyncObj keeps it."""
 
 SEGMENT_BYTES_MAX = 8 << 20
-"""A segment that has grown so large is closed: with 200-byte commands about 35,000 entries, two snapshots' worth."""
+"""Size at which a new segment starts: about 35,000 entries of 200 bytes, or two snapshot intervals."""
 
 _fdatasync: Callable[[int], None] = getattr(os, "fdatasync", os.fsync)
 
@@ -70,10 +69,10 @@ log = logging.getLogger(__name__)
 
 
 class Journal(JournalInterface):  # type: ignore[misc]
-    """PySyncObj's journal over a directory; opens what is there.
+    """PySyncObj's journal interface, backed by a directory. The constructor recovers any existing log.
 
-    Invariant: `self[i]` has index `self[0][1] + i`; the segments hold at least these entries.
-    Raises Damaged when the files cannot be trusted, OSError when the disk fails.
+    Invariant: `self[i]` has index `self[0][1] + i`, and the segments hold at least these entries.
+    Raises Damaged if the files are corrupt, and OSError if the disk fails.
     """
 
     def __init__(self, directory: Path, owner: str, segment_bytes_max: int = SEGMENT_BYTES_MAX) -> None:
@@ -86,17 +85,17 @@ class Journal(JournalInterface):  # type: ignore[misc]
         """Index of the last entry that `sync` has made durable; 0 for none."""
         self._has_failed = False
         self.truncations = 0
-        """Times that entries were taken back from the log's end."""
+        """Number of times that entries were removed from the end of the log."""
         self.syncs = DurationHistogram()
-        """How long the syncs took."""
+        """Fsync latency."""
         self._unfinished: Path | None = None
-        """The last segment when its header is not whole."""
+        """The last segment, if its header is incomplete."""
         self.size_bytes = 0
         """Bytes of the commands in the log."""
         self.needed_from: Callable[[], int] = lambda: sys.maxsize
-        """Index from which on the disk must hold the log; what is in memory it holds in any case."""
+        """Returns the first index that must stay on disk. Entries that are in memory always stay."""
         self.is_dirty = False
-        """True while something is in the files that `sync` has not made durable."""
+        """Whether there are unsynced writes."""
         self._vote = VoteFile(directory / VOTE_NAME, owner)
         self._load()
 
@@ -109,24 +108,24 @@ class Journal(JournalInterface):  # type: ignore[misc]
         return len(self._entries)
 
     def term_at(self, index: int) -> int | None:
-        """Term of the entry at `index`; None when it is not held."""
+        """Return the term of the entry at `index`, or None if it is not in the log."""
         position = index - self[0][1]
         return int(self[position][2]) if 0 <= position < len(self) else None
 
     @property
     def start_location(self) -> str:
-        """Where the log begins, for messages about damage."""
+        """The file and offset where the log starts, for corruption errors."""
         return f"{self._segments[0].path if self._segments else self._directory}, offset 0"
 
     @property
     def marked_index(self) -> int:
-        """Index of the last entry that the vote file calls durable; 0 for none (rule 6)."""
+        """The high-water mark in the vote file, or 0 (rule 6)."""
         return self._vote.log_end
 
     # Writing
 
     def add(self, command: bytes, idx: int, term: int) -> None:
-        """Appends an entry, cutting what contradicts it; an entry that is already there is left alone."""
+        """Append an entry, first truncating any conflicting suffix. Does nothing if the entry already exists."""
         if self._entries:
             position = idx - self._entries[0][1]
             if position < 0 or position > len(self._entries):
@@ -140,10 +139,10 @@ class Journal(JournalInterface):  # type: ignore[misc]
         self.size_bytes += len(command)
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:
-        """Does nothing: see rule 2 above."""
+        """Do nothing (rule 2)."""
 
     def deleteEntriesTo(self, entryTo: int) -> None:
-        """Drops the first `entryTo` entries, which a durable snapshot holds."""
+        """Drop the first `entryTo` entries, which a durable snapshot must cover."""
         if entryTo <= 0:
             return
         self.size_bytes -= sum(len(entry[0]) for entry in self._entries[:entryTo])
@@ -155,7 +154,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
         self.mark()
 
     def clear(self) -> None:
-        """Forgets every entry; the snapshot that replaces them is durable already."""
+        """Delete all entries. The snapshot that replaces them must already be durable."""
         self.truncations += 1
         self._lower_mark(0)
         self._close_descriptor()
@@ -165,18 +164,17 @@ class Journal(JournalInterface):  # type: ignore[misc]
         self.size_bytes = 0
 
     def holds(self, before: Entry, last: Entry) -> bool:
-        """True when the log has these two, so that it goes on from a snapshot that ends with them."""
+        """Return whether the log contains a snapshot's last two entries, and so continues from that snapshot."""
         position = last[1] - self._entries[0][1] if self._entries else -1
         return 0 < position < len(self._entries) and all(
             self._entries[at][1:] == entry[1:] for at, entry in ((position - 1, before), (position, last))
         )
 
     def align(self, before: Entry, last: Entry) -> bool:
-        """Makes the log begin at the two last entries of a durable snapshot, as PySyncObj wants it.
+        """Make the log start with a durable snapshot's last two entries, as PySyncObj requires.
 
-        What follows them is kept when the log holds `last`; else the log contradicts committed state and is replaced,
-        and the answer is False.
-        Raises Damaged when the log begins behind them: what stood there was acknowledged, perhaps, and is lost.
+        If the log contains `last`, keeps the later entries and returns True. Otherwise replaces the log and returns
+        False. Raises Damaged if the log starts after `before`, since the gap may hold acknowledged entries.
         """
         if self._entries and self._entries[0][1] > before[1]:
             path, found = self._segments[0].path, self._entries[0][1]
@@ -191,21 +189,21 @@ class Journal(JournalInterface):  # type: ignore[misc]
         return False
 
     def sync(self) -> None:
-        """Makes all that was added durable against a power cut."""
+        """Make all added entries durable."""
         if self._descriptor >= 0:
-            began_s = time.perf_counter()
+            started_s = time.perf_counter()
             try:
                 _fdatasync(self._descriptor)
             except OSError:
-                # The system may have dropped what it could not write: a second try would succeed and prove nothing.
+                # The kernel may have dropped the dirty pages, so a successful retry would prove nothing.
                 self._has_failed = True
                 raise
-            self.syncs.observe(time.perf_counter() - began_s)
+            self.syncs.observe(time.perf_counter() - started_s)
         self.is_dirty = False
         self._durable_index = self._entries[-1][1] if self._entries else 0
 
     def mark(self) -> None:
-        """Writes down how far the log is durable (rule 6); syncs first."""
+        """Sync, then persist the high-water mark (rule 6)."""
         if self._has_failed:
             return
         if self.is_dirty:
@@ -214,7 +212,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
             self._vote.store(self._vote.term, self._vote.voted_for, self._durable_index)
 
     def _lower_mark(self, index: int) -> None:
-        """Before the log is cut behind `index` on purpose."""
+        """Lower the mark to `index` before deliberately truncating the entries after it."""
         self._durable_index = min(self._durable_index, index)
         if self._vote.log_end > index:
             self._vote.store(self._vote.term, self._vote.voted_for, index)
@@ -222,7 +220,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
     # Term, vote, commit index
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
-        """Durable when it returns."""
+        """Durably store the term and vote."""
         self._vote.store(term, votedForNodeId, self._durable_index)
 
     def getCurrentTerm(self) -> int:
@@ -232,7 +230,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
         return self._vote.voted_for
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
-        """Not stored: a leader tells it again, and the snapshot's index is a safe start."""
+        """Do nothing: a restart safely resumes from the snapshot's index, and the leader resends its commit index."""
 
     def getRaftCommitIndex(self) -> int:
         return 1
@@ -264,13 +262,13 @@ class Journal(JournalInterface):  # type: ignore[misc]
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | getattr(os, "O_BINARY", 0)
         self._descriptor = os.open(segment.path, flags, 0o600)
         os.write(self._descriptor, SEGMENT_HEADER.pack(MAGIC, VERSION, first_index))
-        # A power cut that takes the header takes nothing else: there is nothing behind it yet.
+        # Sync the header before writing any record, so that a torn header implies an empty segment.
         _fdatasync(self._descriptor)
         self._segments.append(segment)
         sync_directory(self._directory)
 
     def _truncate(self, index: int) -> None:
-        """Cuts the log before `index`; later segments go first, so that every crash leaves a prefix."""
+        """Remove the entries from `index` on. The newest segments go first, so a crash always leaves a prefix."""
         self.truncations += 1
         self._lower_mark(index - 1)
         count = len(self._segments)
@@ -278,7 +276,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
             self._close_descriptor()
             self._segments.pop().path.unlink()
         if len(self._segments) < count:
-            # Otherwise a power cut could bring them back, behind what is written now.
+            # Otherwise power loss could resurrect the deleted segments after the new entries.
             sync_directory(self._directory)
         self._truncate_segment(self._segments[-1], index - self._segments[-1].first_index)
         removed = self._entries[index - self._entries[0][1] :]
@@ -291,11 +289,11 @@ class Journal(JournalInterface):  # type: ignore[misc]
             segment.size_bytes = segment.offsets[records]
             del segment.offsets[records:]
         self._open_last(segment)
-        # Else a power cut could leave the old length over blocks that the next records have written in part.
+        # Otherwise power loss could leave the old file length with partly overwritten records.
         _fdatasync(self._descriptor)
 
     def _open_last(self, segment: Segment) -> None:
-        """Opens the last segment for appending and removes what lies behind its last sound record."""
+        """Open the last segment for appending, discarding anything after its last valid record."""
         self._close_descriptor()
         self._descriptor = os.open(segment.path, os.O_RDWR | getattr(os, "O_BINARY", 0))
         os.ftruncate(self._descriptor, segment.size_bytes)
@@ -313,17 +311,17 @@ class Journal(JournalInterface):  # type: ignore[misc]
         for path in paths:
             self._load_segment(path, is_last=path is paths[-1])
         if not self._segments and self._vote.term and not has_snapshot(self._directory):
-            raise Damaged(f"{self._directory}: the log is gone, but this master has voted already; {ADVICE}")
+            raise Damaged(f"{self._directory}: the log is missing, but this master has already voted; {ADVICE}")
         end = self._entries[-1][1] if self._entries else 0
         if end < self._vote.log_end:
             segment = self._segments[-1] if self._segments else Segment(self._directory, 0)
-            lost = f"the log ends with entry {end}, but it once held entry {self._vote.log_end} safely"
+            lost = f"the log ends with entry {end}, but it was durable up to entry {self._vote.log_end}"
             self._raise_corrupt(segment.path, segment.size_bytes if self._segments else 0, lost)
         if self._unfinished:
-            log.warning("%s: removed a segment that was being made when the process ended", self._unfinished)
+            log.warning("%s: removed an incomplete segment left by a crash", self._unfinished)
             self._unfinished.unlink()
         self._durable_index = self._vote.log_end
-        # After a kill the operating system may still hold what was written but never synced, the names too.
+        # After a crash, file contents and directory entries may exist only in the page cache.
         self.is_dirty = bool(self._segments)
         sync_directory(self._directory)
         if self._segments:
@@ -332,10 +330,10 @@ class Journal(JournalInterface):  # type: ignore[misc]
         self.size_bytes = sum(len(entry[0]) for entry in self._entries)
 
     def _rewrite_unmarked(self, segment: Segment) -> None:
-        """Rule 7: what no mark covers, which is in the last segment alone."""
+        """Rewrite the records past the mark (rule 7). They are always in the last segment."""
         marked = self._vote.log_end + 1 - segment.first_index
-        places = [*segment.offsets, segment.size_bytes]
-        start = places[min(marked, len(places) - 1)] if marked > 0 else 0
+        offsets = [*segment.offsets, segment.size_bytes]
+        start = offsets[min(marked, len(offsets) - 1)] if marked > 0 else 0
         os.lseek(self._descriptor, start, os.SEEK_SET)
         write_all(self._descriptor, segment.path.read_bytes()[start:])
 
@@ -343,17 +341,17 @@ class Journal(JournalInterface):  # type: ignore[misc]
         data = path.read_bytes()
         if len(data) < SEGMENT_HEADER.size or not any(data):
             if not is_last:
-                self._raise_corrupt(path, 0, "the header is cut off")
+                self._raise_corrupt(path, 0, "truncated header")
             self._unfinished = path
             return
         magic, version, first_index = SEGMENT_HEADER.unpack_from(data)
         if magic != MAGIC or version != VERSION:
-            self._raise_corrupt(path, 0, f"it does not begin as a segment of version {VERSION}")
+            self._raise_corrupt(path, 0, f"not a version {VERSION} segment")
         if path.name != segment_name(first_index):
-            self._raise_corrupt(path, 0, f"it says that it begins at entry {first_index}, its name says otherwise")
+            self._raise_corrupt(path, 0, f"first index {first_index} in the header does not match the file name")
         if self._entries and first_index != self._entries[-1][1] + 1:
             self._raise_corrupt(
-                path, 0, f"it begins at entry {first_index}, but the log so far is {self._describe_range()}"
+                path, 0, f"segment begins at entry {first_index}, but the log so far is {self._describe_range()}"
             )
         segment = Segment(path, first_index)
         self._segments.append(segment)
@@ -361,36 +359,36 @@ class Journal(JournalInterface):  # type: ignore[misc]
             size = self._read_record(segment, data)
             if size == 0:
                 if not is_last or has_later_record(segment, data):
-                    self._raise_corrupt(path, segment.size_bytes, "a record is cut off in the middle of the log")
+                    self._raise_corrupt(path, segment.size_bytes, "truncated record in the middle of the log")
                 log.warning("%s: dropped a torn record at offset %d", path, segment.size_bytes)
                 return
             segment.offsets.append(segment.size_bytes)
             segment.size_bytes += size
 
     def _read_record(self, segment: Segment, data: bytes) -> int:
-        """Reads the record behind what is sound so far; its size, or 0 when it is torn."""
+        """Load the next record and return its size, or 0 if it is torn."""
         offset = segment.size_bytes
         if len(data) - offset < RECORD_HEADER.size or not any(memoryview(data)[offset:]):
             return 0
         checksum, length, index, term = RECORD_HEADER.unpack_from(data, offset)
         end: int = offset + RECORD_HEADER.size + length
         if end > len(data):
-            whole = struct.pack(">IQQ", len(data) - offset - RECORD_HEADER.size, index, term)
-            if zlib.crc32(memoryview(data)[offset + RECORD_HEADER.size :], zlib.crc32(whole)) == checksum:
-                self._raise_corrupt(segment.path, offset, f"the length {length} of the last record is wrong")
+            corrected_header = struct.pack(">IQQ", len(data) - offset - RECORD_HEADER.size, index, term)
+            if zlib.crc32(memoryview(data)[offset + RECORD_HEADER.size :], zlib.crc32(corrected_header)) == checksum:
+                self._raise_corrupt(segment.path, offset, f"the last record has an invalid length {length}")
             return 0
         if zlib.crc32(memoryview(data)[offset + 4 : end]) != checksum:
             is_length_lost = has_unwritten_sector(data, offset, offset + RECORD_HEADER.size)
             if is_length_lost or (end == len(data) and has_unwritten_sector(data, offset, end)):
                 return 0
-            self._raise_corrupt(segment.path, offset, "a checksum does not match")
+            self._raise_corrupt(segment.path, offset, "checksum mismatch")
         if index != segment.end_index:
-            self._raise_corrupt(segment.path, offset, f"entry {index} stands where {segment.end_index} belongs")
+            self._raise_corrupt(segment.path, offset, f"found entry {index}, expected {segment.end_index}")
         self._entries.append((data[offset + RECORD_HEADER.size : end], index, term))
         return end - offset
 
-    def _raise_corrupt(self, path: Path, offset: int, what: str) -> NoReturn:
-        raise Damaged(f"{path}, offset {offset}: {what}; {ADVICE}")
+    def _raise_corrupt(self, path: Path, offset: int, problem: str) -> NoReturn:
+        raise Damaged(f"{path}, offset {offset}: {problem}; {ADVICE}")
 
     def _describe_range(self) -> str:
         return f"{self._entries[0][1]} to {self._entries[-1][1]}" if self._entries else "empty"

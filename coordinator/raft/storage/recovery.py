@@ -1,7 +1,7 @@
-"""What a master's disk has when its cluster can never go on, because a majority of the disks is lost.
+"""Recover state from one master after permanent quorum loss.
 
-Its whole log counts, also what it never heard to be committed: that may have been acknowledged, and the disks that
-would know are gone. (etcd's `--force-new-cluster` and Consul's peers.json take a survivor's log in the same way.)
+The entire log is applied, including entries not known to be committed. They may have been acknowledged, and the disks
+that could tell are gone. Compare etcd's `--force-new-cluster` and Consul's peers.json recovery.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ from coordinator.raft.storage.vote import owner_of
 
 @dataclass(frozen=True, slots=True)
 class RecoveredState:
-    """The state at the end of a log."""
+    """The state after applying a master's entire log."""
 
     cluster_name: str
     master_id: str
     state: State
     term: int
-    """Of the last log entry: of two disks the one with the later term, then the higher index, has more."""
+    """Term of the last entry. The most up-to-date disk has the highest term, then the highest index."""
 
 
 def recover_state(directory: Path) -> RecoveredState:
-    """Reads a copy of a master's data directory; opening changes files, as at any start. Raises Damaged, OSError."""
+    """Replay a master's data directory. Pass a copy, because opening it modifies files. Raises Damaged or OSError."""
     owner = owner_of(directory)
     journal = Journal(directory, owner)
     try:

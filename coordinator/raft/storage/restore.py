@@ -1,10 +1,10 @@
-"""Makes the data directory of a master from a backup: what a master would have that had just taken a snapshot.
+"""Create a master's data directory from a backup, as if the master had just taken a snapshot.
 
-The snapshot's two log entries are no-ops, the last two before whatever the new cluster commits first. Every master gets
-the same, so any of them may be elected, and none lacks anything.
+The snapshot ends with two no-op entries, and the new cluster's log continues from them. All masters get the same
+snapshot, so any of them can be elected.
 
-Order: identity, term, snapshot. A master that is started on a directory in which only a part of them stands finds a
-term without a log and refuses (journal.py), and so does a second restore, because the directory is no longer empty.
+The write order is identity, term, snapshot. After an interrupted restore, the master finds a term without a log and
+refuses to start (journal.py). A second restore also fails, because the directory is not empty.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from coordinator.raft.storage.snapshot import Snapshot, encode_file
 from coordinator.runtime.files import make_private_directory, write_durably
 
 IGNORED_NAMES = frozenset({"lock", "lost+found"})
-"""What may be in the directory of a master that has no state."""
+"""Names that may exist in a data directory that has no state."""
 
 
 def require_empty(directory: Path) -> None:
-    """Raises Refused when a master's data directory has anything in it."""
+    """Raise Refused if the data directory contains any state."""
     if not directory.exists():
         return
     found = sorted(path.name for path in directory.iterdir() if path.name not in IGNORED_NAMES)
@@ -34,12 +34,12 @@ def require_empty(directory: Path) -> None:
         raise Refused(
             RefusalReason.PRECONDITION,
             f"{directory} has state ({found[0]}{', ...' if len(found) > 1 else ''}); "
-            "a restore never overwrites any: move the directory away first",
+            "restore never overwrites data: move the directory away first",
         )
 
 
 def restore_data_directory(directory: Path, owner: str, masters: Iterable[str], state: State, term: int) -> None:
-    """Makes the directory of one of the `masters`; `owner` is "<cluster name>/<its id>". Raises Refused, OSError."""
+    """Create the data directory of `owner`, given as "<cluster name>/<master id>". Raises Refused or OSError."""
     require_empty(directory)
     make_private_directory(directory)
     identity = Identity(directory)

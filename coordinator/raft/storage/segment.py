@@ -1,4 +1,4 @@
-"""One file of the log: its format, and what is known of it in memory. journal.py has the rules.
+"""The log segment file format. See journal.py for the durability rules.
 
 Segment: "FCJRNL" | version u16 | first index u64, then records: crc32 u32 | length u32 | index u64 |
 term u64 | command, where the checksum covers all that follows it. All numbers are big-endian.
@@ -16,11 +16,11 @@ RECORD_HEADER = struct.Struct(">IIQQ")
 MAGIC = b"FCJRNL"
 VERSION = 1
 _SECTOR_BYTES = 512
-"""What a disk writes whole or not at all."""
+"""The unit that a disk writes atomically."""
 
 
 def segment_name(first_index: int) -> str:
-    """Name of the file that begins with the entry at this index."""
+    """Return the file name of the segment that starts at `first_index`."""
     return f"journal-{first_index:020d}.log"
 
 
@@ -42,14 +42,14 @@ class Segment:
 
 
 def write_all(descriptor: int, data: bytes) -> None:
-    """Hands all of it to the operating system, behind where the file stands."""
+    """Write all of `data` at the current file position, continuing after short writes."""
     view = memoryview(data)
     while view:
         view = view[os.write(descriptor, view) :]
 
 
 def has_unwritten_sector(data: bytes, start: int, stop: int) -> bool:
-    """True when a sector that begins before `stop` is zero, as far as it lies behind `start`."""
+    """Return whether any sector that overlaps `[start, stop)` is all zeros, ignoring bytes before `start`."""
     while start < min(stop, len(data)):
         end = min(len(data), start - start % _SECTOR_BYTES + _SECTOR_BYTES)
         if not any(memoryview(data)[start:end]):
@@ -59,9 +59,9 @@ def has_unwritten_sector(data: bytes, start: int, stop: int) -> bool:
 
 
 def has_later_record(segment: Segment, data: bytes) -> bool:
-    """True when a sound record stands behind the unreadable one: then it is damage, no torn write."""
-    wanted = (segment.end_index + 1).to_bytes(8, "big")
-    found = data.find(wanted, segment.size_bytes + RECORD_HEADER.size)
+    """Return whether a valid record follows the unreadable one, which indicates corruption and not a torn write."""
+    next_index = (segment.end_index + 1).to_bytes(8, "big")
+    found = data.find(next_index, segment.size_bytes + RECORD_HEADER.size)
     while found >= 0:
         start = found - 8
         if start + RECORD_HEADER.size > len(data):
@@ -70,5 +70,5 @@ def has_later_record(segment: Segment, data: bytes) -> bool:
         end = start + RECORD_HEADER.size + length
         if end <= len(data) and zlib.crc32(memoryview(data)[start + 4 : end]) == checksum:
             return True
-        found = data.find(wanted, found + 1)
+        found = data.find(next_index, found + 1)
     return False

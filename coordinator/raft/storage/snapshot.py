@@ -1,22 +1,21 @@
-"""Snapshots: the file, and the store that PySyncObj writes, sends and receives them through.
+"""The snapshot file format, and the store through which PySyncObj writes, sends and receives snapshots.
 
-File: "FCSNAP" | version u16 | body length u64 | crc32 of the body u32 | body. Body: the two last log entries
-that the state includes (each index u64 | term u64 | length u32 | command), older first, then the machine's
-own encoding of the state. All numbers are big-endian. PySyncObj needs both entries: its log is never empty.
+File: "FCSNAP" | version u16 | body length u64 | crc32 of the body u32 | body.
+Body: the last two log entries included in the state, oldest first (each index u64 | term u64 | length u32 | command),
+then the encoded state. All numbers are big-endian. PySyncObj needs both entries because its log is never empty.
 
 Rules:
-
-1. A snapshot takes the name `snapshot` only once it is whole on disk, and only when it is newer than the one
-   there: a slow write must not overtake a newer snapshot that the leader sent meanwhile.
-2. What a leader sent is checked, decoded and synced in a thread before it takes that name. A damaged one is dropped
-   with a line in the log, and the old one stays; the leader sends again.
-3. The log is cut only after rule 1 (PySyncObj asks `checkSerializing`; SUCCESS cuts).
-4. States are immutable, so encoding and writing run in a thread while the machine goes on; nothing forks.
-5. The one that was there before stays as `snapshot.previous`, and the disk keeps the log from its end on
-   (`needed_from`, journal.py). When `snapshot` is found damaged at the start, the master goes on from the one before
-   and the log behind it, which together hold all that it ever acknowledged. Where the log does not reach back (its
-   entries went when a leader's snapshot took their place), that would forget what was acknowledged, so it refuses, and
-   such a previous one is removed at once. One that is whole, but that this software cannot read, is never passed over.
+1. A file is renamed to `snapshot` only if it is durable and newer than the current one. A slow local write must not
+   replace a newer snapshot received from the leader.
+2. A received snapshot is verified, decoded and synced in a thread before the rename. A corrupt one is logged and
+   discarded. The old snapshot stays, and the leader sends again.
+3. The log is compacted only after the rename, when `checkSerializing` returns SUCCESS.
+4. States are immutable, so a thread encodes and writes one while the state machine continues. Nothing forks.
+5. The replaced snapshot is kept as `snapshot.previous`, along with the log after it (`needed_from`). If `snapshot` is
+   corrupt at startup, the master falls back to those two, which hold everything that it acknowledged. Installing a
+   leader's snapshot can leave a gap between them. Falling back would then lose acknowledged entries, so it is refused,
+   and such a previous snapshot is deleted at once. There is no fallback from an intact snapshot that this software
+   version cannot read.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ from coordinator.runtime.files import PRIVATE_FILE_MODE, sync_directory, write_a
 CHUNK_BYTES = 256 << 10
 """Bytes of a snapshot per frame."""
 RETRY_S = 5.0
-"""Pause after a snapshot could not be written."""
+"""Delay before retrying a failed snapshot write."""
 _HEADER = struct.Struct(">6sHQI")
 _ENTRY_HEADER = struct.Struct(">QQI")
 _MAGIC = b"FCSNAP"
@@ -56,7 +55,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """A state and the two last log entries that it includes."""
+    """A state and the last two log entries that it includes."""
 
     before: Entry
     last: Entry
@@ -69,7 +68,7 @@ class Snapshot:
 
 
 def encode_file(snapshot: Snapshot, encode: Callable[[State], bytes] = encode_snapshot) -> bytes:
-    """The whole file of a snapshot."""
+    """Serialize a snapshot to its file format."""
     parts = []
     for command, index, term in (snapshot.before, snapshot.last):
         parts += [_ENTRY_HEADER.pack(index, term, len(command)), command]
@@ -78,23 +77,23 @@ def encode_file(snapshot: Snapshot, encode: Callable[[State], bytes] = encode_sn
 
 
 def decode_file(data: bytes, name: str, decode: Callable[[bytes], State] = decode_snapshot) -> Snapshot:
-    """Reads what `encode_file` made. Raises Damaged, naming the file, for anything else."""
+    """Parse a snapshot file. Raises Damaged, mentioning `name`, if it is invalid."""
     _check(data, name)
     (before, last), offset = _read_entries(data, name)
     state = decode(data[offset:])
     if last[1] != before[1] + 1 or state.index > last[1]:
-        found = f"entries {before[1]} and {last[1]} do not fit state {state.index}"
+        found = f"entries {before[1]} and {last[1]} do not match state index {state.index}"
         raise Damaged(f"{name}, offset {_HEADER.size}: {found}; {ADVICE}")
     return Snapshot(before, last, state)
 
 
 def _read_entries(data: bytes, name: str) -> tuple[tuple[Entry, Entry], int]:
-    """The two log entries of a file that `_check` has passed, and where its state begins."""
+    """Return the two log entries of a verified file, and the offset of the encoded state."""
     entries: list[Entry] = []
     offset = _HEADER.size
     for _ in range(2):
         if offset + _ENTRY_HEADER.size > len(data):
-            raise Damaged(f"{name}, offset {offset}: the log entries are cut off; {ADVICE}")
+            raise Damaged(f"{name}, offset {offset}: truncated log entries; {ADVICE}")
         index, term, length = _ENTRY_HEADER.unpack_from(data, offset)
         offset += _ENTRY_HEADER.size
         entries.append((data[offset : offset + length], index, term))
@@ -104,22 +103,22 @@ def _read_entries(data: bytes, name: str) -> tuple[tuple[Entry, Entry], int]:
 
 def _check(data: bytes, name: str) -> None:
     if len(data) < _HEADER.size:
-        raise Damaged(f"{name}, offset 0: {len(data)} bytes are no snapshot; {ADVICE}")
+        raise Damaged(f"{name}, offset 0: truncated header ({len(data)} bytes); {ADVICE}")
     magic, version, length, checksum = _HEADER.unpack_from(data)
     if magic != _MAGIC:
-        raise Damaged(f"{name}, offset 0: it does not begin as a snapshot; {ADVICE}")
+        raise Damaged(f"{name}, offset 0: not a snapshot file; {ADVICE}")
     if version != _VERSION:
         known = f"version {version}, this software reads {_VERSION}"
         raise Damaged(f"{name}, offset 6: {known}; run the software that wrote it, or: {ADVICE}")
     if length != len(data) - _HEADER.size:
         found = len(data) - _HEADER.size
-        raise Damaged(f"{name}, offset 8: {found} bytes where the header says {length}; {ADVICE}")
+        raise Damaged(f"{name}, offset 8: body has {found} bytes, expected {length}; {ADVICE}")
     if zlib.crc32(memoryview(data)[_HEADER.size :]) != checksum:
-        raise Damaged(f"{name}, offset {_HEADER.size}: the checksum does not match; {ADVICE}")
+        raise Damaged(f"{name}, offset {_HEADER.size}: checksum mismatch; {ADVICE}")
 
 
 def _is_intact(data: bytes) -> bool:
-    """True when a file is as it was written; what cannot be read in it then is not the disk's fault."""
+    """Return whether the magic, length and checksum are valid, which rules out disk corruption."""
     if len(data) < _HEADER.size:
         return False
     magic, _, length, checksum = _HEADER.unpack_from(data)
@@ -128,11 +127,14 @@ def _is_intact(data: bytes) -> bool:
 
 
 class SnapshotStore:
-    """Holds the snapshots of one master; stands where PySyncObj's own Serializer stands, under its method names.
+    """One master's snapshots. Replaces PySyncObj's Serializer and keeps its method names.
 
-    `current_state` gives the state to write, `on_written` is called in any thread when a write or a check has ended,
-    and
-    `may_send(node)` says whether a peer's connection takes more. `applied_index` is set by the engine.
+    The owner sets these callbacks:
+        current_state: Returns the state to write.
+        applied_index: Returns the index that a received snapshot must exceed.
+        may_send: Returns whether a peer's link can take another chunk.
+        on_written: Called from any thread when a background write or verification ends.
+        on_corrupt: Called when the latest snapshot turns out to be unreadable.
     """
 
     def __init__(
@@ -152,11 +154,11 @@ class SnapshotStore:
         self._writing: Future[SnapshotStats] | None = None
         self._checking: Future[tuple[Snapshot, SnapshotStats]] | None = None
         self.stats = SnapshotStats()
-        """The newest one on disk."""
+        """Describes the latest snapshot on disk."""
         self._previous_index = 0
-        """Index of the previous one; 0 for none."""
+        """Index of the previous snapshot, or 0."""
         self._is_corrupt = False
-        """True when the newest one was found damaged while it was to be sent: the previous one is worth more."""
+        """Whether the latest snapshot was found corrupt while sending. If so, it must not replace the previous one."""
         self._opening: Future[BinaryIO] | None = None
         self._outgoing: dict[Any, BinaryIO] = {}
         self._incoming: BinaryIO | None = None
@@ -170,10 +172,10 @@ class SnapshotStore:
     # Loading
 
     def load(self, is_in_log: Callable[[Entry, Entry], bool] = lambda before, last: True) -> Snapshot | None:
-        """The newest snapshot on disk that is sound and that the log goes on from; None when there is none at all.
+        """Load the newest usable snapshot, or return None if there are no snapshots.
 
-        `is_in_log` tells whether the log has a snapshot's two entries. Raises Damaged when what is on disk would have
-        this master forget anything (rule 5).
+        `is_in_log` reports whether the log contains a snapshot's two entries. Raises Damaged if starting would lose
+        acknowledged entries (rule 5).
         """
         for leftover in self._path.parent.glob(SNAPSHOT_NAME + ".*.tmp"):
             leftover.unlink()
@@ -188,23 +190,23 @@ class SnapshotStore:
             data = self._path.read_bytes()
             return self._loaded(decode_file(data, str(self._path), self._decode), len(data))
         except FileNotFoundError:
-            # A process that ended while it put a newer one in place leaves this gap.
+            # A crash between the two renames in `_install` leaves only the previous snapshot.
             if not self._previous_path.exists():
                 return None
-            damage = None
+            corruption = None
         except Damaged as error:
             if _is_intact(data) or not self._previous_path.exists():
                 raise
-            damage = error
+            corruption = error
         data = self._previous_path.read_bytes()
         snapshot = decode_file(data, str(self._previous_path), self._decode)
         if not is_in_log(snapshot.before, snapshot.last):
-            reason = damage or Damaged(f"{self._path}, offset 0: missing; {ADVICE}")
-            log.error("%s is sound, but the log does not go on from entry %d", self._previous_path, snapshot.index)
+            reason = corruption or Damaged(f"{self._path}, offset 0: missing; {ADVICE}")
+            log.error("%s is valid, but the log does not continue from entry %d", self._previous_path, snapshot.index)
             raise reason
-        if damage is not None:
-            log.error("%s", damage)
-            log.error("going on from %s, entry %d, and the log behind it", self._previous_path, snapshot.index)
+        if corruption is not None:
+            log.error("%s", corruption)
+            log.error("falling back to %s (entry %d) and the log after it", self._previous_path, snapshot.index)
             self._path.replace(self._path.with_name(SNAPSHOT_NAME + ".damaged"))
         self._previous_path.replace(self._path)
         sync_directory(self._path.parent)
@@ -215,7 +217,7 @@ class SnapshotStore:
         return snapshot
 
     def _find_previous(self, is_in_log: Callable[[Entry, Entry], bool]) -> int:
-        """Index of the previous snapshot; one that could not be used is removed."""
+        """Return the previous snapshot's index, or 0 if there is none. An unusable one is deleted."""
         try:
             data = self._previous_path.read_bytes()
             _check(data, str(self._previous_path))
@@ -231,18 +233,18 @@ class SnapshotStore:
         return 0
 
     def drop_previous(self) -> None:
-        """The log does not go on from the previous snapshot any more."""
+        """Delete the previous snapshot, once the log no longer continues from it."""
         self._previous_index = 0
         self._previous_path.unlink(missing_ok=True)
 
     @property
     def needed_from(self) -> int:
-        """Index of the first log entry that the snapshots on disk need: the first of the older one's two."""
+        """The first log index that must stay on disk: the first of the oldest snapshot's two entries."""
         return (self._previous_index or self.stats.index) - 1
 
     def close(self) -> None:
-        """Closes files; a write that goes on ends by itself and keeps its temporary name."""
-        # A full disk has failed this master already, and fails the bytes that wait in the file once more.
+        """Close open files. A write in progress finishes under its temporary name."""
+        # If a full disk stopped this master, flushing the buffered bytes fails again.
         with contextlib.suppress(OSError):
             self._close(self._incoming)
         self._incoming = None
@@ -255,7 +257,7 @@ class SnapshotStore:
     # Writing: PySyncObj calls serialize, then checkSerializing on every tick
 
     def serialize(self, data: Any, id: int) -> None:
-        """Starts to write the state as it is now; `data` is (unused, last entry, entry before, members)."""
+        """Start writing the current state. `data` is (unused, last entry, preceding entry, members)."""
         state = self.current_state()
         _, last, before, _ = data
         snapshot = Snapshot(tuple(before), tuple(last), state)
@@ -268,7 +270,7 @@ class SnapshotStore:
         return SnapshotStats(snapshot.index, len(data), snapshot.state.time_ms / 1_000)
 
     def checkSerializing(self) -> tuple[int, int | None]:
-        """State of the write, and the index up to which the log may go; SUCCESS and FAILED are told once."""
+        """Return the write's status and the index to compact up to. SUCCESS and FAILED are returned only once."""
         if self._writing is None:
             is_pausing = self._monotonic() < self._retry_at
             return SERIALIZER_STATE.SERIALIZING if is_pausing else SERIALIZER_STATE.NOT_SERIALIZING, None
@@ -277,14 +279,16 @@ class SnapshotStore:
         writing, self._writing = self._writing, None
         error = writing.exception()
         if error is not None:
-            log.error("could not write a snapshot: %s; trying again in %g s, the log grows meanwhile", error, RETRY_S)
+            log.error(
+                "could not write a snapshot: %s; retrying in %g s, the log keeps growing until then", error, RETRY_S
+            )
             self._retry_at = self._monotonic() + RETRY_S
             return SERIALIZER_STATE.FAILED, None
         stats = writing.result()
         if stats.index < self.stats.index or (stats.index == self.stats.index and not self._is_corrupt):
             return SERIALIZER_STATE.FAILED, None
         self._install(self._temporary("written"), stats)
-        # PySyncObj keeps the entry before the last one that the snapshot includes as the first of its log.
+        # PySyncObj's compacted log starts with the snapshot's second-to-last entry.
         return SERIALIZER_STATE.SUCCESS, stats.index - 1
 
     def _install(self, temporary: Path, stats: SnapshotStats) -> None:
@@ -298,21 +302,21 @@ class SnapshotStore:
     # Sending
 
     def getTransmissionData(self, node: Any) -> tuple[bytes, bool, bool] | None:
-        """The next chunk for a follower as (bytes, is first, is last); None when there is nothing to send now."""
+        """Return a follower's next chunk as `(data, is_first, is_last)`, or None if nothing can be sent yet."""
         if not self.may_send(node):
             return None
         file = self._outgoing.get(node)
         is_first = file is None
         try:
             if file is None:
-                file = self._opened()
+                file = self._poll_open()
                 if file is None:
                     return None
                 self._outgoing[node] = file
             data = file.read(CHUNK_BYTES)
         except (OSError, Damaged) as error:
-            what = str(error).removesuffix(f"; {ADVICE}")
-            log.error("cannot send a snapshot to %s: %s; writing a new one", node, what)
+            problem = str(error).removesuffix(f"; {ADVICE}")
+            log.error("cannot send a snapshot to %s: %s; writing a new one", node, problem)
             self.cancelTransmisstion(node)
             self._is_corrupt = True
             self.on_corrupt()
@@ -322,8 +326,8 @@ class SnapshotStore:
             self.cancelTransmisstion(node)
         return data, is_first, is_last
 
-    def _opened(self) -> BinaryIO | None:
-        """The newest snapshot, once its bytes have been checked in another thread; None until then."""
+    def _poll_open(self) -> BinaryIO | None:
+        """Return the open snapshot file once a background thread has verified it, and None until then."""
         if self._opening is None:
             self._opening = self._executor.submit(self._open_checked)
             self._opening.add_done_callback(lambda _: self.on_written())
@@ -337,13 +341,13 @@ class SnapshotStore:
         return self._path.open("rb")
 
     def cancelTransmisstion(self, node: Any) -> None:
-        """Forgets how far a follower is."""
+        """Abort the transfer to a follower. The misspelled name is PySyncObj's."""
         self._close(self._outgoing.pop(node, None))
 
-    # Receiving: PySyncObj hands the chunks in; what has become of them is asked for at every step
+    # Receiving: PySyncObj delivers chunks, and Consensus polls take_received at every step
 
     def setTransmissionData(self, data: tuple[bytes, bool, bool] | None) -> bool:
-        """Takes a chunk in. Always False: it takes time to check the whole, so PySyncObj does not acknowledge it."""
+        """Store a chunk. Always returns False, so that PySyncObj does not acknowledge an unverified snapshot."""
         if not data or self.is_checking:
             return False
         content, is_first, is_last = data
@@ -362,20 +366,20 @@ class SnapshotStore:
 
     @property
     def is_checking(self) -> bool:
-        """True from the last chunk of a snapshot until `take_received` has told what became of it."""
+        """True from a snapshot's last chunk until `take_received` collects the result."""
         return self._checking is not None
 
     def _check_received(self) -> tuple[Snapshot, SnapshotStats]:
         temporary = self._temporary("received")
         data = temporary.read_bytes()
-        snapshot = decode_file(data, "the snapshot that the leader sent", self._decode)
+        snapshot = decode_file(data, "snapshot received from the leader", self._decode)
         write_and_sync(temporary, data)
         return snapshot, SnapshotStats(snapshot.index, len(data), snapshot.state.time_ms / 1_000)
 
     def take_received(self) -> Snapshot | None:
-        """A snapshot that a leader sent, told once, when it is newer than the state, sound, and in place.
+        """Install and return a received snapshot if it is verified and newer than the applied state.
 
-        Raises OSError when the disk fails.
+        Each snapshot is returned once. Raises OSError if the disk fails.
         """
         if self._checking is None or not self._checking.done():
             return None
@@ -383,7 +387,7 @@ class SnapshotStore:
         try:
             snapshot, stats = checking.result()
         except Damaged as error:
-            log.error("%s: dropped, this master keeps its state", error)
+            log.error("%s: discarded, keeping the current state", error)
             self._temporary("received").unlink(missing_ok=True)
             return None
         if snapshot.index <= self.applied_index():

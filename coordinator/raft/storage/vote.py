@@ -1,7 +1,7 @@
-"""The vote file: what a master must never forget about elections, in one small file with a checksum.
+"""The vote file: the current term and vote, with a checksum.
 
-Term and vote are durable before any message shows them. Beside them stands `log_end`, the mark of journal.py's rule 6.
-The file is replaced whole, so after any crash it is the old one or the new one; one that cannot be read was damaged.
+Both are durable before any message reveals them. The file also stores `log_end`, the log's high-water mark (journal.py,
+rule 6). It is replaced atomically, so an unreadable file means corruption and never a torn write.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ VOTE_NAME = "vote.json"
 
 
 def owner_of(directory: Path) -> str:
-    """Whose data directory it is, as "<cluster name>/<master id>". Raises Damaged, OSError."""
+    """Return a data directory's owner as "<cluster name>/<master id>". Raises Damaged or OSError."""
     path = directory / VOTE_NAME
     try:
         return str(json.loads(path.read_bytes())["owner"])
     except (ValueError, KeyError, TypeError):
-        raise Damaged(f"{path}, offset 0: cannot be read as term and vote; {ADVICE}") from None
+        raise Damaged(f"{path}, offset 0: corrupt vote file; {ADVICE}") from None
 
 
 class VoteFile:
-    """Term and vote of one master, how far its log certainly reaches, and whose they are."""
+    """A master's persistent term, vote and log high-water mark, tagged with their owner."""
 
     def __init__(self, path: Path, owner: str) -> None:
         self._path = path
@@ -40,23 +40,23 @@ class VoteFile:
             content = path.read_bytes()
         except FileNotFoundError:
             if any(path.parent.glob("journal-*.log")) or has_snapshot(path.parent):
-                raise Damaged(f"{path}, offset 0: missing beside a log or a snapshot; {ADVICE}") from None
+                raise Damaged(f"{path}, offset 0: missing although a log or snapshot exists; {ADVICE}") from None
             self.store(0, None, 0)
             return
         try:
             body = json.loads(content)
             checksum = body.pop("crc32")
-            self.term, self.voted_for, found = body["term"], body["voted_for"], body["owner"]
+            self.term, self.voted_for, stored_owner = body["term"], body["voted_for"], body["owner"]
             self.log_end = body.get("log_end", 0)
         except (ValueError, KeyError, TypeError, AttributeError):
-            raise Damaged(f"{path}, offset 0: cannot be read as term and vote; {ADVICE}") from None
+            raise Damaged(f"{path}, offset 0: corrupt vote file; {ADVICE}") from None
         if checksum != self._checksum(body):
-            raise Damaged(f"{path}, offset 0: the checksum does not match; {ADVICE}")
-        if found != owner:
-            raise Damaged(f"{path}: this directory belongs to {found}, not to {owner}; give each master its own")
+            raise Damaged(f"{path}, offset 0: checksum mismatch; {ADVICE}")
+        if stored_owner != owner:
+            raise Damaged(f"{path}: this directory belongs to {stored_owner}, not to {owner}; give each master its own")
 
     def store(self, term: int, voted_for: str | None, log_end: int) -> None:
-        """Writes all three; durable when it returns."""
+        """Durably replace the file's contents."""
         body: dict[str, Any] = {"owner": self._owner, "term": term, "voted_for": voted_for, "log_end": log_end}
         body["crc32"] = self._checksum(body)
         write_durably(self._path, json.dumps(body).encode())

@@ -1,4 +1,4 @@
-"""Where a master's peer port is."""
+"""Peer address parsing."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from coordinator.model.errors import ConfigError
 
 @dataclass(frozen=True, slots=True)
 class PeerAddress:
-    """Where a master's peer port is."""
+    """The address of a master's peer port."""
 
     id: str
     host: str
@@ -17,7 +17,7 @@ class PeerAddress:
 
 
 def parse_address(id: str, address: str) -> PeerAddress:
-    """Reads "host:port"; an IPv6 host stands in brackets. Raises ConfigError."""
+    """Parse "host:port", with an IPv6 host in brackets. Raises ConfigError if malformed."""
     host, _, port = address.rpartition(":")
     if not host or not port.isdigit() or not 0 <= int(port) <= 65535:
         raise ConfigError([f"peer address {address!r} of master {id} is not host:port"])

@@ -1,8 +1,7 @@
-"""The wire format between masters: PySyncObj's message dictionaries as PeerFrame, and cutting a byte stream.
+"""The peer wire format: framing, and conversion between PySyncObj's message dictionaries and PeerFrame. No I/O.
 
-A frame is a 4-byte big-endian length and a PeerFrame of that many bytes; length 0 is a sign of life. Nothing
-here ever unpickles: PySyncObj's one message that would (a log entry cut in parts, `transmission`) has no
-frame and is refused. Pure: bytes in, dictionaries out.
+A frame is a 4-byte big-endian length followed by a PeerFrame. Length 0 is a keepalive. Nothing is ever unpickled: the
+one PySyncObj message that would need it (`transmission`, a log entry split into parts) is rejected.
 """
 
 from __future__ import annotations
@@ -15,24 +14,24 @@ from google.protobuf.message import DecodeError
 from coordinator.api.v1 import peer_pb2
 
 FRAME_BYTES_MAX = 16 << 20
-"""Largest frame from a peer that has said hello; four times what the engine packs into one AppendEntries."""
+"""Maximum frame size after the handshake. It fits a full AppendEntries batch plus the largest command."""
 HELLO_BYTES_MAX = 4 << 10
-"""Largest frame from a stranger, so that nobody makes a master hold 16 MiB before it is known."""
+"""Maximum frame size before the handshake, so that an unidentified client cannot make a master buffer 16 MiB."""
 PROTOCOL_VERSION = 1
 
 Message = dict[str, Any]
-"""A message as PySyncObj sends and takes it: `type` and fields (pysyncobj/syncobj.py, `__onMessageReceived`)."""
+"""A PySyncObj message: `type` plus fields (see `__onMessageReceived` in pysyncobj/syncobj.py)."""
 
 
 class ProtocolViolation(Exception):
-    """A peer sent what no sound peer sends; its connection is cut."""
+    """A peer sent an invalid message. Its connection is closed."""
 
 
 def pack(frame: peer_pb2.PeerFrame) -> bytes:
-    """The frame as it goes on the wire. Raises ValueError when it is larger than FRAME_BYTES_MAX."""
+    """Serialize a frame with its length prefix. Raises ValueError if it exceeds FRAME_BYTES_MAX."""
     body: bytes = frame.SerializeToString()
     if len(body) > FRAME_BYTES_MAX:
-        raise ValueError(f"a frame has at most {FRAME_BYTES_MAX} bytes, this one would have {len(body)}")
+        raise ValueError(f"frame of {len(body)} bytes exceeds the limit of {FRAME_BYTES_MAX}")
     return len(body).to_bytes(4, "big") + body
 
 
@@ -41,9 +40,9 @@ KEEP_ALIVE = (0).to_bytes(4, "big")
 
 
 class FrameSplitter:
-    """Cuts the bytes of one connection into frames.
+    """Splits a connection's byte stream into frames.
 
-    Invariant: holds at most `bytes_max` + 4 bytes plus what one read delivered.
+    Invariant: buffers at most `bytes_max` + 4 bytes, plus the data of one read.
     """
 
     def __init__(self, bytes_max: int) -> None:
@@ -51,14 +50,14 @@ class FrameSplitter:
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> Iterator[bytes]:
-        """The frames that are whole now, without their length. Raises ProtocolViolation on a length above the limit."""
+        """Buffer `data` and yield each complete frame body. Raises ProtocolViolation for an oversized frame."""
         self._buffer += data
         start = 0
         try:
             while len(self._buffer) - start >= 4:
                 length = int.from_bytes(self._buffer[start : start + 4], "big")
                 if length > self.bytes_max:
-                    raise ProtocolViolation(f"a frame of {length} bytes where at most {self.bytes_max} may come")
+                    raise ProtocolViolation(f"frame of {length} bytes exceeds the limit of {self.bytes_max}")
                 if len(self._buffer) - start - 4 < length:
                     break
                 body = bytes(self._buffer[start + 4 : start + 4 + length])
@@ -69,16 +68,16 @@ class FrameSplitter:
 
 
 def parse(body: bytes) -> peer_pb2.PeerFrame:
-    """Reads one frame. Raises ProtocolViolation when it is none."""
+    """Parse a frame body. Raises ProtocolViolation if it is malformed."""
     try:
         frame: peer_pb2.PeerFrame = peer_pb2.PeerFrame.FromString(body)
     except DecodeError:
-        raise ProtocolViolation(f"{len(body)} bytes that are no PeerFrame") from None
+        raise ProtocolViolation(f"malformed PeerFrame ({len(body)} bytes)") from None
     return frame
 
 
 def to_frame(message: Message) -> peer_pb2.PeerFrame:
-    """PySyncObj's message as a frame, with what it says of clocks. Raises ValueError for one that must not travel."""
+    """Convert a message and its clock reading to a frame. Raises ValueError for an unsupported message."""
     frame = _unstamped_frame(message)
     if "clock" in message:
         frame.clock.CopyFrom(message["clock"])
@@ -88,7 +87,7 @@ def to_frame(message: Message) -> peer_pb2.PeerFrame:
 def _unstamped_frame(message: Message) -> peer_pb2.PeerFrame:
     match message["type"]:
         case "append_entries" if "transmission" in message:
-            raise ValueError("PySyncObj's split entries are pickles, which never travel")
+            raise ValueError("PySyncObj's split entries are pickles and cannot be sent")
         case "append_entries" if "serialized" in message:
             return peer_pb2.PeerFrame(install_snapshot=_install_snapshot(message))
         case "append_entries":
@@ -107,7 +106,7 @@ def _unstamped_frame(message: Message) -> peer_pb2.PeerFrame:
                 )
             )
         case "next_node_idx":
-            return peer_pb2.PeerFrame(next_node_index=_answer(message))
+            return peer_pb2.PeerFrame(next_node_index=_append_response(message))
         case "request_vote" | "pre_vote" | "pre_vote_answer" | "response_vote" | "timeout_now":
             return _election_frame(message)
         case "apply_command":
@@ -158,7 +157,7 @@ def _election_frame(message: Message) -> peer_pb2.PeerFrame:
             return peer_pb2.PeerFrame(timeout_now=peer_pb2.TimeoutNow(term=message["term"]))
 
 
-def _answer(message: Message) -> peer_pb2.NextNodeIndex:
+def _append_response(message: Message) -> peer_pb2.NextNodeIndex:
     return peer_pb2.NextNodeIndex(
         next_node_index=message["next_node_idx"],
         reset=message["reset"],
@@ -192,22 +191,22 @@ def _append_message(append: peer_pb2.AppendEntries) -> Message:
     }
 
 
-def _answer_message(answer: peer_pb2.NextNodeIndex) -> Message:
+def _append_response_message(response: peer_pb2.NextNodeIndex) -> Message:
     return {
         "type": "next_node_idx",
-        "next_node_idx": answer.next_node_index,
-        "reset": answer.reset,
-        "success": answer.success,
-        "term": answer.term,
-        "sent_at_us": answer.sent_at_us,
-        "is_learner": answer.is_learner,
+        "next_node_idx": response.next_node_index,
+        "reset": response.reset,
+        "success": response.success,
+        "term": response.term,
+        "sent_at_us": response.sent_at_us,
+        "is_learner": response.is_learner,
     }
 
 
 def to_message(frame: peer_pb2.PeerFrame) -> Message | None:
-    """A frame as PySyncObj's message; None for a sign of life. Raises ProtocolViolation for a second hello.
+    """Convert a frame to a message, with any clock reading under the key `clock`.
 
-    What it says of clocks is in `clock`, for consensus.py.
+    Returns None for a keepalive. Raises ProtocolViolation for a repeated hello.
     """
     message = _unstamped_message(frame)
     if message is not None and frame.HasField("clock"):
@@ -231,7 +230,7 @@ def _unstamped_message(frame: peer_pb2.PeerFrame) -> Message | None:
                 "sent_at_us": chunk.sent_at_us,
             }
         case "next_node_index":
-            return _answer_message(frame.next_node_index)
+            return _append_response_message(frame.next_node_index)
         case "request_vote" | "pre_vote" | "pre_vote_answer" | "response_vote" | "timeout_now":
             return _election_message(frame)
         case "apply_command":
@@ -241,14 +240,14 @@ def _unstamped_message(frame: peer_pb2.PeerFrame) -> Message | None:
             return command
         case "apply_command_response":
             response = frame.apply_command_response
-            answer_message: Message = {"type": "apply_command_response", "request_id": response.request_id}
+            message: Message = {"type": "apply_command_response", "request_id": response.request_id}
             if response.HasField("error"):
-                answer_message["error"] = response.error
+                message["error"] = response.error
             else:
-                answer_message |= {"log_idx": response.log_index, "log_term": response.log_term}
-            return answer_message
+                message |= {"log_idx": response.log_index, "log_term": response.log_term}
+            return message
         case other:
-            raise ProtocolViolation(f"a {other} in the middle of a conversation")
+            raise ProtocolViolation(f"unexpected {other} after the handshake")
 
 
 def _election_message(frame: peer_pb2.PeerFrame) -> Message:
@@ -263,20 +262,20 @@ def _election_message(frame: peer_pb2.PeerFrame) -> Message:
                 "is_transfer": request.is_transfer,
             }
         case "pre_vote":
-            asked = frame.pre_vote
+            pre_vote = frame.pre_vote
             return {
                 "type": "pre_vote",
-                "term": asked.term,
-                "last_log_index": asked.last_log_index,
-                "last_log_term": asked.last_log_term,
+                "term": pre_vote.term,
+                "last_log_index": pre_vote.last_log_index,
+                "last_log_term": pre_vote.last_log_term,
             }
         case "pre_vote_answer":
-            told = frame.pre_vote_answer
+            response = frame.pre_vote_answer
             return {
                 "type": "pre_vote_answer",
-                "term": told.term,
-                "is_granted": told.is_granted,
-                "voter_term": told.voter_term,
+                "term": response.term,
+                "is_granted": response.is_granted,
+                "voter_term": response.voter_term,
             }
         case "response_vote":
             return {"type": "response_vote", "term": frame.response_vote.term}

@@ -1,6 +1,6 @@
-"""One connection between two masters, from its first byte to its last: frames in, frames out, its bounds and its end.
+"""A single peer connection: handshake, framing, write coalescing and shutdown.
 
-What it means that a peer says hello, sends a message or is gone is the owner's business (peers.py).
+The link reports its events to a `LinkOwner` (peers.py), which decides what to do about them.
 """
 
 from __future__ import annotations
@@ -34,54 +34,54 @@ log = logging.getLogger("coordinator.raft.transport.peers")
 
 
 class LinkOwner(Protocol):
-    """Whom a link tells what happens."""
+    """Receives a link's events."""
 
     self_id: str
     loop: asyncio.AbstractEventLoop
 
     def hello(self, to_id: str) -> peer_pb2.PeerFrame:
-        """What this master says first."""
+        """Build this master's hello frame."""
         ...
 
     def check_hello(self, hello: peer_pb2.PeerHello, expected_id: str, certified: Identity | None) -> Node:
-        """The peer that says this. Raises ProtocolViolation when it may not."""
+        """Validate a hello and return the peer. Raises ProtocolViolation to reject it."""
         ...
 
     def socket_opened(self, link: Link) -> None:
-        """There is a socket, which `socket_closed` ends."""
+        """Start tracking the link's socket."""
         ...
 
     def socket_closed(self, link: Link) -> None:
-        """The socket is closed."""
+        """Stop tracking the link's socket."""
         ...
 
     def admit(self, link: Link) -> str:
-        """Counts a new connection among the strangers; why it may not be one, else nothing."""
+        """Register an unidentified connection. Returns the reason for rejecting it, or ""."""
         ...
 
     def established(self, link: Link) -> None:
-        """The other side is known now."""
+        """Handle a completed handshake."""
         ...
 
     def disconnected(self, link: Link) -> None:
-        """The connection is no more."""
+        """Handle the end of the connection."""
         ...
 
     def deliver(self, node: Node, message: Message) -> None:
-        """A message has come."""
+        """Handle a received message."""
         ...
 
     def on_activity(self) -> None:
-        """Messages were taken in."""
+        """Schedule processing after a batch of received messages."""
         ...
 
     def on_failure(self, error: Exception) -> None:
-        """The engine raised this."""
+        """Handle an exception raised by the engine."""
         ...
 
 
 class Link(asyncio.Protocol):
-    """One connection, from the first byte to the last; `peer` is None until the other side's hello was right."""
+    """One peer connection. `peer` is None until a valid hello arrives."""
 
     def __init__(self, owner: LinkOwner, dialled_id: str) -> None:
         self._owner = owner
@@ -92,10 +92,10 @@ class Link(asyncio.Protocol):
         self._hello_timer: asyncio.TimerHandle | None = None
         self.peer: Node | None = None
         self.hello_timed_out = False
-        """The other side has not said who it is in time; it may stand still."""
+        """Whether the peer failed to send its hello in time, perhaps because it is stalled."""
         self.transport: asyncio.Transport | None = None
         self.closed: asyncio.Future[None] = owner.loop.create_future()
-        """Done when nothing may come or go any more."""
+        """Done when the link stops sending and receiving."""
         self.lost: asyncio.Future[None] = owner.loop.create_future()
         """Done when the socket is closed."""
         self.received_at = 0.0
@@ -103,19 +103,19 @@ class Link(asyncio.Protocol):
 
     @property
     def name(self) -> str:
-        """The other side, for people."""
-        where = self.transport.get_extra_info("peername") if self.transport else None
-        address = f"{where[0]}:{where[1]}" if isinstance(where, tuple) else "an unknown address"
-        known = self.peer.id if self.peer else self._dialled_id
-        return f"{known} at {address}" if known else address
+        """The remote end, formatted for logs."""
+        peername = self.transport.get_extra_info("peername") if self.transport else None
+        address = f"{peername[0]}:{peername[1]}" if isinstance(peername, tuple) else "an unknown address"
+        peer_id = self.peer.id if self.peer else self._dialled_id
+        return f"{peer_id} at {address}" if peer_id else address
 
     @property
     def queued_bytes(self) -> int:
-        """Bytes that were sent to it but did not leave this process yet."""
+        """Bytes written to the link but still buffered in this process."""
         return self._pending_bytes + (self.transport.get_write_buffer_size() if self.transport else 0)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports are no instances of asyncio.Transport, though they have its methods.
+        # uvloop's transports implement asyncio.Transport without subclassing it.
         self.transport = cast("asyncio.Transport", transport)
         self.transport.set_write_buffer_limits(high=SEND_BYTES_MAX)
         self.received_at = self.sent_at = self._owner.loop.time()
@@ -134,20 +134,20 @@ class Link(asyncio.Protocol):
                 if self.closed.done():
                     return
                 if self.peer is None:
-                    self._take_hello(parse(body))
+                    self._handle_hello(parse(body))
                 elif body and (message := to_message(parse(body))) is not None:
                     self._owner.deliver(self.peer, message)
         except ProtocolViolation as violation:
             self.reject(str(violation))
         except Exception as error:
-            # Not the peer's fault: the engine or the disk failed while it took the message in.
+            # A local engine or disk failure, so do not blame the peer.
             self._owner.on_failure(error)
             return
         self._owner.on_activity()
 
-    def _take_hello(self, frame: peer_pb2.PeerFrame) -> None:
+    def _handle_hello(self, frame: peer_pb2.PeerFrame) -> None:
         if frame.WhichOneof("message") != "hello":
-            raise ProtocolViolation("its first frame is no hello")
+            raise ProtocolViolation("first frame is not a hello")
         assert self.transport is not None
         certificate = self.transport.get_extra_info("peercert")
         node = self._owner.check_hello(frame.hello, self._dialled_id, peer_identity(certificate))
@@ -162,20 +162,20 @@ class Link(asyncio.Protocol):
     def _expire_hello(self) -> None:
         self.hello_timed_out = True
         if self._dialled_id:
-            # Who dials says so, once for all attempts.
+            # The dial loop logs this once for all attempts.
             self.abort()
         else:
             self.reject(NO_HELLO)
 
     def write(self, data: bytes) -> None:
-        """Sends with what else is sent in this turn of the event loop."""
+        """Queue data. All writes of one event loop iteration are sent together."""
         if not self._pending:
             self._owner.loop.call_soon(self.flush)
         self._pending.append(data)
         self._pending_bytes += len(data)
 
     def flush(self) -> None:
-        """Sends at once what waits for the end of this turn."""
+        """Send the queued data now."""
         if not self._pending:
             return
         data = b"".join(self._pending)
@@ -185,21 +185,21 @@ class Link(asyncio.Protocol):
             self.transport.write(data)
             self.sent_at = self._owner.loop.time()
 
-    def reject(self, why: str) -> None:
-        """Ends the connection because of the peer, with one line in the log."""
+    def reject(self, reason: str) -> None:
+        """Log the peer's fault and abort the connection."""
         if not self.closed.done():
-            log.warning("%s: cut the connection to master %s: %s", self._owner.self_id, self.name, why)
+            log.warning("%s: closed the connection to master %s: %s", self._owner.self_id, self.name, reason)
         self.abort()
 
     def abort(self) -> None:
-        """Ends the connection at once."""
+        """Close the connection immediately, discarding buffered data."""
         if self.transport:
             self.transport.abort()
         self._mark_closed()
 
     def connection_lost(self, exc: Exception | None) -> None:
         if isinstance(exc, ssl.SSLError) and not self.closed.done():
-            # In TLS 1.3 a caller hears that its certificate is refused only after its own handshake is done.
+            # In TLS 1.3, a client learns that its certificate was rejected only after its own handshake completes.
             self.reject(reason_of(exc))
         self._mark_closed()
         if not self.lost.done():

@@ -1,6 +1,6 @@
-"""Sockets that wait for connections: what asyncio's servers do, but with the accepting left to the caller.
+"""Listening sockets for a custom accept loop.
 
-An asyncio server under TLS neither counts nor names who fails the handshake; the peer port has to do both.
+An asyncio TLS server neither counts nor identifies the clients that fail the handshake. The peer port needs both.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ import socket
 
 
 async def listen(host: str, port: int) -> list[socket.socket]:
-    """Bound sockets, not yet listening, for every address of a host. Raises OSError when one cannot be had."""
+    """Return a bound socket, not yet listening, for each address of `host`. Raises OSError if any bind fails."""
     loop = asyncio.get_running_loop()
-    found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    addresses = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     sockets: list[socket.socket] = []
     try:
-        for family, kind, protocol, _, place in dict.fromkeys(found):
+        for family, kind, protocol, _, address in dict.fromkeys(addresses):
             listener = socket.socket(family, kind, protocol)
             sockets.append(listener)
             listener.setblocking(False)
@@ -24,7 +24,7 @@ async def listen(host: str, port: int) -> list[socket.socket]:
                 listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if family == socket.AF_INET6:
                 listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-            listener.bind(place)
+            listener.bind(address)
     except BaseException:
         for listener in sockets:
             listener.close()

@@ -1,23 +1,23 @@
-"""Connections between masters: one per pair, over asyncio, carrying the frames of frames.py.
+"""The peer transport: one asyncio connection per pair of masters, carrying the frames of frames.py.
 
-Who dials: of two masters, the one whose id sorts higher dials the other, again and again with a growing
-pause: 50 to 200 ms while nobody answers there, up to 5 s where the one that listens refuses. Both say PeerHello
-first, and each checks protocol version, cluster name and identity (where both know it), that it is meant, and that
-the other is a known peer; who fails is cut off and named in the log. A newer connection of the same peer replaces
-the older one, which its owner may not yet know to be dead.
+Dialing. The master with the higher id dials. It retries with exponential backoff: 50 to 200 ms while the peer is
+unreachable, and up to 5 s while the peer rejects it. A new connection from a peer replaces the old one, which may be
+half-open.
 
-Bounds: a stranger may send 4 KiB, has 2 s for its hello, and there are at most 64 of them; a peer's frame
-has at most 16 MiB. What a peer does not read piles up to SEND_BYTES_MAX, then its connection is dropped: the
-engine sends again what is missing once it is back. Appends stop earlier, at CONGESTED_BYTES, so that a
-follower is not dropped for being slow. Frames of one turn of the event loop go out in one write, and with the answer to
-an append at once.
+Handshake. Both sides first send PeerHello. Each checks the protocol version, the cluster name, the cluster id (if both
+know it), the addressee, and that the sender is a configured master. A failure is logged and closes the connection.
 
-A peer that vanished without a word is noticed by silence: every link carries something at least every
-quarter of `idle_s`, if need be a frame of length 0, and one that was silent for `idle_s` is closed.
+Limits. At most 64 connections can be unidentified, and each gets 4 KiB and 2 s for its hello. Later frames are limited
+to 16 MiB. A connection whose send queue exceeds SEND_BYTES_MAX is dropped, and the engine resends after it reconnects.
+Appends pause much earlier, at CONGESTED_BYTES, so a follower is not dropped just for being slow. The frames of one
+event loop iteration share a write, but an append response flushes immediately.
 
-Under mutual TLS both sides show a certificate of the cluster's authority. Who dials checks the peer's name in the
-handshake; `check_hello` holds the hello of either side to its certificate: role master, this cluster, that id. A
-stranger's 2 s and its place among the 64 begin with the connection, so the handshake is within both.
+Liveness. A link sends a keepalive after a quarter of `idle_s` without traffic, and closes after receiving nothing for
+`idle_s`.
+
+Mutual TLS. Both sides present a certificate from the cluster CA, and the dialer verifies the peer's name. On both
+sides, `check_hello` requires a certificate for the master role, this cluster and the id in the hello. The time and
+connection limits also apply during the TLS handshake.
 """
 
 from __future__ import annotations
@@ -53,10 +53,11 @@ UNIDENTIFIED_MAX = 64
 BACKLOG = 100
 REDIAL_S_MIN = 0.05
 REDIAL_S_MAX = 0.2
-"""Well below an election timeout: a leader that is lost just after another master came back leaves two that must reach
-each other before either can be elected."""
+"""Well below an election timeout: if the leader fails just after a master restarts, the remaining two must connect
+before either can be elected.
+"""
 REFUSED_S_MAX = 5.0
-"""Who is refused for what it is has to be mended by people, and every attempt is a line in the other's log."""
+"""Maximum backoff after a rejection, which needs an operator to fix. Each attempt adds a line to the peer's log."""
 ACCEPT_RETRY_S = 1.0
 
 log = logging.getLogger(__name__)
@@ -67,10 +68,14 @@ def _same(link: Link) -> Link:
 
 
 class PeerTransport(Transport):  # type: ignore[misc]
-    """PySyncObj's transport over links.
+    """PySyncObj's Transport, implemented with `Link` connections.
 
-    `on_activity` is called after messages were taken in, `on_unsent` for a message that had no link to go over,
-    `on_failure` with an exception that the engine raised.
+    The owner sets these callbacks:
+        on_activity: Called after messages were delivered or a link closed.
+        on_unsent: Called with a message that could not be sent.
+        on_failure: Called with an exception raised by the engine.
+        describe: Adds the local disk's identity to an outgoing hello.
+        check_peer: Raises ProtocolViolation to reject an incoming hello.
     """
 
     def __init__(
@@ -92,8 +97,8 @@ class PeerTransport(Transport):  # type: ignore[misc]
         self.describe: Callable[[peer_pb2.PeerHello], None] = lambda hello: None
         self.check_peer: Callable[[peer_pb2.PeerHello], None] = lambda hello: None
         self.hellos: dict[str, peer_pb2.PeerHello] = {}
-        """What each peer said of itself when it was connected the last time, by its id."""
-        self._moved: dict[str, PeerAddress] = {}
+        """The latest hello from each peer, by id."""
+        self._address_overrides: dict[str, PeerAddress] = {}
         self.traffic = Traffic()
         self._own = own
         self._peers = peers
@@ -106,29 +111,29 @@ class PeerTransport(Transport):  # type: ignore[misc]
         self._listeners: list[socket.socket] = []
         self._acceptors: list[asyncio.Task[None]] = []
         self._handshakes: dict[asyncio.Task[None], socket.socket] = {}
-        """Connections that were accepted and are not links yet."""
+        """Accepted sockets whose transport is still being set up."""
         self._dialers: list[asyncio.Task[None]] = []
         self._links: dict[str, Link] = {}
         self._unidentified: set[Link] = set()
         self._open: dict[Link, None] = {}
-        """Links whose socket is open, whether or not they may still be used, in the order in which they were opened."""
+        """An ordered set of the links with an open socket, including those that are closing."""
         self._checked_at = 0.0
         self._is_stopped = False
 
-    # Life
+    # Lifecycle
 
     async def bind(self) -> None:
-        """Takes the peer port, without answering yet. Raises ConfigError when it cannot be had."""
+        """Bind the peer port without listening yet. Raises ConfigError if it is unavailable."""
         self.loop = asyncio.get_running_loop()
         own = self._own
         try:
             self._listeners = await listen(own.host, own.port)
         except OSError as error:
             problem = f"peer port {own.host}:{own.port} of master {own.id} cannot be used: {error.strerror or error}"
-            raise ConfigError([f"{problem}; stop what uses it or change peer_address"]) from None
+            raise ConfigError([f"{problem}; free the port or change peer_address"]) from None
 
     async def open(self) -> None:
-        """Starts to answer and to dial."""
+        """Start accepting and dialing."""
         for listener in self._listeners:
             listener.listen(BACKLOG)
             self._acceptors.append(self.loop.create_task(self._accept(listener), name="accept peers"))
@@ -138,16 +143,16 @@ class PeerTransport(Transport):  # type: ignore[misc]
                 self._dialers.append(self.loop.create_task(self._dial(peer), name=f"dial {peer.id}"))
 
     async def close(self) -> None:
-        """Ends everything; safe to call twice."""
+        """Stop all tasks and close all sockets. Idempotent."""
         self._is_stopped = True
         for listener in self._listeners:
-            # Where the system allows it `_accept` ends by this; a cancelled one may drop a socket that it just got.
+            # Where supported, this ends `_accept` cleanly. Cancelling it could leak a socket that it just accepted.
             with contextlib.suppress(OSError):
                 listener.shutdown(socket.SHUT_RDWR)
         if self._acceptors:
             await asyncio.wait(self._acceptors, timeout=0.05)
         tasks = [*self._dialers, *self._acceptors, *self._handshakes]
-        arriving = list(self._handshakes.values())
+        accepted = list(self._handshakes.values())
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -160,50 +165,50 @@ class PeerTransport(Transport):  # type: ignore[misc]
             link.abort()
         if self._open:
             await asyncio.wait([link.lost for link in self._open], timeout=1.0)
-        for connection in arriving:
+        for connection in accepted:
             connection.close()
 
     async def _accept(self, listener: socket.socket) -> None:
         while True:
             try:
-                connection, where = await self.loop.sock_accept(listener)
+                connection, remote = await self.loop.sock_accept(listener)
             except ConnectionError:
                 continue
             except OSError as error:
                 if self._is_stopped:
                     return
-                # Out of files, most likely: whoever comes waits until there are some again.
-                log.warning("%s: cannot take connections: %s", self.self_id, error.strerror or error)
+                # Probably out of file descriptors. Clients wait in the backlog until some are free.
+                log.warning("%s: cannot accept connections: %s", self.self_id, error.strerror or error)
                 await asyncio.sleep(ACCEPT_RETRY_S)
                 continue
-            address = f"{where[0]}:{where[1]}"
+            address = f"{remote[0]}:{remote[1]}"
             if len(self._handshakes) + len(self._unidentified) >= UNIDENTIFIED_MAX:
-                log.warning("%s: cut the connection to %s: too many have not said who they are", self.self_id, address)
+                log.warning("%s: closed the connection to %s: too many unidentified connections", self.self_id, address)
                 connection.close()
                 continue
-            handshake = self.loop.create_task(self._handshake(connection, address), name=f"welcome {address}")
+            handshake = self.loop.create_task(self._handshake(connection, address), name=f"handshake {address}")
             self._handshakes[handshake] = connection
             handshake.add_done_callback(lambda done: self._handshakes.pop(done, None))
 
     async def _handshake(self, connection: socket.socket, address: str) -> None:
-        """Makes a link of a connection, after the handshake where there is one. The loop closes what fails."""
+        """Wrap an accepted socket in a link, after the TLS handshake if enabled. The loop closes it on failure."""
         link = Link(self, "")
         try:
             async with asyncio.timeout(HELLO_S_MAX):
                 await self.loop.connect_accepted_socket(lambda: link, connection, ssl=self._ssl_server)
         except TimeoutError:
             problem = f"no TLS handshake within {HELLO_S_MAX:g} s"
-            log.warning("%s: cut the connection to %s: %s", self.self_id, address, problem)
+            log.warning("%s: closed the connection to %s: %s", self.self_id, address, problem)
             self._abandon(link)
         except OSError as error:
-            log.warning("%s: cut the connection to %s: %s", self.self_id, address, reason_of(error))
+            log.warning("%s: closed the connection to %s: %s", self.self_id, address, reason_of(error))
             self._abandon(link)
 
     def _abandon(self, link: Link) -> None:
-        """Ends a connection whose making was given up; it may have been made all the same.
+        """Abort a link whose setup failed or timed out, in case it was established anyway.
 
-        After a pause of the whole process both are due at once: the hello that came, and the end of the time for it.
-        The event loop then closes the transport without a word to the link, which would pass for a good one.
+        After a process stall, the hello and the timeout can be handled in the same iteration. The event loop then
+        closes the transport without notifying the link, which would still look healthy.
         """
         link.abort()
         self.socket_closed(link)
@@ -213,20 +218,20 @@ class PeerTransport(Transport):  # type: ignore[misc]
         last_problem = ""
         while True:
             problem, backoff.delay_s_max = "", REDIAL_S_MAX
-            place = self._moved.get(peer.id, peer)
+            address = self._address_overrides.get(peer.id, peer)
             link = Link(self, peer.id)
             try:
                 async with asyncio.timeout(HELLO_S_MAX):
                     make: Callable[[], Link] = partial(_same, link)
                     await self.loop.create_connection(
                         make,
-                        place.host,
-                        place.port,
+                        address.host,
+                        address.port,
                         ssl=self._ssl_client,
                         server_hostname=self._credentials.peer_name(peer.id) if self._credentials else None,
                     )
             except (OSError, TimeoutError, ValueError) as error:
-                # A ValueError is for a host that cannot be a name, as "10.0.0..7"; `move` may bring a better one.
+                # ValueError means an invalid host name such as "10.0.0..7". Keep trying, since `move` may correct it.
                 problem = reason_of(error)
                 if isinstance(error, ssl.SSLError):
                     backoff.delay_s_max = REFUSED_S_MAX
@@ -237,34 +242,34 @@ class PeerTransport(Transport):  # type: ignore[misc]
                     backoff.reset()
                     last_problem = ""
                 elif link.hello_timed_out:
-                    # Its machine took the connection and the process stands still; it may go on at any moment.
+                    # The peer's kernel accepted the connection but its process is stalled. It may resume at any time.
                     problem = NO_HELLO
                 else:
-                    problem = "it closed the connection without a hello; its log says why"
+                    problem = "peer closed the connection without a hello; see its log for the reason"
                     backoff.delay_s_max = REFUSED_S_MAX
             if problem and problem != last_problem:
-                where = f"master {peer.id} at {place.host}:{place.port}"
-                log.warning("%s: no connection to %s: %s", self.self_id, where, problem)
+                remote = f"master {peer.id} at {address.host}:{address.port}"
+                log.warning("%s: cannot connect to %s: %s", self.self_id, remote, problem)
                 last_problem = problem
             await asyncio.sleep(backoff.next_s())
 
     def check(self, now: float) -> None:
-        """Closes silent links and keeps the others alive; to be called several times per `idle_s`."""
+        """Close idle links and send keepalives. Call several times per `idle_s`."""
         if now - self._checked_at > self._idle_s / 2:
-            # This process stood still, so it cannot blame a peer for silence.
+            # This process was stalled, so the silence says nothing about the peers.
             for link in self._links.values():
                 link.received_at = now
         self._checked_at = now
         for link in list(self._links.values()):
             if now - link.received_at > self._idle_s:
-                link.reject(f"silent for {self._idle_s:g} s")
+                link.reject(f"nothing received for {self._idle_s:g} s")
             elif now - link.sent_at > self._idle_s / 4:
                 link.write(KEEP_ALIVE)
 
-    # Links call these
+    # LinkOwner interface
 
     def hello(self, to_id: str) -> peer_pb2.PeerFrame:
-        """What this master says first."""
+        """Build this master's hello frame."""
         frame = peer_pb2.PeerFrame(
             hello=peer_pb2.PeerHello(
                 protocol_version=PROTOCOL_VERSION,
@@ -278,44 +283,44 @@ class PeerTransport(Transport):  # type: ignore[misc]
         return frame
 
     def check_hello(self, hello: peer_pb2.PeerHello, expected_id: str, certified: Identity | None) -> Node:
-        """The peer that says this; `expected_id` is empty for one that dialled. Raises ProtocolViolation."""
+        """Validate a hello and return the peer, or raise ProtocolViolation. `expected_id` is "" on inbound links."""
         if hello.protocol_version != PROTOCOL_VERSION:
-            spoken = hello.protocol_version
-            raise ProtocolViolation(f"it speaks protocol {spoken}, this master speaks {PROTOCOL_VERSION}")
+            version = hello.protocol_version
+            raise ProtocolViolation(f"peer uses protocol {version}, this master uses {PROTOCOL_VERSION}")
         if hello.cluster_name != self._cluster_name:
-            raise ProtocolViolation(f"it belongs to cluster {hello.cluster_name!r}, this one is {self._cluster_name!r}")
+            raise ProtocolViolation(f"peer belongs to cluster {hello.cluster_name!r}, expected {self._cluster_name!r}")
         if hello.to_id != self.self_id:
-            raise ProtocolViolation(f"it wants master {hello.to_id!r}, this is {self.self_id!r}")
+            raise ProtocolViolation(f"peer dialed master {hello.to_id!r}, but this is {self.self_id!r}")
         node = self.nodes.get(hello.from_id)
         if node is None or (expected_id and hello.from_id != expected_id):
-            wanted = expected_id or "one of " + ", ".join(sorted(self.nodes))
-            raise ProtocolViolation(f"it calls itself {hello.from_id!r}, but {wanted} is expected")
+            expected = expected_id or "one of " + ", ".join(sorted(self.nodes))
+            raise ProtocolViolation(f"peer identifies as {hello.from_id!r}, expected {expected}")
         if self._credentials is not None and certified != self._credentials.peer(hello.from_id):
-            shown = certified.uri if certified is not None else "nobody that this cluster knows"
-            raise ProtocolViolation(f"it calls itself {hello.from_id!r}, but its certificate is of {shown}")
+            subject = certified.uri if certified is not None else "an unknown identity"
+            raise ProtocolViolation(f"peer identifies as {hello.from_id!r}, but its certificate is for {subject}")
         self.check_peer(hello)
         self.hellos[hello.from_id] = hello
         return node
 
     def socket_opened(self, link: Link) -> None:
-        """A socket is open."""
+        """Start tracking a link's socket."""
         self._open[link] = None
 
     def socket_closed(self, link: Link) -> None:
-        """A socket is closed."""
+        """Stop tracking a link's socket."""
         self._open.pop(link, None)
 
     def admit(self, link: Link) -> str:
-        """Counts a new connection among the strangers; why it may not be one, else nothing."""
+        """Register an unidentified connection. Returns the reason for rejecting it, or ""."""
         if self._is_stopped:
-            return "this master stops"
+            return "this master is shutting down"
         if len(self._unidentified) >= UNIDENTIFIED_MAX:
-            return "too many connections that have not said who they are"
+            return "too many unidentified connections"
         self._unidentified.add(link)
         return ""
 
     def established(self, link: Link) -> None:
-        """The other side is known now."""
+        """Activate a link after its handshake, replacing any older link to the same peer."""
         assert link.peer is not None
         self._unidentified.discard(link)
         older = self._links.pop(link.peer.id, None)
@@ -327,7 +332,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
         self._onNodeConnected(link.peer)
 
     def disconnected(self, link: Link) -> None:
-        """A connection is no more."""
+        """Remove a closed link, and notify the engine if it was the active one."""
         self._unidentified.discard(link)
         if link.peer is not None and self._links.get(link.peer.id) is link:
             del self._links[link.peer.id]
@@ -336,41 +341,43 @@ class PeerTransport(Transport):  # type: ignore[misc]
             self.on_activity()
 
     def deliver(self, node: Node, message: Message) -> None:
-        """Hands a message to the engine."""
+        """Pass a message to the engine."""
         self.traffic.received[message_type(message)] += 1
         self._onMessageReceived(node, message)
 
-    # PySyncObj and the engine call these
+    # Called by PySyncObj and Consensus
 
     @property
     def connected_ids(self) -> tuple[str, ...]:
-        """Peers with a link, sorted."""
+        """Sorted ids of the connected peers."""
         return tuple(sorted(self._links))
 
     @property
     def queued_bytes(self) -> dict[str, int]:
-        """What waits for each connected peer to read it, by its id."""
+        """Size of each connected peer's send queue, by id."""
         return {id: link.queued_bytes for id, link in sorted(self._links.items())}
 
     def election_timeout_s_min(self, id: str) -> float:
-        """A peer's setting, as it was last told; infinity while it is not known."""
-        told = self.hellos.get(id)
-        return told.election_timeout_ms_min / 1_000 if told is not None and told.election_timeout_ms_min else math.inf
+        """Return the minimum election timeout from a peer's latest hello, or infinity if unknown."""
+        hello = self.hellos.get(id)
+        return (
+            hello.election_timeout_ms_min / 1_000 if hello is not None and hello.election_timeout_ms_min else math.inf
+        )
 
     def disk_of(self, id: str) -> str:
-        """The data directory that a peer said it has; empty for one that was never connected."""
+        """Return the disk id from a peer's latest hello, or "" if it never connected."""
         return self.hellos[id].disk_id if id in self.hellos else ""
 
     def move(self, id: str, address: str) -> None:
-        """Dials a peer at another place from now on; at the configured one when `address` is empty."""
-        before = self._moved.pop(id, None)
+        """Override a peer's address. An empty `address` restores the configured one."""
+        before = self._address_overrides.pop(id, None)
         if address:
-            self._moved[id] = parse_address(id, address)
-        if before != self._moved.get(id) and self.self_id > id and (link := self._links.get(id)):
+            self._address_overrides[id] = parse_address(id, address)
+        if before != self._address_overrides.get(id) and self.self_id > id and (link := self._links.get(id)):
             link.abort()
 
     def is_congested(self, node: Node) -> bool:
-        """True when a peer has enough to read; also when it has no link."""
+        """Return whether a peer is disconnected or its send queue exceeds CONGESTED_BYTES."""
         link = self._links.get(node.id)
         return link is None or link.queued_bytes > CONGESTED_BYTES
 
@@ -380,13 +387,13 @@ class PeerTransport(Transport):  # type: ignore[misc]
             self.on_unsent(node, message)
             return False
         if link.queued_bytes > SEND_BYTES_MAX:
-            link.reject(f"it left {link.queued_bytes} bytes unread")
+            link.reject(f"send queue overflow: {link.queued_bytes} bytes unread")
             self.on_unsent(node, message)
             return False
         self.traffic.sent[message_type(message)] += 1
         link.write(pack(to_frame(message)))
         if message["type"] == "next_node_idx":
-            # The leader waits for it, and this turn of the loop may go on with applying hundreds of commands.
+            # The leader is waiting, and this loop iteration may go on to apply hundreds of commands.
             link.flush()
         return True
 
@@ -396,4 +403,4 @@ class PeerTransport(Transport):  # type: ignore[misc]
     dropNode = addNode
 
     def destroy(self) -> None:
-        """PySyncObj's way of closing; `close` does it."""
+        """Do nothing. PySyncObj calls this, but `close` does the cleanup."""

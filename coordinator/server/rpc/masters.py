@@ -1,9 +1,8 @@
-"""The part of ClusterService about the masters themselves: who leads, whose disk votes, and backups.
+"""ClusterService RPCs that manage the masters: leadership transfer, disk replacement and backup.
 
-A backup is made by the master that is asked, from its own state after a read barrier, so it shows everything that was
-acknowledged before the call, whoever leads. States are immutable, so it is encoded in a thread while the machine goes
-on, with the same rests as a snapshot; what is sent is the whole file with its checksum, which the caller writes down as
-it is.
+Any master can serve a backup. It reads its own state after a read barrier, so the backup includes every write
+acknowledged before the call. The immutable state is encoded in a throttled thread, like a snapshot. The response stream
+is the complete backup file, including its checksum.
 """
 
 from __future__ import annotations
@@ -24,15 +23,15 @@ from coordinator.serving import Call
 
 CHUNK_BYTES = 256 << 10
 BACKUPS_MAX = 2
-"""Backups that one master makes at a time: each holds the encoded state."""
+"""Maximum concurrent backups per master. Each holds the encoded state in memory."""
 CATCH_UP_S = 1.0
-"""How long a transfer waits for the target to have the whole log, while others go on writing."""
+"""How long a leadership transfer waits for the target to catch up under write load."""
 WAIT_SHARE = 0.8
-"""Share of a caller's deadline that a replacement may wait, so that its refusal is heard."""
+"""Fraction of the caller's deadline that a replacement may wait, leaving time to return a useful error."""
 
 
 class ClusterMasters:
-    """Questions and orders to the masters."""
+    """Handlers for the RPCs that manage the masters."""
 
     def __init__(self, parts: ClusterParts) -> None:
         self._parts = parts
@@ -40,22 +39,23 @@ class ClusterMasters:
         self._backups = 0
         self._replacing = asyncio.Lock()
 
-    # The leadership
+    # Leadership transfer
 
     async def TransferLeadership(
         self, request: cluster_pb2.TransferLeadershipRequest, context: Call
     ) -> cluster_pb2.TransferLeadershipResponse:
-        async def here() -> cluster_pb2.TransferLeadershipResponse:
+        async def handle_locally() -> cluster_pb2.TransferLeadershipResponse:
             return await self._transfer(request, context)
 
         known = [master.id for master in self._master.config.masters]
         for master_id in (request.target_id, request.leader_id):
             if master_id and master_id not in known:
-                raise InvalidRequest(f"there is no master {master_id!r}; use one of {', '.join(known)}")
+                raise InvalidRequest(f"unknown master {master_id!r}; use one of {', '.join(known)}")
         if not request.leader_id:
-            # Named before it is passed on, since it may be passed on twice: the second leader must not hand on again.
+            # Pin the leader before forwarding. If the request is forwarded twice, the new leader must not transfer
+            # again.
             request.leader_id = await self._master.wait_for_leader(time_left_s(context))
-        return await self._parts.forwarder.answer(context, here, "TransferLeadership", request)
+        return await self._parts.forwarder.answer(context, handle_locally, "TransferLeadership", request)
 
     async def _transfer(
         self, request: cluster_pb2.TransferLeadershipRequest, context: Call
@@ -63,104 +63,108 @@ class ClusterMasters:
         raft, self_id = self._master.raft, self._master.self_id
         if request.leader_id == self_id != request.target_id:
             if len(self._master.config.masters) == 1:
-                raise Refused(RefusalReason.PRECONDITION, f"{self_id} is the only master; there is nobody to take over")
-            await self._hand_over(request.target_id or None)
+                raise Refused(RefusalReason.PRECONDITION, f"cannot transfer leadership: {self_id} is the only master")
+            await self._transfer_with_retries(request.target_id or None)
         leader_id = await self._master.wait_for_leader(time_left_s(context))
         return cluster_pb2.TransferLeadershipResponse(leader_id=leader_id, term=raft.term)
 
-    async def _hand_over(self, target_id: str | None) -> None:
-        """Under load a follower lacks the newest entries most of the time, and has them all some of the time."""
+    async def _transfer_with_retries(self, target_id: str | None) -> None:
+        """Retry the transfer for up to CATCH_UP_S, because under load a follower is only intermittently up to date."""
         loop = asyncio.get_running_loop()
-        give_up_at_s = loop.time() + CATCH_UP_S
+        deadline_s = loop.time() + CATCH_UP_S
         while True:
             try:
                 return await self._master.raft.transfer_leadership(target_id)
             except Refused:
-                if loop.time() >= give_up_at_s:
+                if loop.time() >= deadline_s:
                     raise
             await asyncio.sleep(LEADER_POLL_S / 4)
 
-    # Disks
+    # Disk replacement
 
     async def ReplaceMaster(
         self, request: cluster_pb2.ReplaceMasterRequest, context: Call
     ) -> cluster_pb2.ReplaceMasterResponse:
-        async def here() -> cluster_pb2.ReplaceMasterResponse:
-            # What is repeated finds the disk admitted already.
+        async def handle_locally() -> cluster_pb2.ReplaceMasterResponse:
+            # Serialize replacements, so that a retry finds the disk already admitted.
             async with self._replacing:
                 return await self._replace(request, context)
 
         known = [master.id for master in self._master.config.masters]
         if request.master_id not in known:
-            raise InvalidRequest(f"there is no master {request.master_id!r}; use one of {', '.join(known)}")
+            raise InvalidRequest(f"unknown master {request.master_id!r}; use one of {', '.join(known)}")
         if request.peer_address and (fault := check_address(request.peer_address)):
             raise InvalidRequest(f"peer address {request.peer_address!r} of {request.master_id} {fault}")
-        return await self._parts.forwarder.answer(context, here, "ReplaceMaster", request)
+        return await self._parts.forwarder.answer(context, handle_locally, "ReplaceMaster", request)
 
     async def _replace(
         self, request: cluster_pb2.ReplaceMasterRequest, context: Call
     ) -> cluster_pb2.ReplaceMasterResponse:
         raft, id = self._master.raft, request.master_id
         if id == self._master.self_id:
-            raise Refused(RefusalReason.PRECONDITION, f"{id} leads, so its disk is in use; nothing is to be replaced")
+            raise Refused(RefusalReason.PRECONDITION, f"cannot replace {id}: it is the leader, so its disk is in use")
         before = raft.state.masters.get(id)
         old_address = before.peer_address if before is not None else ""
         if request.peer_address:
             raft.move_peer(id, request.peer_address)
         is_admitted = False
         try:
-            give_up_at_s = asyncio.get_running_loop().time() + time_left_s(context) * WAIT_SHARE
-            disk_id = await self._wait_for_learner(id, give_up_at_s, raft.state.masters.get(id))
+            deadline_s = asyncio.get_running_loop().time() + time_left_s(context) * WAIT_SHARE
+            disk_id = await self._wait_for_learner(id, deadline_s, raft.state.masters.get(id))
             admitted, address = raft.state.masters.get(id), request.peer_address or old_address
             if admitted is None or (admitted.disk_id, admitted.peer_address) != (disk_id, address):
-                # Also for a disk that votes already, which goes on doing so: the others learn here where it is now.
+                # Admitting a current voter again keeps it voting and publishes its new address.
                 admit = command_pb2.AdmitMaster(master_id=id, disk_id=disk_id, peer_address=address)
                 await self._master.submit(command_pb2.Command(admit_master=admit), "", context)
             is_admitted = True
         finally:
             if request.peer_address and not is_admitted:
                 raft.move_peer(id, old_address)
-        await self._wait(lambda: self._votes(id), give_up_at_s)
+        await self._wait(lambda: self._is_voter(id), deadline_s)
         return cluster_pb2.ReplaceMasterResponse(disk_id=disk_id)
 
-    async def _wait_for_learner(self, id: str, give_up_at_s: float, admitted: AdmittedMaster | None) -> str:
-        """The disk of a master that is connected, does not vote, and has all that was committed when it was asked."""
+    async def _wait_for_learner(self, id: str, deadline_s: float, admitted: AdmittedMaster | None) -> str:
+        """Wait for a learner to reach the current commit index, and return its disk id.
+
+        A disk that is already admitted also passes. Raises Refused for any other voter, and for a master that is
+        disconnected or still behind at the deadline.
+        """
         raft = self._master.raft
-        wanted_index = raft.status().commit_index
+        target_index = raft.status().commit_index
 
-        def is_there() -> bool:
+        def is_caught_up() -> bool:
             progress = raft.peer_progress(id)
-            return progress is not None and progress.is_learner and progress.matched_index >= wanted_index
+            return progress is not None and progress.is_learner and progress.matched_index >= target_index
 
-        await self._wait(lambda: is_there() or self._votes(id), give_up_at_s)
+        await self._wait(lambda: is_caught_up() or self._is_voter(id), deadline_s)
         progress = raft.peer_progress(id)
         if progress is None:
             raise Refused(
                 RefusalReason.PRECONDITION,
-                f"{id} is not connected to the leader {self._master.self_id}; start it with an empty data directory, "
-                "with --with HOST:PORT when its peer port is at another place now",
+                f"{id} is not connected to the leader {self._master.self_id}; start it with an empty data "
+                "directory, and pass --with HOST:PORT if its peer address changed",
             )
         if not progress.is_learner and (admitted is None or admitted.disk_id != progress.disk_id):
             raise Refused(
                 RefusalReason.PRECONDITION,
-                f"the disk of {id} votes, there is nothing to replace; if it is to begin anew, stop {id} and move its "
-                "data directory away first",
+                f"{id} is already a voter, so there is nothing to replace; to reset it, first stop {id} and move "
+                "its data directory away",
             )
-        if progress.is_learner and progress.matched_index < wanted_index:
+        if progress.is_learner and progress.matched_index < target_index:
             raise Refused(
                 RefusalReason.PRECONDITION,
-                f"{id} still lacks {wanted_index - progress.matched_index} entries of the log; repeat this in a while",
+                f"{id} is still {target_index - progress.matched_index} log entries behind; try again later",
             )
         return progress.disk_id
 
-    def _votes(self, id: str) -> bool:
+    def _is_voter(self, id: str) -> bool:
         progress = self._master.raft.peer_progress(id)
         return progress is not None and not progress.is_learner and progress.matched_index > 0
 
     @staticmethod
-    async def _wait(condition: Callable[[], bool], give_up_at_s: float) -> None:
+    async def _wait(condition: Callable[[], bool], deadline_s: float) -> None:
         loop = asyncio.get_running_loop()
-        while not condition() and loop.time() < give_up_at_s:  # noqa: ASYNC110 - several conditions, no event
+        while not condition() and loop.time() < deadline_s:  # noqa: ASYNC110 - several conditions, no event
             await asyncio.sleep(LEADER_POLL_S)
 
     # Backups
@@ -169,7 +173,7 @@ class ClusterMasters:
         self, request: cluster_pb2.BackupRequest, context: Call
     ) -> AsyncIterator[cluster_pb2.BackupResponse]:
         if self._backups >= BACKUPS_MAX:
-            raise Overloaded(f"{self._backups} backups are being made at {self._master.self_id}; try again later")
+            raise Overloaded(f"{self._backups} backups are in progress on {self._master.self_id}; try again later")
         self._backups += 1
         try:
             data, first = await self._make_backup(context)
@@ -184,7 +188,7 @@ class ClusterMasters:
         master = self._master
         state = await master.read(cluster_pb2.CONSISTENCY_LINEARIZABLE, context)
         if not state.cluster_id:
-            raise Refused(RefusalReason.PRECONDITION, "the cluster is not founded yet; there is nothing to back up")
+            raise Refused(RefusalReason.PRECONDITION, "the cluster is not initialized yet; there is nothing to back up")
         header = snapshot_pb2.BackupHeader(
             cluster_name=master.config.name,
             term=master.raft.term,

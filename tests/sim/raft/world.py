@@ -249,7 +249,7 @@ class _Story(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         line = record.getMessage()
-        self._world.note(line.partition(" s: ")[0] if "stood still for" in line else line)
+        self._world.note(line.partition(" s: ")[0] if "stalled for" in line else line)
 
 
 @contextmanager

@@ -277,7 +277,7 @@ def test_half_a_restore_does_not_start(tmp_path: Path) -> None:
         tmp_path / "m1", "local/m1", ["m1"], restored_state(backup, restored_id(backup, NONCE)), 1_000_007
     )
     (tmp_path / "m1" / "snapshot").unlink()
-    with pytest.raises(Damaged, match="the log is gone"):
+    with pytest.raises(Damaged, match="the log is missing"):
         Journal(tmp_path / "m1", "local/m1")
     with pytest.raises(Refused, match="has state"):
         require_empty(tmp_path / "m1")

@@ -34,8 +34,8 @@ class Side:
     def stamp(self, to_id: str, *, relay_all: bool = False) -> peer_pb2.ClockReading:
         return self.clocks.stamp(to_id, self.now_s, relay_all=relay_all)
 
-    def take(self, from_id: str, reading: peer_pb2.ClockReading) -> None:
-        self.clocks.take(from_id, reading, self.now_s)
+    def receive(self, from_id: str, reading: peer_pb2.ClockReading) -> None:
+        self.clocks.receive(from_id, reading, self.now_s)
 
     def offset(self, id: str) -> Interval:
         return self.clocks.offsets(self.now_s)[id]
@@ -55,7 +55,7 @@ def exchange(one: Side, one_id: str, other: Side, other_id: str, delay_s: float 
     ):
         reading = sender.stamp(receiver_id, relay_all=True)
         advance(delay_s, one, other)
-        receiver.take(sender_id, reading)
+        receiver.receive(sender_id, reading)
 
 
 def exact(seconds: float) -> Interval:
@@ -67,11 +67,11 @@ def test_an_answer_tells_the_offset_within_the_round_trip() -> None:
     one, other = Side(), Side(3.0)
     reading = one.stamp("m2")
     advance(0.02, one, other)
-    other.take("m1", reading)
+    other.receive("m1", reading)
     advance(1.5, one, other)
     answer = other.stamp("m1")
     advance(0.04, one, other)
-    one.take("m2", answer)
+    one.receive("m2", answer)
     found = one.offset("m2")
     assert found.low_s <= 3.0 <= found.high_s
     assert 0.03 <= found.uncertainty_s < 0.033
@@ -116,14 +116,14 @@ def test_others_are_known_through_a_third() -> None:
     own_word = two.offset("m3")
     assert own_word.uncertainty_s < found.uncertainty_s
     leader.clocks.observe("m3", Interval(0.0, 1e9), leader.now_s)
-    two.take("m1", leader.stamp("m2", relay_all=True))
+    two.receive("m1", leader.stamp("m2", relay_all=True))
     assert two.offset("m3") == own_word
 
 
 def test_a_new_connection_echoes_nothing_old() -> None:
     """Shows that a stamp from before a restart, of another monotonic clock, is not echoed."""
     one, other = Side(), Side()
-    other.take("m1", one.stamp("m2"))
+    other.receive("m1", one.stamp("m2"))
     assert other.stamp("m1").echo_us
     other.clocks.connected("m1")
     assert not other.stamp("m1").echo_us
@@ -136,7 +136,7 @@ def test_what_cannot_be_true_is_not_taken(echo_us: int) -> None:
     reading = peer_pb2.ClockReading(wall_unix_ms=2**63 - 1, sent_at_us=2**64 - 1, echo_us=echo_us, held_us=0)
     reading.others.add(id="m3", offset_us=2**63 - 1, uncertainty_us=2**64 - 1, age_us=2**64 - 1)
     reading.others.add(id="nobody")
-    side.take("m2", reading)
+    side.receive("m2", reading)
     assert side.clocks.offsets(side.now_s) == {}
     assert side.stamp("m2").held_us == 0
 
@@ -148,7 +148,7 @@ def test_readings_of_any_size_can_be_passed_on() -> None:
         echo = side.stamp("m2").sent_at_us
         reading = peer_pb2.ClockReading(wall_unix_ms=-(2**63), sent_at_us=2**64 - 1, echo_us=echo)
         reading.others.add(id="m3", offset_us=2**63 - 1, uncertainty_us=2**64 - 1)
-        side.take("m2", reading)
+        side.receive("m2", reading)
         message = {"type": "pre_vote", "term": 1, "last_log_index": 1, "last_log_term": 0}
         stamped = message | {"clock": side.stamp("m1", relay_all=True)}
         assert to_message(parse(pack(to_frame(stamped))[4:])) == stamped
@@ -205,15 +205,15 @@ def test_news_come_once_per_change() -> None:
     assert poll_status_change(0.2) is None
     warning = poll_status_change(0.7)
     assert warning is not None
-    assert "its wall clock is 0.7 s behind the other masters'" in warning
+    assert "wall clock is 0.7 s behind the other masters'" in warning
     assert "chronyc" in warning
     assert [poll_status_change(0.8), poll_status_change(0.49), poll_status_change(0.51)] == [None, None, None]
     refusal = poll_status_change(-7.0)
     assert refusal is not None
     assert "7 s ahead of" in refusal
-    assert "it refuses to lead" in refusal
+    assert "this master refuses to lead" in refusal
     assert poll_status_change(-4.9) is None
-    assert poll_status_change(0.1) == "its wall clock agrees with the other masters' again"
+    assert poll_status_change(0.1) == "wall clock agrees with the other masters' again"
     assert poll_status_change(0.1) is None
 
 

@@ -86,7 +86,7 @@ def test_splitter_does_not_care_how_bytes_arrive() -> None:
 
 def test_splitter_refuses_a_length_above_the_limit() -> None:
     """A peer cannot make a master wait for more bytes than a frame may have."""
-    with pytest.raises(ProtocolViolation, match="at most 100"):
+    with pytest.raises(ProtocolViolation, match="limit of 100"):
         list(FrameSplitter(100).feed((101).to_bytes(4, "big")))
 
 

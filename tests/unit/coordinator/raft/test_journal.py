@@ -139,7 +139,7 @@ def test_missing_log_refuses_to_start(tmp_path: Path) -> None:
         journal.setCurrentTerm(3, "m2")
     for path in tmp_path.glob("journal-*.log"):
         path.unlink()
-    with pytest.raises(Damaged, match="the log is gone"):
+    with pytest.raises(Damaged, match="the log is missing"):
         open_journal(tmp_path)
 
 

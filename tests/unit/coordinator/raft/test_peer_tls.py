@@ -178,53 +178,53 @@ def test_one_turn_is_one_write(tmp_path: Path, new_loop: Callable[[], asyncio.Ab
         runner.run(scene())
 
 
-REFUSAL_TIMEOUTS: list[Any] = [
+REFUSALS: list[Any] = [
     pytest.param(
         lambda place: party(place, "m1"),
         lambda place: party(place, "m9"),
-        ("m1: cut", "calls itself 'm2'", "certificate is of coordinator://fleet/master/m9"),
+        ("m1: closed", "identifies as 'm2'", "certificate is for coordinator://fleet/master/m9"),
         id="dialler-with-another-masters-certificate",
     ),
     pytest.param(
         lambda place: party(place, "m9"),
         lambda place: party(place, "m2"),
-        ("m2: no connection to master m1", "not accepted", "m1.master.fleet.coordinator"),
+        ("m2: cannot connect to master m1", "not accepted", "m1.master.fleet.coordinator"),
         id="answerer-with-another-masters-certificate",
     ),
     pytest.param(
         lambda place: party(place, "m1"),
         lambda place: Credentials(Identity(CLUSTER, Role.MASTER, "m2"), party(place, "m2", Role.WORKER).files),
-        ("m1: cut", "certificate is of coordinator://fleet/worker/m2"),
+        ("m1: closed", "certificate is for coordinator://fleet/worker/m2"),
         id="worker-as-master",
     ),
     pytest.param(
         lambda place: party(place, "m1"),
         lambda place: party(place.with_name("foreign"), "m2"),
-        ("m2: no connection to master m1", "not accepted"),
+        ("m2: cannot connect to master m1", "not accepted"),
         id="foreign-authority",
     ),
     pytest.param(
         lambda place: party(place, "m1"),
         lambda place: mixed(place, party(place.with_name("foreign"), "m2")),
-        ("m1: cut the connection to 127.0.0.1:", "peer certificate not accepted"),
+        ("m1: closed the connection to 127.0.0.1:", "peer certificate not accepted"),
         id="foreign-certificate-of-one-who-trusts-us",
     ),
     pytest.param(
         lambda place: party(place, "m1"),
         lambda place: party(place, "m2", now=NOW - datetime.timedelta(days=10), days=5),
-        ("m1: cut the connection to 127.0.0.1:", "certificate has expired"),
+        ("m1: closed the connection to 127.0.0.1:", "certificate has expired"),
         id="expired",
     ),
     pytest.param(
         lambda place: party(place, "m1"),
         lambda place: None,
-        ("m1: cut the connection to 127.0.0.1:", "peer uses plaintext"),
+        ("m1: closed the connection to 127.0.0.1:", "peer uses plaintext"),
         id="plain-text-dialler",
     ),
     pytest.param(
         lambda place: None,
         lambda place: party(place, "m2"),
-        ("m1: cut the connection to master 127.0.0.1:", "a frame of"),
+        ("m1: closed the connection to master 127.0.0.1:", "frame of"),
         id="plain-text-answerer",
     ),
 ]
@@ -237,7 +237,7 @@ def mixed(place: Path, foreign: Credentials) -> Credentials:
 
 
 @pytest.mark.parametrize("new_loop", loops())
-@pytest.mark.parametrize(("first", "second", "words"), REFUSAL_TIMEOUTS)
+@pytest.mark.parametrize(("first", "second", "words"), REFUSALS)
 def test_who_is_not_the_peer_is_cut_off_and_named(
     tmp_path: Path,
     new_loop: Callable[[], asyncio.AbstractEventLoop],
@@ -279,7 +279,7 @@ def test_an_address_that_is_none_does_not_end_the_dialling(
         async with running(party(tmp_path / "ca", "m1"), party(tmp_path / "ca", "m2")) as pair, heard() as said:
             await pair.until(lambda: pair.is_connected)
             pair.second.move("m1", "10.0.0..7:7152")
-            await said.wait_for("m2: no connection to master m1 at 10.0.0..7:7152")
+            await said.wait_for("m2: cannot connect to master m1 at 10.0.0..7:7152")
             pair.second.move("m1", "")
             await pair.until(lambda: pair.is_connected)
 
@@ -306,7 +306,7 @@ def test_strangers_in_the_handshake_are_bounded(
                     for _ in range(8):
                         await asyncio.sleep(0)
                         stack.enter_context(await connected(pair.port))
-                    await said.wait_for("too many have not said who they are")
+                    await said.wait_for("too many unidentified connections")
                     await said.wait_for("no TLS handshake within 0.3 s")
                     await pair.second.bind()
                     await pair.second.open()
@@ -351,7 +351,7 @@ def test_what_a_peer_does_not_read_is_bounded(
             # The one that goes beyond the bound is taken, the next one is not.
             assert SEND_BYTES_MAX < max(held) <= SEND_BYTES_MAX + 2 * BIG
             assert len(unsent) == 1
-            assert "m1" in await said.wait_for("cut the connection", "bytes unread")
+            assert "m1" in await said.wait_for("closed the connection", "bytes unread")
             await pair.until(lambda: pair.is_connected)
             assert sender.queued_bytes["m1"] < CONGESTED_BYTES
         logging.getLogger("coordinator.raft.transport.peers").removeHandler(said)

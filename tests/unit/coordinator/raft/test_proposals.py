@@ -38,7 +38,7 @@ def test_each_reason_is_one_error(reason: int, error: type[CoordinatorError]) ->
 async def test_without_a_leader_nothing_is_queued() -> None:
     """No leader until the deadline is definite: the command never went anywhere."""
     proposals = Proposals("m1", RaftSettings(), lambda: None)
-    with pytest.raises(NoLeader, match="master m1 reaches no leader"):
+    with pytest.raises(NoLeader, match="master m1 cannot reach a leader"):
         await proposals.propose(command("x"), 0.01)
 
 

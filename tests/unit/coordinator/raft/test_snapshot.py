@@ -83,7 +83,7 @@ def test_entries_must_fit_the_state() -> None:
     """A state from behind its own log entries is no snapshot, though every checksum is right."""
     good = snapshot_at(9)
     wrong = Snapshot(good.before, good.last, State(index=10))
-    with pytest.raises(Damaged, match="do not fit"):
+    with pytest.raises(Damaged, match="do not match"):
         decode_file(encode_file(wrong, MACHINE.encode), "file", MACHINE.decode)
 
 
@@ -243,7 +243,7 @@ def test_a_damaged_snapshot_is_passed_over(tmp_path: Path, damage: bytes, caplog
     (tmp_path / "snapshot").write_bytes(damage)
     assert make_store(tmp_path, LateExecutor()).load() == snapshot_at(9)
     assert f"{tmp_path / 'snapshot'}, offset" in caplog.text
-    assert "going on from" in caplog.text
+    assert "falling back to" in caplog.text
     assert (tmp_path / "snapshot.damaged").read_bytes() == damage
     assert written(tmp_path, 30).needed_from == 8
     assert make_store(tmp_path, LateExecutor()).load() == snapshot_at(30)

@@ -22,7 +22,7 @@ def test_a_late_tick_names_the_causes() -> None:
     stalls.on_tick(10.0, 2.0, 3.0)
     line = stalls.on_tick(11.0, 2.6, 3.1)
     assert line == (
-        "stood still for 1.00 s: 0.60 s for the disk to sync, 0.10 s computing, "
-        "0.30 s waiting for a processor or other files; after 0.3 s others may elect a leader"
+        "stalled for 1.00 s: 0.60 s in fsync, 0.10 s of CPU time, "
+        "0.30 s waiting for a CPU or other I/O; the election timeout is 0.3 s"
     )
     assert stalls.on_tick(11.025, 2.6, 3.1) is None

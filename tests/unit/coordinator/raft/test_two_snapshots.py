@@ -153,4 +153,4 @@ def test_a_damaged_transfer_is_dropped_and_repeated(tmp_path: Path, caplog: pyte
         late.run()
         net.masters[away]._snapshots._executor = InlineExecutor()
         net.run(lambda: net.masters[away].state == net.masters[leader].state)
-        assert "dropped, this master keeps its state" in caplog.text
+        assert "discarded, keeping the current state" in caplog.text

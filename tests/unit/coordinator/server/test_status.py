@@ -116,7 +116,7 @@ def test_masters_whose_clocks_are_off() -> None:
         one.clock_offset_ms, one.clock_is_off, one.role = offset_ms, True, role
     for one, offset_ms, role in ((masters[2], 12_345, "leader"), (masters[3], -3_600_000, "follower")):
         one.clock_offset_ms, one.refuses_to_lead, one.role = offset_ms, True, role
-    check = "check the time synchronization of its machine (chronyc tracking, timedatectl)"
+    check = "check time synchronization on that host (chronyc tracking, timedatectl)"
     of_master = "the wall clock of master"
     assert problems(whole_cluster(), replace(ALL_WELL, masters=masters)) == [
         f"{of_master} m1 is 0.7 s ahead of the other masters', and schedules go by it: {check}",
