@@ -46,7 +46,9 @@ class SteppedClock(SystemClock):
         return WallMs(super().wall_ms() + round(self.step_s * 1_000))
 
 
-async def test_a_leader_whose_clock_steps_hands_over(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_leader_whose_clock_steps_transfers_leadership(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     """Over real sockets: within 2 s of a step by 10 s another master leads, and the log says why, once."""
     masters = Cluster(tmp_path, RaftSettings(), MACHINE)
     clocks = {id: SteppedClock() for id in IDS}

@@ -34,7 +34,7 @@ async def role_becomes(master: Master, *roles: str) -> None:
             await asyncio.sleep(0.02)
 
 
-async def test_the_leader_admits_who_saw_the_others_too_late(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_leader_admits_a_late_initial_member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It votes without anybody's help, with the disk that it had, and the other two can then do without a third."""
     late(monkeypatch, "m3")
     made = make_config(masters=3, workers=0)
@@ -58,7 +58,7 @@ async def test_the_leader_admits_who_saw_the_others_too_late(tmp_path: Path, mon
             await master.stop()
 
 
-async def test_a_new_cluster_says_whom_it_waits_for(tmp_path: Path) -> None:
+async def test_a_new_cluster_reports_missing_masters(tmp_path: Path) -> None:
     """Two of three masters are a majority, but not enough to begin with; who asks them hears which one is missing."""
     made = make_config(masters=3, workers=0)
     plain_text = SecuritySettings(mode="plaintext")

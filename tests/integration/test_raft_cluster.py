@@ -146,7 +146,7 @@ async def test_lost_leader_is_replaced_and_nothing_acknowledged_is_lost(tmp_path
         assert len(found) == len(set(found))
 
 
-async def test_leadership_is_told_with_the_whole_state(tmp_path: Path) -> None:
+async def test_leadership_is_reported_after_catching_up(tmp_path: Path) -> None:
     """Listeners hear of the new leader once, when its state has everything that was acknowledged before."""
     async with cluster(tmp_path) as masters:
         leader = await masters.leader()
@@ -222,7 +222,7 @@ async def test_transfer_of_leadership(tmp_path: Path) -> None:
         assert await masters.leader() is target
 
 
-async def test_a_handover_waits_for_what_is_on_its_way(tmp_path: Path) -> None:
+async def test_a_transfer_waits_for_what_is_in_flight(tmp_path: Path) -> None:
     """Under load every follower lacks what was just appended; the leader lets one have it, and then hands over."""
     async with cluster(tmp_path) as masters:
         leader = await masters.leader()
@@ -303,7 +303,7 @@ async def test_port_in_use_is_named(tmp_path: Path) -> None:
         assert not (tmp_path / "second").exists()
 
 
-async def test_damaged_snapshot_refuses_to_start(tmp_path: Path) -> None:
+async def test_corrupt_snapshot_refuses_to_start(tmp_path: Path) -> None:
     """A master whose snapshot cannot be trusted says which file and does not go on with an empty state."""
     async with cluster(tmp_path) as masters:
         leader = await masters.leader()
@@ -410,7 +410,7 @@ AFTER_HELLO = {
 
 @pytest.mark.parametrize("content", [*BEFORE_HELLO.values(), *(hello() + data for data in AFTER_HELLO.values())],
                          ids=[*BEFORE_HELLO, *(f"then {name}" for name in AFTER_HELLO)])  # fmt: skip
-async def test_hostile_bytes_cut_the_connection(
+async def test_hostile_bytes_close_the_connection(
     tmp_path: Path, content: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Whatever comes in on the peer port, the connection is cut with one line in the log, and the cluster goes on."""
@@ -427,7 +427,7 @@ async def test_hostile_bytes_cut_the_connection(
         await masters.nodes["m1"].propose(command("still here"))
 
 
-async def test_silent_master_is_cut_off(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_silent_master_is_disconnected(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """A peer that said hello and then vanished without closing is noticed within two election timeouts."""
     async with cluster(tmp_path) as masters:
         await masters.leader()
@@ -440,7 +440,7 @@ async def test_silent_master_is_cut_off(tmp_path: Path, caplog: pytest.LogCaptur
         assert "nothing received for 1.2 s" in caplog.text
 
 
-async def test_a_connection_that_was_given_up_is_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_abandoned_connection_is_not_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """After a pause of the process hello and deadline come together: no dead link stays behind."""
     async with cluster(tmp_path) as masters:
         await masters.leader()
@@ -464,7 +464,7 @@ async def test_a_connection_that_was_given_up_is_none(tmp_path: Path, monkeypatc
         assert "m2" not in masters.nodes["m1"].status().connected_peers
 
 
-async def test_silent_stranger_is_cut_off(tmp_path: Path) -> None:
+async def test_silent_client_is_disconnected(tmp_path: Path) -> None:
     """Who connects and says nothing does not stay."""
     async with cluster(tmp_path) as masters:
         reader, writer = await connect(masters.masters[0].peer_address)

@@ -26,7 +26,7 @@ def metrics_of(raft: RaftNode) -> dict[str, float]:
     return {name.removeprefix("coordinator_"): float(value) for name, _, value in samples}
 
 
-async def test_figures_tell_what_happened(tmp_path: Path) -> None:
+async def test_metrics_reflect_activity(tmp_path: Path) -> None:
     """After some commits the leader shows its lease, syncs, messages and followers; a lost follower falls behind."""
     async with cluster(tmp_path, RaftSettings(snapshot_entries=10)) as masters:
         leader = await masters.leader()
@@ -86,7 +86,7 @@ def test_buckets_add_up() -> None:
     assert durations.sum_s == 7.65
 
 
-def test_chunks_are_told_from_appends() -> None:
+def test_chunks_are_distinguished_from_appends() -> None:
     """PySyncObj gives both the same type; the figures do not."""
     assert message_type({"type": "append_entries", "entries": []}) == "append_entries"
     assert message_type({"type": "append_entries", "serialized": None}) == "install_snapshot"

@@ -289,7 +289,7 @@ def test_the_machine_takes_any_payload(payload: bytes, time_ms: int) -> None:
     assert transition.state.nodes == state.nodes
 
 
-def test_what_a_stranger_makes_a_master_hold_is_bounded() -> None:
+def test_buffering_before_the_hello_is_bounded() -> None:
     """A megabyte for which no length was promised, in small pieces, never makes the splitter hold more than a hello."""
     splitter = FrameSplitter(HELLO_BYTES_MAX)
     tracemalloc.start()

@@ -72,7 +72,7 @@ class Pair:
         real, model = self.real, self.model
         assert real.position() == model.position()
         assert real.digest() == model.digest()
-        assert real.figures() == model.figures()
+        assert real.stats() == model.stats()
         assert real._meta.tombstones == sum(value is None for *_, value in model.disk().rows())
         assert real.read_chunk(b"", bytes_max=1 << 20) == model.read_chunk(b"", bytes_max=1 << 20)
 
@@ -248,7 +248,7 @@ class Stores(RuleBasedStateMachine):
             state = child.disk()
             opened = open_store(child_path, state.shard_id, state.lo, state.hi, SETTINGS)
             assert opened.position() == child.position()
-            assert opened.figures() == child.figures()
+            assert opened.stats() == child.stats()
             assert opened.read_chunk(b"", bytes_max=1 << 20) == child.read_chunk(b"", bytes_max=1 << 20)
             opened.close()
         merge_stores([low, high], (path, 7, 0, HASH_SPACE), SETTINGS)

@@ -31,7 +31,7 @@ def test_a_clean_stop_costs_no_election_timeout() -> None:
         assert world.now_s - began_s < HAND_OVER_S_MAX
 
 
-def test_a_leader_that_stood_still_for_a_minute_answers_no_stale_read() -> None:
+def test_a_leader_that_stalled_for_a_minute_answers_no_stale_read() -> None:
     """What it was asked meanwhile it answers with what was committed elsewhere, or not at all."""
     answers: list[State | CoordinatorError | None] = []
     with running(3) as world:

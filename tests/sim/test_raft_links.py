@@ -17,7 +17,7 @@ def connected(world: World, id: str) -> set[str]:
     return set(node.status().connected_peers)
 
 
-def test_a_master_that_stood_still_is_connected_at_once_when_it_goes_on() -> None:
+def test_a_master_that_stalled_is_connected_at_once_when_it_resumes() -> None:
     """Its machine took the others' attempts while it said nothing; that is no refusal, after which they would wait."""
     with running(3) as world:
         world.masters["m1"].pause()

@@ -188,7 +188,7 @@ def test_without_it_a_seed_fails(name: str) -> None:
 
 
 @pytest.mark.parametrize("is_protected", [True, False])
-def test_a_log_is_cut_on_conflict_only(is_protected: bool) -> None:
+def test_a_log_is_truncated_on_conflict_only(is_protected: bool) -> None:
     """What was acknowledged is there after a power cut in the middle of an append that comes again.
 
     A random run finds the place once in a hundred: between the cut and the sync of one step. Of 600 seeds of a plan
@@ -211,7 +211,7 @@ def test_a_log_is_cut_on_conflict_only(is_protected: bool) -> None:
 
 
 @pytest.mark.parametrize("is_protected", [True, False])
-def test_answers_of_another_term_count_for_nothing(tmp_path: Path, is_protected: bool) -> None:
+def test_answers_of_another_term_are_ignored(tmp_path: Path, is_protected: bool) -> None:
     """An answer that outlived a change of leader commits only where the term is not looked at.
 
     In a simulated run it would have to outlive two elections on a connection that nobody gives up meanwhile.

@@ -35,7 +35,7 @@ def cut_log(world: World) -> None:
     run(world, lambda: leader.journal[0][1] > 1, "the log is cut")
 
 
-def test_it_starts_from_a_snapshot_that_names_the_disk_before() -> None:
+def test_it_starts_from_a_snapshot_that_names_the_previous_disk() -> None:
     """The third disk took in a snapshot with the second one's admission; its own is in the log behind it."""
     with running(3) as world:
         lead(world, "m1")
@@ -65,7 +65,7 @@ def test_a_master_that_was_away_follows_it() -> None:
         run(world, lambda: away.consensus and away.consensus.has_caught_up, "it has caught up")
 
 
-def test_the_disk_before_is_refused_all_the_same() -> None:
+def test_the_previous_disk_is_refused_all_the_same() -> None:
     """The second disk comes back after the third was admitted: it is cut off, and ends once it hears why."""
     with running(3) as world:
         lead(world, "m1")

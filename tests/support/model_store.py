@@ -36,9 +36,9 @@ from worker_agent.storage.interface import (
     Digest,
     LogRecord,
     StateItem,
-    StoreFigures,
     StoreFull,
     StorePosition,
+    StoreStats,
     UserSize,
 )
 from worker_agent.storage.rows import TOMBSTONES_DROPPED_MAX
@@ -262,7 +262,7 @@ class ModelStore:
         self._check()
         state = self._state
         if state.is_complete or state.copy_cursor != CURSOR_END or state.applied < state.copy_read_at:
-            raise ValueError("the copy is not whole")
+            raise ValueError("the copy is incomplete")
         self._write(replace(state, is_complete=True, copy_start=0, copy_cursor=b"", copy_read_at=0))
 
     def try_write(self) -> None:
@@ -273,13 +273,13 @@ class ModelStore:
         rows = sum(value is not None for *_, value in self._state.rows())
         return Digest(self._state.applied, self._state.digest, rows)
 
-    def figures(self) -> StoreFigures:
+    def stats(self) -> StoreStats:
         state = self._state
         live = {place: value for place, _, value in state.rows() if value is not None}
         users = sorted({place[:2] for place in live})
         size = sum(len(place[2]) + len(value) for place, value in live.items())
         median = from_stored(users[len(users) // 2][0]) if len(users) >= 2 else 0
-        return StoreFigures(len(users), len(live), size, median, state.last + 1 - state.first, len(state.requests))
+        return StoreStats(len(users), len(live), size, median, state.last + 1 - state.first, len(state.requests))
 
     def scrub(self, cursor: bytes) -> bytes:
         self._check()
@@ -299,7 +299,7 @@ class ModelReader:
 
     store: ModelStore
 
-    def moment(self) -> AbstractContextManager[None]:
+    def transaction(self) -> AbstractContextManager[None]:
         return nullcontext()
 
     def keys(self, user: str, limit: int) -> list[str]:
@@ -343,7 +343,7 @@ class ModelReader:
         found = self.store.disk().requests.get((user_hash(name), name, request_id.encode()))
         return None if found is None else found[0]
 
-    def reach(self, user: str, keys: Iterable[str]) -> None:
+    def check_readable(self, user: str, keys: Iterable[str]) -> None:
         self.store._check()
 
     def applied(self) -> int:

@@ -45,7 +45,7 @@ class Rows:
             self.requests[effects.user, effects.request_id] = self.sequence
         return self.sequence
 
-    def moment(self) -> AbstractContextManager[None]:
+    def transaction(self) -> AbstractContextManager[None]:
         return nullcontext()
 
     def keys(self, user: str, limit: int) -> list[str]:
@@ -77,7 +77,7 @@ class Rows:
     def request(self, user: str, request_id: str) -> int | None:
         return self.requests.get((user, request_id))
 
-    def reach(self, user: str, keys: Iterable[str]) -> None:
+    def check_readable(self, user: str, keys: Iterable[str]) -> None:
         pass
 
     def applied(self) -> int:

@@ -23,8 +23,8 @@ from worker_agent.storage.interface import CopyChunk, Digest, LogRecord, StorePo
 from worker_agent.storage.interface import Reader as Reader
 from worker_agent.storage.interface import StateItem as StateItem
 from worker_agent.storage.interface import Store as Store
-from worker_agent.storage.interface import StoreFigures as StoreFigures
 from worker_agent.storage.interface import StoreFull as StoreFull
+from worker_agent.storage.interface import StoreStats as StoreStats
 from worker_agent.storage.interface import UserSize as UserSize
 
 # What a shard is

@@ -53,7 +53,7 @@ from worker_agent.shards.scrub import Scrub
 from worker_agent.shards.shard import Shard
 from worker_agent.shards.shutdown import HandOver
 from worker_agent.state.interface import Elsewhere, HostedShard, Place
-from worker_agent.storage.files import find_aside, set_all_aside
+from worker_agent.storage.files import prepare_set_aside_directory, set_all_aside
 from worker_agent.storage.queue import make_copies_pool
 from worker_agent.storage.store import StoreSettings
 
@@ -111,7 +111,7 @@ class Shards:
         self._openings_pool = ThreadPoolExecutor(STORE_THREADS, thread_name_prefix="openings")
         self._copies_pool = make_copies_pool()
         self._change: asyncio.Future[None] | None = None
-        self._aside = find_aside(directory, restored_cluster_id)
+        self._aside = prepare_set_aside_directory(directory, restored_cluster_id)
         self._probes: dict[int, PeerSaid] = {}
         """The latest question of a primary about each shard that is not open here; answered as soon as it is."""
         self._replication: Replication | None = None

@@ -23,7 +23,7 @@ from coordinator.model import Monotonic
 from coordinator.model.errors import Damaged
 from worker_agent.storage.files import ADVICE
 from worker_agent.storage.queue import StoreQueue
-from worker_agent.storage.scan import SCRUB_BYTES, SCRUB_ROWS, is_behind_rows
+from worker_agent.storage.scan import SCRUB_BYTES, SCRUB_ROWS, is_past_rows
 from worker_agent.storage.store import ShardStore
 
 SURE_S = 600.0
@@ -125,7 +125,7 @@ class StoreCare:
         if queue is None:
             return None
         try:
-            return await queue.ask(function)
+            return await queue.call(function)
         except OSError as error:
             _log.warning("shard %d cannot be read now: %s", self._shard_id, error)
         except Damaged as error:
@@ -135,7 +135,7 @@ class StoreCare:
 
     async def figure(self) -> tuple[session_pb2.ShardFigure | None, int | None]:
         """How much is in it, with its rows; of a store that cannot be asked only what is damaged."""
-        found = await self.ask(lambda store: store.figures())
+        found = await self.ask(lambda store: store.stats())
         if found is None:
             damage = self.damage
             return session_pb2.ShardFigure(shard_id=self._shard_id, damage=damage) if damage else None, None
@@ -176,7 +176,7 @@ class StoreCare:
         cursor, failures, problem = b"", 0, "it cannot be read now"
         while (queue := self._queue()) is not None and failures < FAILURES_MAX:
             try:
-                found = await queue.ask(partial(ShardStore.scrub_stretch, cursor=cursor))
+                found = await queue.call(partial(ShardStore.scrub_batch, cursor=cursor))
             except Damaged as error:
                 if queue is self._queue():
                     self.note(error)
@@ -186,13 +186,13 @@ class StoreCare:
             if found is None:  # A write that failed takes along what waits behind it.
                 failures += 1
                 await asyncio.sleep(FAILURE_PAUSE_S)
-            elif is_behind_rows(cursor := found[0]):
+            elif is_past_rows(cursor := found[0]):
                 return ""
         return problem
 
     async def rows(self) -> int:
         """About how many rows and records there are, large ones as several; 0 while there is no store."""
-        found = await self.ask(lambda store: store.figures())
+        found = await self.ask(lambda store: store.stats())
         if found is None:
             return 0
         return max(1, found.rows + found.requests + found.log_records, found.bytes * SCRUB_ROWS // SCRUB_BYTES)
@@ -200,7 +200,7 @@ class StoreCare:
     async def scrub(self, cursor: bytes) -> bytes:
         """Checks the stretch behind the cursor; where to go on, empty at the end."""
         self._is_news = self._is_news and bool(cursor)
-        checked = await self.ask(lambda store: store.scrub_stretch(cursor))
+        checked = await self.ask(lambda store: store.scrub_batch(cursor))
         if checked is None:
             return b""
         next_cursor, size = checked

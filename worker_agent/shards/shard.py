@@ -27,9 +27,9 @@ from worker_agent.shards.integrity import StoreCare
 from worker_agent.shards.opening import FoundStore, Opening, find_store
 from worker_agent.shards.record_time import RecordTime
 from worker_agent.state.interface import Place
-from worker_agent.storage.database import has_room_for_another
+from worker_agent.storage.database import has_space_for_copy
 from worker_agent.storage.interface import Reader
-from worker_agent.storage.queue import CHUNK_BYTES, HANG_PATIENCE, StoreQueue
+from worker_agent.storage.queue import CHUNK_BYTES, HUNG_WRITE_FACTOR, StoreQueue
 from worker_agent.storage.retention import describe_store
 
 NEVER_PROMISED = Monotonic(-math.inf)
@@ -158,7 +158,7 @@ class Shard:
     def _follow(self, view: ShardView) -> None:
         # Where a cut or a join cannot be made the shard goes on unsealed, and the leader gives it up.
         can_be_cut = view.is_sealed and self.care.is_sure and not (self.care.damage or self.care.unfit)
-        self.feed(interface.Assigned(replace(view, is_sealed=can_be_cut and has_room_for_another(self._path))))
+        self.feed(interface.Assigned(replace(view, is_sealed=can_be_cut and has_space_for_copy(self._path))))
         if view.is_sealed and not self.care.is_sure:
             self.care.make_sure(lambda: self._follow(view) if self.view == view else None)
 
@@ -394,7 +394,7 @@ class Shard:
             return ""
         if self._replica is None or self._queue is None:
             return self._opening.problem * self.is_primary
-        if self._queue.writing_s > HANG_PATIENCE * self._context.times.lag_timeout_s:
+        if self._queue.writing_s > HUNG_WRITE_FACTOR * self._context.times.lag_timeout_s:
             return f"its disk hangs: one write has taken {self._queue.writing_s:.0f} s so far"
         return self._replica.problem
 

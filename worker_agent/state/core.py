@@ -349,7 +349,7 @@ class StateCore:
                     # The last copy stays in service with what is damaged in it. A record that cannot be applied there
                     # would stop the shard for all its users, and for good.
                     with _noting_damage(shard):
-                        shard.reader.reach(request.user, write.keys)
+                        shard.reader.check_readable(request.user, write.keys)
                 return self._acknowledged(shard, self._submit(shard, payload, write))
 
     def _is_short(self, shard: HostedShard) -> bool:

@@ -305,7 +305,7 @@ def _check_name(what: str, name: str) -> None:
 def read(request: state_pb2.ReadRequest, reader: Reader) -> state_pb2.ReadResponse:
     """The keys that exist, as of one moment. Raises InvalidRequest when they are more than an answer holds."""
     keys = list(request.keys)
-    with reader.moment():
+    with reader.transaction():
         if len(keys) > AT_ONCE and reader.size(request.user).bytes > READ_BYTES_MAX:
             for _ in _items(request.user, keys, reader):
                 pass
@@ -323,7 +323,7 @@ def _check_answer(total: int) -> None:
 
 def scan(request: state_pb2.ScanRequest, reader: Reader) -> state_pb2.ScanResponse:
     """A page, as of one moment: as many items as asked for, fewer when they are large."""
-    with reader.moment():
+    with reader.transaction():
         return _scan(request, reader)
 
 

@@ -1,24 +1,23 @@
-"""The SQLite database of one store: its tables, its connections, and what its errors mean.
+"""A store's SQLite database: schema, connections, durability and error translation.
 
-**One connection writes** and one, on the event loop's thread, reads. Nothing here depends on two writers of one file.
+Each database has exactly one writing connection. The event loop reads through a separate connection.
 
-**What is durable.** The writing connection commits at two levels, which `Writer` sets between transactions:
+**Durability.** `Writer` picks one of two `synchronous` levels for each transaction:
+- FULL syncs the *entire* write-ahead log (WAL) before the commit returns, so all earlier commits become durable too. It
+  is used for log records, epochs and the end of a copy.
+- NORMAL does not sync. It is used for applied and copied rows, which readers see immediately.
 
-- FULL: the write-ahead log is synced before the commit returns, *all* of it, so everything committed earlier is on
-  disk too. Log records, epochs and the end of a copy go this way.
-- NORMAL: nothing is synced. Applied and copied rows go this way; the reader sees them at once.
+After power loss, SQLite replays the WAL up to the first frame with a bad running checksum. It thus recovers a *prefix*
+of the commits that includes the last FULL one. A lost NORMAL commit loses its rows and its `applied` update together,
+so they are reapplied from the durable log records.
 
-After a power cut SQLite takes the frames of the write-ahead log up to the first one whose running checksum does not
-fit. So what comes back is a *prefix* of the commits, and it reaches at least to the last FULL one. A lost NORMAL commit
-takes its rows and its `applied` with it, both in one transaction, and the log, which is FULL, applies again from there.
-A checkpoint syncs the write-ahead log before it writes to the database, and the database before the log may begin
-again from its start; then the new header is synced before its first frame. All three hold at FULL and at NORMAL, and
-none at OFF: so OFF is never used. Checkpoints are made by `Writer` alone and not by SQLite itself, which would hide
-their errors.
+**Checkpoints.** SQLite syncs the WAL before writing to the database, the database before reusing the WAL, and the new
+WAL header before its first frame. All three hold at FULL and NORMAL and none at OFF, so a live store never uses OFF.
+`Writer` runs the checkpoints itself, because automatic ones hide their errors.
 
-After a sync that failed nobody knows what is on disk: the kernel has dropped the pages, and the next sync would claim
-success. The writer then refuses everything until the store is opened again (reopen.py). A full disk changes
-nothing and is told as StoreFull; the same call may be made again later.
+**Failures.** After a failed fsync the disk contents are unknown: the kernel drops the dirty pages and the next fsync
+reports success. The writer then rejects all transactions until the store is reopened (reopen.py). A full disk raises
+StoreFull and changes nothing, so the call can be retried.
 """
 
 from __future__ import annotations
@@ -39,12 +38,12 @@ from google.protobuf.message import DecodeError
 from coordinator.model.keys import HASH_SPACE
 from coordinator.runtime.files import PRIVATE_FILE_MODE
 from worker_agent.storage.codec import size_proof, to_stored, user_hash
-from worker_agent.storage.files import beside, damaged
+from worker_agent.storage.files import corruption_error, sidecar_path
 from worker_agent.storage.interface import LogRecord, StoreFull
 
 FORMAT_VERSION = 1
-ROOM_BYTES_MIN = 1 << 20
-"""With less room than this a disk counts as full: an I/O error that names no cause is taken for that."""
+FREE_BYTES_MIN = 1 << 20
+"""A disk with less free space counts as full, and generic I/O errors on it are reported as StoreFull."""
 
 SCHEMA = """
 CREATE TABLE meta(
@@ -69,8 +68,8 @@ CREATE TABLE log(
 """
 
 _SYNC_FAILED = {sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_DIR_FSYNC}
-_NO_ROOM = {errno.ENOSPC, errno.EDQUOT} if hasattr(errno, "EDQUOT") else {errno.ENOSPC}
-_NOT_DAMAGE = {
+_NO_SPACE = {errno.ENOSPC, errno.EDQUOT} if hasattr(errno, "EDQUOT") else {errno.ENOSPC}
+_NOT_CORRUPTION = {
     sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY, sqlite3.SQLITE_PERM,
     sqlite3.SQLITE_NOMEM, sqlite3.SQLITE_AUTH, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_PROTOCOL, sqlite3.SQLITE_NOLFS,
     sqlite3.SQLITE_INTERRUPT,
@@ -78,12 +77,12 @@ _NOT_DAMAGE = {
 
 
 class SyncFailed(OSError):
-    """A sync failed: what is on disk is not known until the store is opened again."""
+    """An fsync failed. The disk contents are unknown until the store is reopened."""
 
 
 @dataclass(frozen=True, slots=True)
 class Meta:
-    """The one row of `meta`, without its checksum. Numbers of 64 bits are as stored."""
+    """The single row of the `meta` table, without its checksum. Hashes and digests are in stored (signed) form."""
 
     format: int
     shard_id: int
@@ -104,11 +103,11 @@ class Meta:
     digest: int = -(1 << 63)
     requests: int = 0
     newest_ms: int = 0
-    """Latest time of any applied record; what is remembered of requests ages by it."""
+    """Latest time of any applied record. Request ids expire relative to it."""
 
 
 def new_meta(shard_id: int, lo: int, hi: int) -> Meta:
-    """An empty store's. Raises ValueError for a range that is none."""
+    """Return the metadata of an empty store. Raises ValueError for an invalid hash range."""
     if not 0 <= lo < hi <= HASH_SPACE:
         raise ValueError(f"shard {shard_id} cannot have the range {lo:#x} to {hi:#x}")
     return Meta(FORMAT_VERSION, shard_id, to_stored(lo), to_stored(hi - 1))
@@ -121,82 +120,82 @@ _META_INSERT = f"INSERT OR REPLACE INTO meta(id, {_META_COLUMNS}, crc) VALUES (1
 
 
 def write_meta(connection: sqlite3.Connection, meta: Meta) -> None:
-    """Replaces the row, inside a transaction."""
+    """Replace the metadata row. Call inside a transaction."""
     values = _meta_values(meta)
     connection.execute(_META_INSERT, (*values, crc32(repr(values).encode())))
 
 
 def read_meta(connection: sqlite3.Connection, path: Path) -> Meta:
-    """The row. Raises Damaged."""
+    """Read and verify the metadata row. Raises Damaged."""
     row = connection.execute(f"SELECT {_META_COLUMNS}, crc FROM meta").fetchone()
     if row is None or crc32(repr(row[:-1]).encode()) != row[-1]:
-        raise damaged(path, "table meta: its checksum does not match")
+        raise corruption_error(path, "table meta does not match its checksum")
     meta = Meta(*row[:-1])
     if meta.format != FORMAT_VERSION:
-        raise damaged(path, f"it has format {meta.format}, this version reads {FORMAT_VERSION}")
+        raise corruption_error(path, f"unsupported format {meta.format}, this version reads {FORMAT_VERSION}")
     return meta
 
 
 @contextmanager
-def told(path: Path) -> Iterator[None]:
-    """Says what SQLite's errors mean: Damaged, StoreFull, or OSError. Bugs pass."""
+def translate_errors(path: Path) -> Iterator[None]:
+    """Translate SQLite and decoding errors to Damaged, StoreFull or OSError. Programming errors pass through."""
     try:
         yield
     except sqlite3.Error as error:
-        raise meaning(path, error) from error
+        raise translate_sqlite_error(path, error) from error
     except (struct.error, DecodeError, UnicodeDecodeError, TypeError) as error:
-        # A value of another type or shape than any that was written.
-        raise damaged(path, f"a row cannot be read: {error}") from error
+        # A stored value has a type or shape that the store never writes.
+        raise corruption_error(path, f"a row cannot be read: {error}") from error
     except OSError as error:
-        if error.errno in _NO_ROOM:
-            raise _full(path) from error
+        if error.errno in _NO_SPACE:
+            raise _store_full(path) from error
         raise
 
 
-def meaning(path: Path, error: sqlite3.Error) -> Exception:
-    """The error that callers know for one of SQLite's."""
+def translate_sqlite_error(path: Path, error: sqlite3.Error) -> Exception:
+    """Return the store exception that corresponds to an SQLite error."""
     code = getattr(error, "sqlite_errorcode", None)
     if code is None:
-        return error  # Not from the library: a wrong use of it.
+        return error  # Without an error code, this is a misuse of the Python API.
     match code & 0xFF:
         case sqlite3.SQLITE_FULL:
-            return _full(path)
+            return _store_full(path)
         case sqlite3.SQLITE_IOERR if code in _SYNC_FAILED:
-            return SyncFailed(errno.EIO, f"the disk failed a sync ({error}); the store is opened again soon", str(path))
-        case sqlite3.SQLITE_IOERR if _has_no_room(path):
-            return _full(path)
-        case primary if primary in _NOT_DAMAGE:
+            return SyncFailed(errno.EIO, f"fsync failed ({error}); the store will be reopened", str(path))
+        case sqlite3.SQLITE_IOERR if _is_disk_full(path):
+            return _store_full(path)
+        case primary if primary in _NOT_CORRUPTION:
             return OSError(errno.EIO, f"{error} ({error.sqlite_errorname})", str(path))
-    return damaged(path, f"{error} ({error.sqlite_errorname})")
+    return corruption_error(path, f"{error} ({error.sqlite_errorname})")
 
 
-def _full(path: Path) -> StoreFull:
-    return StoreFull(f"{path}: the disk is full, nothing of the write was kept; make room and try again")
+def _store_full(path: Path) -> StoreFull:
+    return StoreFull(f"{path}: the disk is full and the write was rolled back; free up space and try again")
 
 
-def check_room(path: Path) -> None:
-    """Raises StoreFull when the disk is all but full, though a small write may still find a place in an old file."""
-    if _has_no_room(path):
-        raise _full(path)
+def check_free_space(path: Path) -> None:
+    """Raise StoreFull if the disk is nearly full, even though a small write might still fit in an existing file."""
+    if _is_disk_full(path):
+        raise _store_full(path)
 
 
-def has_room_for_another(path: Path) -> bool:
-    """True when the disk could take the store a second time, as a cut or a join needs it."""
+def has_space_for_copy(path: Path) -> bool:
+    """Return whether the disk has space for a second copy of the store, as a split or merge requires."""
     try:
-        return shutil.disk_usage(path.parent).free > path.stat().st_size + ROOM_BYTES_MIN
+        return shutil.disk_usage(path.parent).free > path.stat().st_size + FREE_BYTES_MIN
     except OSError:
         return False
 
 
-def _has_no_room(path: Path) -> bool:
+def _is_disk_full(path: Path) -> bool:
     try:
-        return shutil.disk_usage(path.parent).free < ROOM_BYTES_MIN
+        return shutil.disk_usage(path.parent).free < FREE_BYTES_MIN
     except OSError:
         return False
 
 
 def connect_reader(path: Path) -> sqlite3.Connection:
-    """A connection that only reads, for one thread at a time. Raises sqlite3.Error."""
+    """Open a read-only connection, for use by one thread at a time. Raises sqlite3.Error."""
     connection = sqlite3.connect(
         f"{path.absolute().as_uri()}?mode=ro", uri=True, isolation_level=None, check_same_thread=False
     )
@@ -205,19 +204,19 @@ def connect_reader(path: Path) -> sqlite3.Connection:
 
 
 def connect_writer(path: Path) -> sqlite3.Connection:
-    """The connection that writes to a database that is there. Raises sqlite3.Error."""
+    """Open the writing connection to an existing database. Raises sqlite3.Error."""
     connection = sqlite3.connect(
         f"{path.absolute().as_uri()}?mode=rw", uri=True, isolation_level=None, check_same_thread=False
     )
     try:
-        # The write-ahead log is written over from its start after a checkpoint: a file that keeps its size syncs in
-        # half the time of one that grows. Only one that grew far is cut.
+        # Reuse the WAL file after a checkpoint, and truncate it only if it grew very large. Overwriting a file syncs
+        # twice as fast as growing one.
         connection.executescript(
             "PRAGMA wal_autocheckpoint=0; PRAGMA journal_size_limit=67108864; PRAGMA secure_delete=OFF;"
             "PRAGMA cell_size_check=ON; PRAGMA trusted_schema=OFF; PRAGMA temp_store=MEMORY; PRAGMA cache_size=-8192"
         )
         if connection.execute("PRAGMA journal_mode=WAL").fetchone()[0] != "wal":
-            raise OSError(errno.ENOTSUP, "the file system does not allow a write-ahead log", str(path))
+            raise OSError(errno.ENOTSUP, "the file system does not support SQLite's write-ahead log", str(path))
         connection.create_function("size_proof", 5, size_proof, deterministic=True)
         connection.create_function("user_hash", 1, user_hash, deterministic=True)
     except BaseException:
@@ -227,7 +226,7 @@ def connect_writer(path: Path) -> sqlite3.Connection:
 
 
 def make_database(new_path: Path, meta: Meta) -> sqlite3.Connection:
-    """A new database under a name that counts for nothing: no sync, no log; `close_made` ends that."""
+    """Create a database under a temporary name, with no syncs and no WAL. Finish with `finalize_database`."""
     for leftover in (new_path, new_path.with_name(new_path.name + "-journal")):
         leftover.unlink(missing_ok=True)
     new_path.touch(PRIVATE_FILE_MODE)
@@ -243,33 +242,33 @@ def make_database(new_path: Path, meta: Meta) -> sqlite3.Connection:
     return connection
 
 
-def close_made(connection: sqlite3.Connection) -> None:
-    """Turns the write-ahead log on, which the file then says, and closes; the caller syncs."""
+def finalize_database(connection: sqlite3.Connection) -> None:
+    """Switch a new database to WAL mode, which persists in the file, and close it. The caller must sync it."""
     connection.execute("PRAGMA journal_mode=WAL")
     connection.close()
 
 
 class Writer:
-    """Transactions of the writing connection, at the level asked."""
+    """Runs transactions and checkpoints on the writing connection."""
 
     def __init__(self, path: Path, connection: sqlite3.Connection, checkpoint_pages: int) -> None:
         self._path = path
         self.connection = connection
         self._checkpoint_pages = checkpoint_pages
-        self._is_full = False
-        wal_path = beside(path, "wal")
+        self._is_sync_full = False
+        wal_path = sidecar_path(path, "wal")
         self._pages = wal_path.stat().st_size >> 12 if wal_path.exists() else 0
-        """Pages that the write-ahead log may have by now, rather too many: after a crash those that were left."""
+        """A generous estimate of the pages in the WAL, including any left by a crash."""
         self._failure: SyncFailed | None = None
         connection.executescript("PRAGMA synchronous=NORMAL")
 
     @contextmanager
     def transaction(self, *, is_durable: bool, pages: int | None = None) -> Iterator[sqlite3.Connection]:
-        """All or nothing. `pages`: how many it is thought to change; not given, as many as rows."""
+        """Run an atomic transaction. `pages` estimates the pages that it changes; the default is one per row."""
         if self._failure is not None:
             raise SyncFailed(*self._failure.args)
         try:
-            with told(self._path):
+            with translate_errors(self._path):
                 yield from self._run(is_durable, pages)
         except SyncFailed as error:
             self._failure = error
@@ -277,10 +276,10 @@ class Writer:
 
     def _run(self, is_durable: bool, pages: int | None) -> Iterator[sqlite3.Connection]:
         connection = self.connection
-        if is_durable is not self._is_full:
-            # A script, for a statement that was prepared earlier would be stepped again without doing anything.
+        if is_durable is not self._is_sync_full:
+            # Use a script: this pragma acts when it is prepared, so rerunning a cached statement would do nothing.
             connection.executescript(f"PRAGMA synchronous={'FULL' if is_durable else 'NORMAL'}")
-            self._is_full = is_durable
+            self._is_sync_full = is_durable
         changes = connection.total_changes
         connection.execute("BEGIN IMMEDIATE")
         try:
@@ -293,29 +292,29 @@ class Writer:
         self._pages += 2 + (connection.total_changes - changes if pages is None else pages)
 
     def checkpoint_if_due(self, written: Iterable[LogRecord] = ()) -> None:
-        """Moves the write-ahead log into the database once it is long. What was committed stays so if that fails.
+        """Checkpoint if the WAL is large enough. A failed checkpoint does not affect committed data.
 
-        `written`: records of the latest transaction, whose values may take more pages than there were rows.
+        `written` holds the latest transaction's records, since large values take more than one page per row.
         """
         self._pages += sum(len(record.payload) >> 12 for record in written)
         if self._pages < self._checkpoint_pages or self._failure is not None:
             return
         self._pages = 0
         try:
-            with told(self._path):
+            with translate_errors(self._path):
                 self.connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         except SyncFailed as error:
             self._failure = error
         except (StoreFull, OSError):
-            pass  # The write-ahead log stays; the next one tries again.
+            pass  # The WAL is intact, and the next checkpoint retries.
 
     def close(self, *, checkpoints: bool = True) -> None:
-        """Closes; as the last connection it also makes a checkpoint, where that is wanted and the disk lets it."""
-        with told(self._path), ExitStack() as last:
-            # After a failure the pages of the log may be gone from memory and never have been on disk.
+        """Close the connection, with a final checkpoint unless `checkpoints` is False or an fsync has failed."""
+        with translate_errors(self._path), ExitStack() as stack:
+            # After a failed fsync, WAL pages may be neither in memory nor on disk.
             if self._failure is not None or not checkpoints:
-                # Whoever closes last makes one, unless it only reads.
+                # SQLite checkpoints when the last connection closes, unless that connection is read-only.
                 with suppress(sqlite3.Error):
-                    reader = last.enter_context(closing(connect_reader(self._path)))
+                    reader = stack.enter_context(closing(connect_reader(self._path)))
                     reader.execute("SELECT id FROM meta").fetchone()
             self.connection.close()

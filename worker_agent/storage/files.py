@@ -1,18 +1,18 @@
-"""The files of one store: names, the lock, the mark, and making and removing them so that a crash does no harm.
+"""A store's files: naming, locking, the high-water mark, and crash-safe creation and removal.
 
-    shard-7.db        the database; complete from the moment it has this name
-    shard-7.db-wal    SQLite's write-ahead log; a part of the database
-    shard-7.db-shm    SQLite's index of that; worth nothing
-    shard-7.db-mark   locked while the store is open; how far the store once was
-    shard-7.db-new    a database that is being made; worth nothing
-    shard-7.db-again  a copy of the write-ahead log that is being made (reopen.py); worth nothing
+    7.sqlite        the database of shard 7; fully built before it gets this name
+    7.sqlite-wal    SQLite's write-ahead log (WAL); part of the database
+    7.sqlite-shm    SQLite's WAL index; disposable
+    7.sqlite-mark   the high-water mark; locked while the store is open
+    7.sqlite-new    a database under construction; disposable
+    7.sqlite-again  a WAL copy under construction (reopen.py); disposable
 
-**The mark.** SQLite takes the write-ahead log up to the first frame that does not fit and silently drops the rest:
-right after a torn write, but a flipped bit, or a file that is gone, would take acknowledged records away with nobody
-noticing. So after each durable call the mark says what is now on disk: the last record, the highest epoch, and whether
-the store is complete. It is written without a sync, so it costs a microsecond and may be old after a power cut, but
-what it says *was* on disk: a store that has less than its mark is damaged. What takes records away (a truncation, a
-copy begun anew) lowers the mark first, with a sync. A mark that cannot be read says nothing.
+**The high-water mark.** SQLite replays the WAL up to the first invalid frame and silently drops the rest. That is right
+for a torn write, but a flipped bit or a missing file would lose acknowledged records unnoticed. So after each durable
+operation the mark records the last sequence, the highest epoch, and whether the store is complete. It is written
+without a sync, which takes about a microsecond. It may be stale after power loss, but it never overstates what was
+durable, so a store that is behind its mark is corrupt. Operations that remove records (truncating, restarting a copy)
+first lower the mark and sync it. An unreadable mark is ignored.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ from coordinator.model.errors import Damaged, DefiniteError
 from coordinator.runtime.files import sync_directory
 from coordinator.runtime.lock import lock_file
 
-ADVICE = "the replica is copied anew from another one"
-"""What becomes of a damaged store."""
+ADVICE = "the replica will be rebuilt from another copy"
+"""Appended to corruption errors."""
 
 UNFINISHED = "unfinished"
-"""Beside stores that are being set aside, until all of them are."""
+"""Marker file that stays in a set-aside directory until all stores have been moved there."""
 
 _CONTENT = struct.Struct("<4sQQQ?")
 _CHECKSUM = struct.Struct("<I")
@@ -46,24 +46,24 @@ _log = logging.getLogger(__name__)
 
 
 class StoreInUse(DefiniteError):
-    """The store's files are open already, here or in another process."""
+    """The store is already open, in this process or another."""
 
     GRPC_STATUS = "FAILED_PRECONDITION"
 
 
-def damaged(path: Path, what: str) -> Damaged:
-    """Which file, what is wrong, what becomes of it."""
-    return Damaged(f"{path}: {what}; {ADVICE}")
+def corruption_error(path: Path, problem: str) -> Damaged:
+    """Build the error for a corrupt store."""
+    return Damaged(f"{path}: {problem}; {ADVICE}")
 
 
-def beside(path: Path, ending: str) -> Path:
-    """A store's file next to its database: `wal`, `shm`, `mark`, `new` or `old`."""
-    return path.with_name(f"{path.name}-{ending}")
+def sidecar_path(path: Path, suffix: str) -> Path:
+    """Return the path of one of a database's companion files, such as `wal`, `shm` or `mark`."""
+    return path.with_name(f"{path.name}-{suffix}")
 
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """What was once on disk."""
+    """The high-water mark: a position that is known to have been durable."""
 
     last: int = 0
     last_epoch: int = 0
@@ -72,11 +72,11 @@ class Mark:
 
 
 class MarkFile:
-    """The file with the mark; locked from the beginning to `close`. Raises StoreInUse, OSError."""
+    """The high-water mark file, which also locks the store until `close`."""
 
     def __init__(self, path: Path) -> None:
-        """`path` is the database's."""
-        mark_path = beside(path, "mark")
+        """Open and lock the mark of the database at `path`. Raises StoreInUse or OSError."""
+        mark_path = sidecar_path(path, "mark")
         self._file: BinaryIO = os.fdopen(
             os.open(mark_path, os.O_RDWR | os.O_CREAT | getattr(os, "O_BINARY", 0), 0o600), "r+b", buffering=0
         )
@@ -84,10 +84,10 @@ class MarkFile:
             lock_file(self._file)
         except OSError:
             self._file.close()
-            raise StoreInUse(f"{path} is open already, in this process or another; close that one first") from None
+            raise StoreInUse(f"{path} is already open in this process or another; close it first") from None
 
     def read(self) -> Mark:
-        """The mark; one that says nothing where it cannot be read."""
+        """Return the mark, or an empty one if the file is invalid."""
         self._file.seek(0)
         data = self._file.read(_CONTENT.size + _CHECKSUM.size)
         if len(data) < _CONTENT.size + _CHECKSUM.size:
@@ -99,7 +99,7 @@ class MarkFile:
         return Mark(last, last_epoch, epoch_seen, is_complete)
 
     def write(self, mark: Mark, *, sync: bool = False) -> None:
-        """Replaces it. A single small write, which no crash of the process can cut."""
+        """Overwrite the mark with one small write, which a process crash cannot tear."""
         content = _CONTENT.pack(_MAGIC, mark.last, mark.last_epoch, mark.epoch_seen, mark.is_complete)
         self._file.seek(0)
         self._file.write(content + _CHECKSUM.pack(crc32(content)))
@@ -107,41 +107,42 @@ class MarkFile:
             os.fsync(self._file.fileno())
 
     def close(self) -> None:
-        """Gives the lock back."""
+        """Release the lock."""
         self._file.close()
 
 
 def publish(new_path: Path, path: Path) -> None:
-    """Gives a database that is whole, closed and without a write-ahead log its name, durably. Raises OSError."""
+    """Durably rename a finished database into place. It must be closed and have no WAL. Raises OSError."""
     descriptor = os.open(new_path, os.O_RDWR | getattr(os, "O_BINARY", 0))
     try:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
-    # Leftovers of a store that had the name before: SQLite would play the old log into the new database.
-    for ending in ("wal", "shm", "mark"):
-        beside(path, ending).unlink(missing_ok=True)
+    # Remove the leftovers of an earlier store, or SQLite would replay its WAL into the new database.
+    for suffix in ("wal", "shm", "mark"):
+        sidecar_path(path, suffix).unlink(missing_ok=True)
     sync_directory(path.parent)
     os.replace(new_path, path)
     sync_directory(path.parent)
 
 
 def remove_files(path: Path) -> None:
-    """Removes a database and what belongs to it, but not the mark; whatever stops it, there is all of it or none."""
-    old_path = beside(path, "old")
-    # First the name, in one step: a database without its write-ahead log would look sound and lack what is in there.
+    """Remove a database and its companion files, except the mark. A crash leaves the store either intact or gone."""
+    old_path = sidecar_path(path, "old")
+    # Rename the database first. Without its WAL it would look valid but lack recent commits.
     with contextlib.suppress(FileNotFoundError):
         os.replace(path, old_path)
         sync_directory(path.parent)
-    for ending in ("wal", "shm", "again", "new", "new-journal", "new-wal", "new-shm", "old"):
-        beside(path, ending).unlink(missing_ok=True)
+    for suffix in ("wal", "shm", "again", "new", "new-journal", "new-wal", "new-shm", "old"):
+        sidecar_path(path, suffix).unlink(missing_ok=True)
     sync_directory(path.parent)
 
 
-def find_aside(directory: Path, restored_cluster_id: str) -> Path | None:
-    """Where stores go that a restored cluster does not know: joined now, or by a process that was killed at it.
+def prepare_set_aside_directory(directory: Path, restored_cluster_id: str) -> Path | None:
+    """Return the directory for stores that a restored cluster does not know about.
 
-    Called before the cluster is joined: afterwards nothing else would tell these stores from those that were given up.
+    Given a cluster id, creates the directory. Otherwise returns one that a crashed process left unfinished, or None.
+    Call before joining the cluster; afterwards these stores look like ordinary removed replicas.
     """
     if not restored_cluster_id:
         return next((mark.parent for mark in sorted(directory.glob(f"before-*/{UNFINISHED}"))), None)
@@ -154,46 +155,48 @@ def find_aside(directory: Path, restored_cluster_id: str) -> Path | None:
 
 
 def set_all_aside(paths: Iterable[Path], directory: Path) -> None:
-    """Moves stores that are not open into the directory of `find_aside`, and says so.
+    """Move closed stores into the directory from `prepare_set_aside_directory`, logging each one.
 
-    One that cannot be moved stays, and is tried again by the next process.
+    A store that cannot be moved stays in place and is retried at the next start.
     """
-    left = 0
+    failures = 0
     for path in paths:
         try:
             if set_aside(path, directory):
-                _log.warning("%s is not this worker's in the restored cluster; kept in %s", path.name, directory)
+                _log.warning(
+                    "%s is not assigned to this worker in the restored cluster; kept in %s", path.name, directory
+                )
         except (OSError, StoreInUse) as error:
-            left += 1
-            _log.error("%s cannot be kept aside: %s", path, error)
+            failures += 1
+            _log.error("cannot set %s aside: %s", path, error)
     for log in directory.parent.glob("*-wal"):
-        # A crash came between the two files of one store.
+        # Finish a move that crashed between renaming the database and renaming its WAL.
         name = log.name.removesuffix("-wal")
         if not (directory.parent / name).exists() and (directory / name).exists():
             os.replace(log, directory / log.name)
-    if not left:
+    if not failures:
         (directory / UNFINISHED).unlink(missing_ok=True)
-        with contextlib.suppress(OSError):  # Nothing had to be kept, or something is.
+        with contextlib.suppress(OSError):  # Remove the directory only if it is empty.
             directory.rmdir()
 
 
 def set_aside(path: Path, directory: Path) -> bool:
-    """Moves a store that is not open into a directory; False where that has one of its name already.
+    """Move a closed store into `directory`. Returns False if that already has a store of the same name.
 
-    Raises StoreInUse, OSError.
+    Raises StoreInUse or OSError.
     """
     kept_path = directory / path.name
     mark_file = MarkFile(path)
     try:
         if kept_path.exists():
             return False
-        # A crash in between leaves the write-ahead log where it was, and nobody deletes that without its database.
+        # A crash between the renames leaves the WAL behind. That is safe: a WAL is deleted only with its database.
         os.replace(path, kept_path)
         with contextlib.suppress(FileNotFoundError):
-            os.replace(beside(path, "wal"), beside(kept_path, "wal"))
+            os.replace(sidecar_path(path, "wal"), sidecar_path(kept_path, "wal"))
     finally:
         mark_file.close()
-    os.replace(beside(path, "mark"), beside(kept_path, "mark"))
+    os.replace(sidecar_path(path, "mark"), sidecar_path(kept_path, "mark"))
     remove_files(path)
     sync_directory(directory)
     return True

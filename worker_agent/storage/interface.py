@@ -1,7 +1,7 @@
-"""What a shard's store keeps and answers: records, rows, digests, positions, and the two protocols.
+"""The shard storage interfaces and their data types.
 
-`Store` is used by one thread at a time, its `Reader` on the event loop beside it. store.py is the one on disk,
-tests/support/model_store.py the one of the simulations.
+A `Store` is used by one thread at a time, while its `Reader` is used concurrently on the event loop. store.py
+implements them on disk, and tests/support/model_store.py in memory for simulations.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ from coordinator.model.errors import CoordinatorError
 
 @dataclass(frozen=True, slots=True)
 class LogRecord:
-    """One position of a shard's log."""
+    """One record of a shard's replication log."""
 
     sequence: int
     epoch: int
-    """Epoch in which it was made. Two logs that have the same (sequence, epoch) somewhere are equal up to there."""
+    """Epoch in which it was created. Two logs that share a (sequence, epoch) pair are identical up to that record."""
     time_ms: WallMs
     payload: bytes
-    """What it does; the shard's kind knows how. For users' state a serialized replication_pb2.Effects."""
+    """The change to apply. For user state, a serialized replication_pb2.Effects."""
 
 
 @dataclass(frozen=True, slots=True)
 class Digest:
-    """A digest of all rows of a shard, independent of their order, as of one sequence."""
+    """An order-independent digest of a shard's rows as of `sequence`."""
 
     sequence: int
     value: int
@@ -38,30 +38,30 @@ class Digest:
 
 @dataclass(frozen=True, slots=True)
 class StorePosition:
-    """Where a store stands."""
+    """A store's log bounds, applied position and copy progress."""
 
     epoch_seen: int
-    """Highest epoch that was ever shown to anybody."""
+    """Highest epoch that this replica has ever revealed to others."""
     first: int
-    """Sequence of the first record that the log still has; `last` + 1 when it has none."""
+    """Sequence of the oldest retained record, or `last` + 1 if the log is empty."""
     last: int
     last_epoch: int
     applied: int
-    """Everything up to here is in the tables."""
+    """Sequence of the last record applied to the tables."""
     applied_epoch: int
     """Epoch of the record at `applied`."""
     is_complete: bool
     """False while a copy is being received: rows are missing."""
     copy_start: int = 0
-    """While incomplete: sequence at which the copy began; 0 when none was begun."""
+    """While incomplete: the sequence at which the copy began, or 0 if none has begun."""
     copy_cursor: bytes = b""
     copy_read_at: int = 0
-    """While incomplete: highest sequence at which the sender had read a chunk; complete only once applied up to it."""
+    """While incomplete: the highest `read_at` of any chunk. The copy cannot finish until `applied` reaches it."""
 
 
 @dataclass(frozen=True, slots=True)
 class CopyChunk:
-    """Rows of a copy, in the store's order."""
+    """A run of consecutive rows, sent to a replica that is copying the store."""
 
     cursor: bytes
     next_cursor: bytes
@@ -69,9 +69,9 @@ class CopyChunk:
     read_at: int
     """Applied sequence of the store when it was read."""
     count: int
-    """How many rows."""
+    """Number of rows."""
     rows: bytes
-    """They, as this kind of store packs them."""
+    """The rows, in an encoding specific to the store implementation."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,28 +85,28 @@ class StateItem:
 
 @dataclass(frozen=True, slots=True)
 class UserSize:
-    """How much a user keeps."""
+    """A user's key count and total size."""
 
     keys: int = 0
     bytes: int = 0
 
 
 class StoreFull(CoordinatorError):
-    """The disk has no room for a write; nothing of it was kept."""
+    """The disk is full. The write had no effect."""
 
     GRPC_STATUS = "RESOURCE_EXHAUSTED"
     DEFINITE = True
 
 
 class Reader(Protocol):
-    """Reads what a store has applied and committed to its database; for the event loop's thread, cheap calls only."""
+    """Reads a store's applied state. Runs on the event loop, so every call must be cheap."""
 
     def get(self, user: str, keys: Sequence[str]) -> list[StateItem]:
-        """The keys that exist, in the order asked."""
+        """Return the items for the keys that exist, in request order."""
         ...
 
-    def moment(self) -> AbstractContextManager[None]:
-        """All that is asked inside is as of one moment; for a few calls, without an `await` between them."""
+    def transaction(self) -> AbstractContextManager[None]:
+        """Make the enclosed reads see one consistent state. Keep it short and do not `await` inside."""
         ...
 
     def snapshot(self) -> AbstractContextManager[Reader]:
@@ -122,94 +122,100 @@ class Reader(Protocol):
         ...
 
     def scan(self, user: str, from_key: str, prefix: str, limit: int) -> list[StateItem]:
-        """Items in the order of the keys' UTF-8 bytes, at most `limit`."""
+        """Return up to `limit` items with the given prefix, starting at `from_key`, in UTF-8 byte order."""
         ...
 
     def size(self, user: str) -> UserSize:
-        """How much the user keeps."""
+        """Return a user's key count and total size."""
         ...
 
     def request(self, user: str, request_id: str) -> int | None:
-        """Version that an earlier write with this request id got; None when it is not known (any more)."""
+        """Return the version of an earlier write with this request id, or None if it is unknown or expired."""
         ...
 
-    def reach(self, user: str, keys: Iterable[str]) -> None:
-        """Raises Damaged where the place of one of the keys cannot be read: then it cannot be written either."""
+    def check_readable(self, user: str, keys: Iterable[str]) -> None:
+        """Raise Damaged if the page for any key is unreadable, since a write to that key could not be applied."""
         ...
 
     def applied(self) -> int:
-        """Sequence that these answers show."""
+        """Return the applied sequence that this reader sees."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
-class StoreFigures:
-    """How much a store holds."""
+class StoreStats:
+    """Size statistics of a store."""
 
     users: int
     rows: int
     bytes: int
-    """Of keys and values."""
+    """Total size of keys and values."""
     median_hash: int
     """Key hash below which half of the users lie; 0 with fewer than two users."""
     log_records: int
     requests: int
-    """Remembered ones."""
+    """Number of request ids retained for deduplication."""
 
 
 class Store(Protocol):
-    """What one shard keeps on disk. Every call may block; what it changes is durable when it returns, or it says so.
+    """One shard's persistent state. Any call may block. Changes are durable on return unless stated otherwise.
 
-    Raises Damaged when what is on disk cannot be trusted, StoreFull when there is no room, OSError for other faults.
+    Methods raise Damaged for corruption, StoreFull if the disk is full, and OSError for other I/O failures.
     """
 
     def position(self) -> StorePosition: ...
 
     def see_epoch(self, epoch: int) -> None:
-        """Remembers an epoch for good; a lower one than known changes nothing."""
+        """Persist `epoch` if it is the highest seen so far."""
 
     def append(self, records: Sequence[LogRecord]) -> None:
-        """Adds records behind `last`, without gaps; all or none, with one sync."""
+        """Atomically append consecutive records after `last`, with one fsync."""
 
     def truncate(self, last: int) -> None:
-        """Drops the records behind `last`, which is not below `applied`."""
+        """Delete the records after `last`, which must not be below `applied`."""
 
     def apply(self, up_to: int, *, keeps_tombstones: bool) -> Digest:
-        """Applies the log up to there; visible to the reader when it returns. Durable only with the next append: after
-        a power cut the log applies again. `keeps_tombstones` while the shard has a joining replica, or is one."""
+        """Apply the log through `up_to` and return the new digest.
+
+        The result is visible at once but durable only with the next append; after power loss it is reapplied. Set
+        `keeps_tombstones` while any replica of the shard, including this one, is joining.
+        """
 
     def read_log(self, first: int, *, records_max: int, bytes_max: int) -> list[LogRecord]:
-        """Records from there on; empty when there are none. Raises KeyError when the log begins later."""
+        """Return the records starting at `first`, if any. Raises KeyError if `first` was trimmed."""
 
     def read_chunk(self, cursor: bytes, *, bytes_max: int) -> CopyChunk:
-        """Rows behind the cursor (empty for the first), as applied now, tombstones among them."""
+        """Return the applied rows after `cursor`, including tombstones. An empty cursor means the start."""
 
     def begin_copy(self, start: int, start_epoch: int) -> None:
-        """Forgets all rows and records: incomplete, applied and last are `start`."""
+        """Delete all rows and records, mark the store incomplete, and set `applied` and `last` to `start`."""
 
     def merge_chunk(self, chunk: CopyChunk) -> None:
-        """Takes rows in; of two versions of one row the higher stays. Advances `copy_cursor` and `copy_read_at`.
+        """Merge copied rows, keeping the higher version of each. Advances `copy_cursor` and `copy_read_at`.
 
-        Durable only with the next append, epoch or end of the copy: after a power cut the copy goes on at an earlier
-        cursor."""
+        Durable only with the next append, epoch or `finish_copy`. After power loss the copy resumes at an earlier
+        cursor.
+        """
 
     def finish_copy(self) -> None:
-        """From now on it is complete."""
+        """Mark the store complete."""
 
     def try_write(self) -> None:
-        """Writes what is there already, as durably as a record; fails when a record would, or there is little room."""
+        """Probe the disk with a durable no-op write. Fails if an append would fail or the disk is nearly full."""
 
     def digest(self) -> Digest:
-        """Of what is applied."""
+        """Return the digest of the applied rows."""
 
-    def figures(self) -> StoreFigures:
-        """How much it holds; cheap enough for every few seconds."""
+    def stats(self) -> StoreStats:
+        """Return size statistics. Cheap enough to call every few seconds."""
 
     def scrub(self, cursor: bytes) -> bytes:
-        """Checks a stretch of what is on disk against its checksums and digests, and returns where the next one begins;
-        empty for the first, and at the end of a round. Raises Damaged."""
+        """Verify the next batch of stored data and return the next cursor. Raises Damaged.
+
+        A pass starts and ends with an empty cursor.
+        """
 
     def reader(self) -> Reader:
-        """Always the same one; closed with the store."""
+        """Return the shared reader, which is closed with the store."""
 
     def close(self) -> None: ...

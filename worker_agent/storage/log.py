@@ -1,6 +1,7 @@
-"""The log's table in a store: what is in it, adding, cutting, and letting go of what is no longer needed.
+"""A store's replication log table: reading, appending, truncating and trimming.
 
-Every record carries a CRC-32 over its position, its time and its payload, and is checked whenever it is read.
+Each record has a CRC-32 over its position, time and payload, which is verified on every read. Functions that modify the
+log must be called inside a transaction.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from pathlib import Path
 
 from coordinator.model import WallMs
 from worker_agent.storage.codec import record_crc
-from worker_agent.storage.files import damaged
+from worker_agent.storage.files import corruption_error
 from worker_agent.storage.interface import LogRecord
 
 SEQUENCE_MAX = (1 << 63) - 1
@@ -21,12 +22,14 @@ _ADD = "INSERT INTO log(sequence, epoch, time_ms, payload, crc) VALUES (?, ?, ?,
 
 
 def log_bounds(connection: sqlite3.Connection, path: Path, applied: int) -> tuple[int, int, int]:
-    """First and last sequence, and bytes of the applied payloads. Raises Damaged where records are missing."""
+    """Return `(first sequence, last sequence, applied payload bytes)`. Raises Damaged if records are missing."""
     first, last, count = connection.execute("SELECT min(sequence), max(sequence), count(*) FROM log").fetchone()
     if not count:
         return applied + 1, applied, 0
     if count != last - first + 1 or first > applied + 1 or last < applied:
-        raise damaged(path, f"the log has {count} records from {first} to {last}, applied are {applied}")
+        raise corruption_error(
+            path, f"the log has {count} records from {first} to {last}, with applied sequence {applied}"
+        )
     sizes = "SELECT coalesce(sum(length(payload)), 0) FROM log WHERE sequence <= ?"
     return first, last, connection.execute(sizes, (applied,)).fetchone()[0]
 
@@ -34,36 +37,36 @@ def log_bounds(connection: sqlite3.Connection, path: Path, applied: int) -> tupl
 def log_records(
     connection: sqlite3.Connection, path: Path, first: int, last: int = SEQUENCE_MAX
 ) -> Iterator[LogRecord]:
-    """Records from `first` to `last`, as many as there are, each checked. Raises Damaged, also for a gap."""
+    """Yield the existing records from `first` to `last`, inclusive. Raises Damaged for a bad checksum or a gap."""
     previous = 0
     for sequence, epoch, time_ms, payload, crc in connection.execute(_READ, (first, last)):
         record = LogRecord(sequence, epoch, WallMs(time_ms), payload)
         if record_crc(record) != crc or (previous and sequence != previous + 1):
-            raise damaged(path, f"log record {sequence} does not match its checksum or its place")
+            raise corruption_error(path, f"log record {sequence} does not match its checksum or follows a gap")
         previous = sequence
         yield record
 
 
 def add_records(connection: sqlite3.Connection, records: Sequence[LogRecord]) -> None:
-    """Inside a transaction; that they follow is the caller's."""
+    """Insert records. The caller must ensure that they are consecutive."""
     connection.executemany(
         _ADD,
         [(record.sequence, record.epoch, record.time_ms, record.payload, record_crc(record)) for record in records],
     )
 
 
-def drop_behind(connection: sqlite3.Connection, last: int) -> None:
-    """Inside a transaction: drops the records behind `last`."""
+def delete_after(connection: sqlite3.Connection, last: int) -> None:
+    """Delete the records after `last`."""
     connection.execute("DELETE FROM log WHERE sequence > ?", (last,))
 
 
 def trim(
     connection: sqlite3.Connection, first: int, applied: int, log_bytes: int, *, records_kept: int, bytes_kept: int
 ) -> tuple[int, int]:
-    """Inside a transaction: drops the first applied records where there are too many or too large ones.
+    """Delete the oldest applied records if their count or size exceeds its limit.
 
-    Returns the first sequence left and the bytes of the applied records left. More go than have to, an eighth of what
-    is kept, so that this is rare.
+    Trims to 7/8 of the limits, so that trimming is infrequent. Returns the new first sequence and the payload bytes of
+    the remaining applied records.
     """
     if applied + 1 - first <= records_kept and log_bytes <= bytes_kept:
         return first, log_bytes

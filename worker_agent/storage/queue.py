@@ -1,17 +1,16 @@
-"""The operations of one shard's store: one batch at a time in the thread pool, in the order in which they were queued.
+"""Run one store's operations in a thread pool, in FIFO order and one batch at a time.
 
-Operations that gather while a batch runs are the next batch. Each that ended well is told as StoreDone; behind one that
-failed nothing of its batch, nor of what is queued, is done: it was decided on what is not so. (Reading a chunk is the
-exception: nothing is decided on it.)
+Operations queued while a batch runs form the next batch. Each success is reported as StoreDone. A failure drops all
+later operations, batched or queued, because they assumed that it would succeed. Chunk reads are the exception, since
+nothing depends on them.
 
-Chunks of copies are read beside that, so no write waits for them. One that cannot be read so is tried again in its turn
-with the others. All that is done for copies goes through one thread of the worker: Python hands its lock over at every
-row, and threads that read rows side by side mostly wait for each other, and the event loop for all of them. That thread
-stands back behind the others where cores are scarce: else event loops wait for one twice as long as they run. It goes
-no further back, for it may hold Python's lock when it loses its core.
+Chunks are read concurrently with the batches, so writes never wait for them. A failed chunk read is retried in the main
+queue. All copy work on a worker shares one thread: the GIL changes hands at every row, so parallel readers mostly block
+each other and the event loop. That thread has a lower priority; otherwise, with few cores, event loops wait for a CPU
+twice as long as they run. It does not get the lowest priority, because it may be preempted while holding the GIL.
 
-After a sync that failed a store refuses all that writes. The first refusal after a pause has it opened again
-(reopen.py), between two batches; that operation still counts as failed, and tells where the store stands now.
+After a failed fsync the store rejects writes. The first rejection after REOPEN_DELAY_S reopens it between two batches
+(reopen.py). That operation is still reported as failed, with the reopened store's position.
 """
 
 from __future__ import annotations
@@ -34,24 +33,25 @@ from worker_agent.replication import interface
 from worker_agent.replication.interface import StoreDone, StoreFailed
 from worker_agent.storage.database import SyncFailed
 from worker_agent.storage.interface import Reader
-from worker_agent.storage.reopen import open_again, write_log_anew
+from worker_agent.storage.reopen import copy_wal, reopen_store
 from worker_agent.storage.retention import preserve_store
 from worker_agent.storage.store import ShardStore
 
 CHUNK_BYTES = 512 << 10
-"""Size of a copy's chunk, about."""
+"""Approximate size of a copy chunk."""
 READ_RECORDS_MAX = 2_000
 READ_BYTES_MAX = 1 << 20
-"""What one read of the log for a peer brings at most."""
-RENEW_S = 3.0
-"""How long after a sync that failed the store is opened again at the earliest, and after an attempt at that."""
+"""Size limit of one log read for a peer."""
+REOPEN_DELAY_S = 3.0
+"""Minimum delay before reopening a store, after a failed fsync or a failed attempt to reopen."""
 
 COPIES_NICE = 10
-"""How much nicer the thread for copies is than the worker."""
+"""Niceness of the copy thread, relative to the worker."""
 
-HANG_PATIENCE = 3.0
-"""Times `lag_timeout_s` that one write may take before the disk counts as one that hangs. To hand roles over costs more
-than to wait a little, and a disk that is merely slow ends one write after the other."""
+HUNG_WRITE_FACTOR = 3.0
+"""A disk counts as hung once a single write takes this many times `lag_timeout_s`. A handoff costs more than a short
+wait, and a disk that is merely slow keeps completing writes.
+"""
 
 Result = TypeVar("Result")
 
@@ -59,28 +59,28 @@ _log = logging.getLogger(__name__)
 
 
 def make_copies_pool() -> ThreadPoolExecutor:
-    """The thread of a worker in which everything is done for copies."""
-    return ThreadPoolExecutor(1, thread_name_prefix="copies", initializer=_stand_back)
+    """Create the worker's single low-priority thread for shard copies."""
+    return ThreadPoolExecutor(1, thread_name_prefix="copies", initializer=_lower_priority)
 
 
-def _stand_back() -> None:
-    # Elsewhere it is the whole process that is more or less nice.
+def _lower_priority() -> None:
+    # On other systems, niceness applies to the whole process.
     if sys.platform == "linux":
         thread_id = threading.get_native_id()
-        with suppress(OSError):  # A sandbox may refuse it; without its thread a worker could make no copies at all.
+        with suppress(OSError):  # A sandbox may forbid this, and a failing initializer would break the pool.
             os.setpriority(os.PRIO_PROCESS, thread_id, os.getpriority(os.PRIO_PROCESS, thread_id) + COPIES_NICE)
 
 
 @dataclass(frozen=True, slots=True)
 class _Call:
-    """Something else to do with the store, in its turn: `future` has the outcome."""
+    """An arbitrary function queued to run on the store. `future` receives its result."""
 
     function: Callable[[ShardStore], object]
     future: asyncio.Future[Any]
 
 
 class StoreQueue:
-    """A store and what is to be done with it. Belongs to the event loop's thread; `on_event` is called there."""
+    """A store and its pending operations. Use only on the event loop, where `on_event` is also called."""
 
     def __init__(
         self,
@@ -96,36 +96,36 @@ class StoreQueue:
         self._loop = asyncio.get_running_loop()
         self._queued: deque[interface.StoreOperation | _Call] = deque()
         self._batch: asyncio.Future[list[StoreDone | StoreFailed | tuple[_Call, object]]] | None = None
-        self._unread: deque[interface.ReadChunk] = deque()
+        self._chunk_reads: deque[interface.ReadChunk] = deque()
         self._reading: asyncio.Future[list[StoreDone | StoreFailed | tuple[_Call, object]]] | None = None
         self._is_reading_dropped = False
-        self._renew_at: float | None = None
-        """Set while the store refuses writes because a sync has failed."""
-        self._renewal: asyncio.Task[None] | None = None
+        self._reopen_at: float | None = None
+        """Earliest time to reopen. Set while the store rejects writes after a failed fsync."""
+        self._reopen_task: asyncio.Task[None] | None = None
         self._is_readable = True
         self._is_closed = False
         self._writing_since: float | None = None
-        """When the thread began with the small write that it is at; None while it is at none."""
+        """Start time of the small write in progress, or None."""
 
     @property
     def writing_s(self) -> float:
-        """How long one small write has taken so far; the wait for a thread does not count."""
+        """Duration of the small write in progress, excluding the wait for a thread. 0 if there is none."""
         since = self._writing_since
         return 0.0 if since is None else self._loop.time() - since
 
     def reader(self) -> Reader | None:
-        """The store's; None for the moment in which that is opened again. Not to be kept over an `await`."""
+        """Return the store's reader, or None while it is being reopened. Do not hold it across an `await`."""
         return self.store.reader() if self._is_readable else None
 
     def put(self, operation: interface.StoreOperation) -> None:
-        """Queues an operation; `start` begins with what is queued."""
+        """Queue an operation. Call `start` to run it."""
         if isinstance(operation, interface.ReadChunk):
-            self._unread.append(operation)
+            self._chunk_reads.append(operation)
         else:
             self._queued.append(operation)
 
-    async def ask(self, function: Callable[[ShardStore], Result]) -> Result | None:
-        """What `function` makes of the store, in its turn; None when that was dropped. Raises what it raises."""
+    async def call(self, function: Callable[[ShardStore], Result]) -> Result | None:
+        """Run `function(store)` in queue order and return its result, or None if it was dropped. Errors propagate."""
         if self._is_closed:
             return None
         future: asyncio.Future[Any] = self._loop.create_future()
@@ -135,11 +135,11 @@ class StoreQueue:
         return None if future.cancelled() else cast("Result", future.result())
 
     def start(self) -> None:
-        """Begins the next batch and the next chunk, unless one runs."""
-        if self._is_closed or self._renewal is not None:
+        """Start the next batch and the next chunk read, each unless one is already running."""
+        if self._is_closed or self._reopen_task is not None:
             return
-        if self._reading is None and self._unread:
-            chunk = self._unread.popleft()
+        if self._reading is None and self._chunk_reads:
+            chunk = self._chunk_reads.popleft()
             self._reading = self._loop.run_in_executor(
                 self._copies_pool, _perform_batch, self.store, (chunk,), _perform
             )
@@ -154,7 +154,7 @@ class StoreQueue:
         self._batch.add_done_callback(partial(self._on_batch, batch))
 
     def _perform_timed(self, store: ShardStore, operation: interface.StoreOperation) -> StoreDone:
-        """In a thread. What is done for copies may take long on a sound disk."""
+        """Run an operation in a pool thread. Time only small writes, since copies are slow even on a good disk."""
         if isinstance(operation, interface.AppendRecords | interface.ApplyLog | interface.SeeEpoch):
             self._writing_since = self._loop.time()
         try:
@@ -170,47 +170,47 @@ class StoreQueue:
         events = done.result()
         for event in events:
             if _drops_others(event):
-                # Also what was queued for the events before it: whoever asked for that forgets it now.
+                # Also drop what the earlier events of this batch queued. The replica forgets it on failure.
                 self._drop()
                 _cancel(batch[len(events) :])
             if isinstance(event, tuple):
                 call, outcome = event
                 _resolve(call.future, outcome)
-            elif not self._is_closed and isinstance(event, StoreFailed) and self._is_to_be_renewed(event):
-                self._renewal = asyncio.create_task(self._renew(event), name=f"open {self.store.path} again")
+            elif not self._is_closed and isinstance(event, StoreFailed) and self._should_reopen(event):
+                self._reopen_task = asyncio.create_task(self._reopen(event), name=f"reopen {self.store.path}")
             elif not self._is_closed:
                 self._on_event(event)
         self._batch = None
         self.start()
 
-    def _is_to_be_renewed(self, event: StoreFailed) -> bool:
+    def _should_reopen(self, event: StoreFailed) -> bool:
         if not isinstance(event.error, SyncFailed):
             return False
-        if self._renew_at is None:
-            self._renew_at = self._loop.time() + RENEW_S
-        return self._loop.time() >= self._renew_at
+        if self._reopen_at is None:
+            self._reopen_at = self._loop.time() + REOPEN_DELAY_S
+        return self._loop.time() >= self._reopen_at
 
-    async def _renew(self, failed: StoreFailed) -> None:
-        """Opens the store again. Once it is closed there is no way back: then that is tried until it is open."""
+    async def _reopen(self, failed: StoreFailed) -> None:
+        """Reopen the store. Once the old one is closed there is no fallback, so I/O errors are retried indefinitely."""
         if self._reading is not None:
             await asyncio.wait([self._reading])
         while not self._is_closed:
             try:
-                await self._loop.run_in_executor(self._pool, write_log_anew, self.store.path)
+                await self._loop.run_in_executor(self._pool, copy_wal, self.store.path)
                 self._is_readable = False
-                self.store = await self._loop.run_in_executor(self._pool, open_again, self.store)
-                failed, self._renew_at, self._is_readable = replace(failed, position=self.store.position()), None, True
+                self.store = await self._loop.run_in_executor(self._pool, reopen_store, self.store)
+                failed, self._reopen_at, self._is_readable = replace(failed, position=self.store.position()), None, True
                 break
             except Exception as error:
-                _log.warning("%s cannot be opened again: %s", self.store.path, error)
+                _log.warning("cannot reopen %s: %s", self.store.path, error)
                 if self._is_readable:
-                    self._renew_at = self._loop.time() + RENEW_S
+                    self._reopen_at = self._loop.time() + REOPEN_DELAY_S
                     break
                 if isinstance(error, Damaged) or not isinstance(error, OSError | CoordinatorError):
                     failed = replace(failed, error=error, position=None)
                     break
-            await asyncio.sleep(RENEW_S)
-        self._renewal = None
+            await asyncio.sleep(REOPEN_DELAY_S)
+        self._reopen_task = None
         if not self._is_closed:
             self._drop()
             self._on_event(failed)
@@ -222,7 +222,7 @@ class StoreQueue:
         is_dropped, self._reading, self._is_reading_dropped = self._is_reading_dropped, None, False
         [event] = done.result()
         if is_dropped:
-            pass  # Who asked for it has heard of a failure since, and counts on nothing from before.
+            pass  # The requester has since seen a failure and no longer expects this result.
         elif isinstance(event, StoreFailed):
             self._queued.append(chunk)
         elif isinstance(event, StoreDone) and not self._is_closed:
@@ -232,14 +232,14 @@ class StoreQueue:
     def _drop(self) -> None:
         _cancel(self._queued)
         self._queued.clear()
-        self._unread.clear()
+        self._chunk_reads.clear()
         self._is_reading_dropped = self._reading is not None
 
     async def close(self, *, checkpoints: bool = True) -> None:
-        """Drops what is queued, waits for what runs, and closes the store."""
+        """Drop queued operations, wait for running ones, and close the store."""
         self._is_closed = True
         self._drop()
-        if running := [one for one in (self._batch, self._reading, self._renewal) if one is not None]:
+        if running := [task for task in (self._batch, self._reading, self._reopen_task) if task is not None]:
             await asyncio.wait(running)
         await self._loop.run_in_executor(self._pool, partial(self.store.close, checkpoints=checkpoints))
 
@@ -264,7 +264,7 @@ def _perform_batch(
     batch: Sequence[interface.StoreOperation | _Call],
     perform: Callable[[ShardStore, interface.StoreOperation], StoreDone],
 ) -> list[StoreDone | StoreFailed | tuple[_Call, object]]:
-    """In a thread: the operations in order, up to the first that fails."""
+    """Run operations in order in a pool thread, stopping at the first failure."""
     events: list[StoreDone | StoreFailed | tuple[_Call, object]] = []
     for operation in batch:
         if isinstance(operation, _Call):
@@ -280,7 +280,7 @@ def _perform_batch(
             try:
                 position = store.position()
             except Exception:
-                _log.exception("a store cannot say where it stands")
+                _log.exception("cannot read the store position")
             events.append(StoreFailed(operation, error, position))
             if _drops_others(events[-1]):
                 break
@@ -288,7 +288,7 @@ def _perform_batch(
 
 
 def _drops_others(event: object) -> bool:
-    """A chunk of a copy that cannot be read changes nothing that the others were decided on."""
+    """Return whether an event invalidates later operations. Any failure does, except that of a chunk read."""
     return isinstance(event, StoreFailed) and not isinstance(event.operation, interface.ReadChunk)
 
 

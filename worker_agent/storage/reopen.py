@@ -1,10 +1,9 @@
-"""Opens a store again after its disk failed a sync, without a new process.
+"""Reopen a store after a failed fsync, without restarting the process.
 
-What a failed sync leaves behind can still be read, out of the kernel's memory, and may never reach the disk: the kernel
-takes it for written, and the next sync of the same file claims success. So the write-ahead log, which has all that the
-database may lack, is written once more, to another file. Where the disk takes that, the store is closed and opened with
-it: SQLite checks each frame, and store.py compares what is there with the mark. Where not, nothing has changed, and
-reads go on.
+After the failure, data can be readable from the page cache yet never reach the disk: the kernel marks the pages clean,
+and the next fsync reports success. The write-ahead log holds everything that the database may lack, so it is copied to
+a new file and synced. If that works, the store is reopened with the copy. SQLite verifies each frame, and store.py
+checks the result against the high-water mark. If the copy fails, nothing changes and reads continue.
 """
 
 from __future__ import annotations
@@ -14,40 +13,45 @@ import shutil
 from pathlib import Path
 
 from coordinator.runtime.files import PRIVATE_FILE_MODE, sync_directory
-from worker_agent.storage.database import told
-from worker_agent.storage.files import beside
+from worker_agent.storage.database import translate_errors
+from worker_agent.storage.files import sidecar_path
 from worker_agent.storage.store import ShardStore
 
 
-def write_log_anew(path: Path) -> None:
-    """Makes a copy of the write-ahead log, durably; nobody may write to it meanwhile. Raises StoreFull, OSError."""
-    with told(path), beside(path, "wal").open("a+b") as log, beside(path, "again").open("wb") as copy:
-        beside(path, "again").chmod(PRIVATE_FILE_MODE)
+def copy_wal(path: Path) -> None:
+    """Make a durable copy of the write-ahead log, which must not change meanwhile. Raises StoreFull or OSError."""
+    with (
+        translate_errors(path),
+        sidecar_path(path, "wal").open("a+b") as log,
+        sidecar_path(path, "again").open("wb") as copy,
+    ):
+        sidecar_path(path, "again").chmod(PRIVATE_FILE_MODE)
         log.seek(0)
         shutil.copyfileobj(log, copy)
         copy.flush()
         os.fsync(copy.fileno())
 
 
-def open_again(store: ShardStore) -> ShardStore:
-    """The store with the copy as its log, where it stood before; nobody may use `store` any more, whatever this raises.
+def reopen_store(store: ShardStore) -> ShardStore:
+    """Reopen a store at its previous position, using the file from `copy_wal`.
 
-    Raises as `open_store` does; then both functions may be called again.
+    `store` is unusable afterwards, even on failure. Raises the same errors as `open_store`; to retry, call `copy_wal`
+    and then this function again.
     """
     path, before = store.path, store.position()
-    with told(path):
+    with translate_errors(path):
         store.close()
-        os.replace(beside(path, "again"), beside(path, "wal"))
+        os.replace(sidecar_path(path, "again"), sidecar_path(path, "wal"))
         sync_directory(path.parent)
-    again = ShardStore(path, store.settings)
+    reopened = ShardStore(path, store.settings)
     try:
-        found = again.position()
-        if found.applied <= before.last < found.last:
-            # Records of the call that failed: nobody was told that they are there, and others may get their numbers.
-            again.truncate(before.last)
-        if found.is_complete and found.applied < before.applied:
-            again.apply(before.applied, keeps_tombstones=True)
+        recovered = reopened.position()
+        if recovered.applied <= before.last < recovered.last:
+            # Drop the records of the failed append. They were never acknowledged, and their sequences may be reused.
+            reopened.truncate(before.last)
+        if recovered.is_complete and recovered.applied < before.applied:
+            reopened.apply(before.applied, keeps_tombstones=True)
     except BaseException:
-        again.close()
+        reopened.close()
         raise
-    return again
+    return reopened

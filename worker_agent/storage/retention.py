@@ -19,8 +19,8 @@ from coordinator.api.v1.types_pb2 import ShardCopy
 from coordinator.model import HASH_SPACE
 from coordinator.model.errors import Damaged
 from coordinator.runtime.files import sync_directory
-from worker_agent.storage.database import connect_reader, told
-from worker_agent.storage.files import beside, publish, set_aside
+from worker_agent.storage.database import connect_reader, translate_errors
+from worker_agent.storage.files import publish, set_aside, sidecar_path
 from worker_agent.storage.store import ShardStore, delete_store
 
 REPLACED = "replaced"
@@ -59,7 +59,7 @@ def move_store(path: Path, root: Path, kind: str) -> None:
     directory = _make_directory(root, kind)
     # Link the write-ahead log first, so that a crash between the two renames cannot separate it from its database.
     with suppress(OSError):
-        os.link(beside(path, "wal"), beside(directory / path.name, "wal"))
+        os.link(sidecar_path(path, "wal"), sidecar_path(directory / path.name, "wal"))
     set_aside(path, directory)
     _remove_if_empty(path.parent, root)
 
@@ -71,11 +71,14 @@ def preserve_store(store: ShardStore) -> None:
         return
     path = _make_directory(store.path.parent, REPLACED) / store.path.name
     try:
-        with told(path):
-            with closing(connect_reader(store.path)) as source, closing(sqlite3.connect(beside(path, "new"))) as target:
+        with translate_errors(path):
+            with (
+                closing(connect_reader(store.path)) as source,
+                closing(sqlite3.connect(sidecar_path(path, "new"))) as target,
+            ):
                 source.backup(target)
-            shutil.copymode(store.path, beside(path, "new"))
-            publish(beside(path, "new"), path)
+            shutil.copymode(store.path, sidecar_path(path, "new"))
+            publish(sidecar_path(path, "new"), path)
     except BaseException:
         shutil.rmtree(path.parent, ignore_errors=True)
         raise

@@ -1,8 +1,8 @@
-"""Taking rows into a store's tables: users' keys, users' sizes, remembered requests; with their digests and counts.
+"""Write entries, per-user totals and request ids to a store's tables, maintaining the digests and counts.
 
-One rule for a log that is applied, for one that is applied again, and for a copy that arrives beside it: of two
-versions of one row the higher one stays. So all three may come in any order and as often as they like. It needs the
-tombstones while a copy may still bring an older row; `keeps_tombstones` says so, and without it they are dropped.
+The higher version of a row always wins. Applying the log, reapplying it and merging copied chunks are therefore
+idempotent and can interleave in any order. This requires tombstones for as long as a copy may deliver an older row.
+`keeps_tombstones` retains them; otherwise they are purged.
 """
 
 from __future__ import annotations
@@ -25,20 +25,20 @@ from worker_agent.storage.codec import (
     user_hash,
 )
 from worker_agent.storage.database import Meta
-from worker_agent.storage.files import damaged
+from worker_agent.storage.files import corruption_error
 
 TOMBSTONES_DROPPED_MAX = 1_000
-"""In one call, so that the end of a move does not stop writes; the next calls go on."""
+"""Tombstones purged per call, so that the cleanup after a move does not stall writes."""
 
 Change = tuple[int, bytes, bytes, int, bytes | None]
 """Stored hash, user, key, version, value; a tombstone has no value."""
-Place = tuple[int, bytes, bytes]
-"""Stored hash, user, and key or request id: the order of the store."""
-Held = tuple[int, int | None, int]
-"""Version, length of the value and digest of a row that is there; a tombstone has no length."""
+RowKey = tuple[int, bytes, bytes]
+"""Primary key and sort order of a row: stored hash, user, and key or request id."""
+ExistingRow = tuple[int, int | None, int]
+"""Version, value length and digest of a stored row. The length is None for a tombstone."""
 
-# A cross join looks up each wanted place by the primary key; to ask with IN would read the whole table.
-_HELD_OF = (
+# CROSS JOIN forces a primary key lookup per row; IN would scan the whole table.
+_EXISTING_ROWS = (
     "WITH wanted(hash, user, key) AS (VALUES {})"
     " SELECT entries.user, entries.key, version, length(value), digest FROM wanted CROSS JOIN entries"
     " ON entries.hash = wanted.hash AND entries.user = wanted.user AND entries.key = wanted.key"
@@ -48,9 +48,10 @@ _SIZES_OF = (
     " SELECT users.hash, users.user, keys, bytes, digest, proof FROM wanted CROSS JOIN users"
     " ON users.hash = wanted.hash AND users.user = wanted.user"
 )
-LOOKED_UP_AT_ONCE = (64, 8, 1)
-"""Rows that one statement looks up: of few sizes, so that each is prepared once. Each statement costs a hop between
-Python's threads, which is more than what it finds."""
+LOOKUP_BATCH_SIZES = (64, 8, 1)
+"""Rows per lookup statement. A few fixed sizes keep the prepared statements cached. Batching matters because each
+statement releases the GIL, which costs more than the lookup.
+"""
 _PUT = (
     "INSERT INTO entries(hash, user, key, version, value, digest) VALUES (?, ?, ?, ?, ?, ?)"
     " ON CONFLICT(hash, user, key) DO UPDATE SET version = excluded.version, value = excluded.value,"
@@ -64,7 +65,7 @@ _PUT_SIZE = (
     " ON CONFLICT(hash, user) DO UPDATE SET keys = excluded.keys, bytes = excluded.bytes,"
     " digest = excluded.digest, proof = excluded.proof"
 )
-# A digest is summed in halves, which cannot overflow; each is stored less 2^63.
+# Digests are summed in 32-bit halves to avoid overflow. Each is stored minus 2^63.
 _SUMS = "coalesce(sum(digest >> 32), 0), coalesce(sum(digest & 4294967295), 0)"
 _SUM_OF_USERS = f"SELECT count(*), coalesce(sum(keys), 0), coalesce(sum(bytes), 0), {_SUMS} FROM users"
 _SUM_OF_KEYS = (
@@ -75,7 +76,7 @@ _TOMBSTONES_BETWEEN = (
     "SELECT count(*) FROM main.entries WHERE value IS NULL"
     " AND (hash, user, key) >= (?, ?, ?) AND (hash, user, key) <= (?, ?, ?)"
 )
-# Whatever an attached chunk (chunks.py) has in its columns, these have integers and bytes.
+# An attached chunk (chunks.py) is untrusted, so cast its columns to the expected types.
 CHUNK_ENTRIES = (
     "(SELECT rowid, CAST(hash AS INTEGER) AS hash, CAST(user AS BLOB) AS user, CAST(key AS BLOB) AS key,"
     " CAST(version AS INTEGER) AS version, CAST(value AS BLOB) AS value, CAST(digest AS INTEGER) AS digest"
@@ -94,7 +95,7 @@ _MERGE_ENTRIES = (
 _ADD_REQUESTS = (
     f"INSERT INTO main.requests SELECT * FROM {CHUNK_REQUESTS} WHERE true ON CONFLICT(hash, user, request_id) DO "
 )
-_OR_RAISE = (
+_UPDATE_IF_NEWER = (
     "UPDATE SET version = excluded.version, time_ms = excluded.time_ms, digest = excluded.digest"
     " WHERE excluded.version > version"
 )
@@ -111,7 +112,7 @@ _REMOVE_SIZE = "DELETE FROM users WHERE hash = ? AND user = ?"
 _ADD_REQUEST = (
     "INSERT OR IGNORE INTO requests(hash, user, request_id, version, time_ms, digest) VALUES (?, ?, ?, ?, ?, ?)"
 )
-_RAISE_REQUEST = (
+_UPDATE_REQUEST = (
     "UPDATE requests SET version = ?4, time_ms = ?5, digest = ?6"
     " WHERE hash = ?1 AND user = ?2 AND request_id = ?3 AND version < ?4"
 )
@@ -124,22 +125,22 @@ _TOMBSTONES = "SELECT hash, user, key FROM entries WHERE value IS NULL ORDER BY 
 
 @cache
 def _statement(select: str, columns: int, count: int) -> str:
-    """The statement for so many places."""
+    """Fill a query template with placeholders for `count` rows."""
     return select.format(", ".join([f"({', '.join('?' * columns)})"] * count))
 
 
 def sum_users(
     connection: sqlite3.Connection, between: tuple[int | bytes, ...] | None = None
 ) -> tuple[int, int, int, int]:
-    """Users, rows, bytes and digest, added up over the table of users, or from one (hash, user) to another."""
+    """Return the total `(users, rows, bytes, digest)`, optionally over an inclusive range of (hash, user)."""
     where = f" WHERE {_USERS_BETWEEN}" if between else ""
     users, rows, size_bytes, high, low = connection.execute(_SUM_OF_USERS + where, between or ()).fetchone()
     return users, rows, size_bytes, add_digests((high << 32) + low, users << 63)
 
 
 @dataclass(slots=True)
-class Size:
-    """One user in the making; digests are unsigned."""
+class UserTotals:
+    """One user's running totals, and their values before the transaction. Digests are unsigned."""
 
     keys: int = 0
     bytes: int = 0
@@ -149,14 +150,14 @@ class Size:
     digest_before: int = 0
 
     def change(self, keys: int, size_bytes: int, digest: int) -> None:
-        """Adds; what is taken away is negative."""
+        """Add the given deltas, which may be negative."""
         self.keys += keys
         self.bytes += size_bytes
         self.digest = add_digests(self.digest, digest)
 
 
 class Tables:
-    """One transaction's view of the tables; `meta` is what the counts have become, and is not written here."""
+    """Updates the tables within one transaction. The caller must persist the updated `meta`."""
 
     def __init__(self, connection: sqlite3.Connection, path: Path, meta: Meta, *, keeps_tombstones: bool) -> None:
         self._connection = connection
@@ -165,64 +166,67 @@ class Tables:
         self.meta = meta
 
     def put_effects(self, effects: Iterable[tuple[int, replication_pb2.Effects]]) -> None:
-        """Rows of applied records with their sequences, in order; their requests come through `put_requests`."""
+        """Apply `(sequence, effects)` pairs, given in log order. `put_requests` stores their request ids."""
         latest: dict[tuple[bytes, bytes], Change] = {}
         for sequence, record in effects:
             user = record.user.encode()
-            stored = user_hash(user)
+            stored_hash = user_hash(user)
             for effect in record.effects:
                 key = effect.key.encode()
                 value = effect.value if effect.HasField("value") else None
-                latest[user, key] = (stored, user, key, sequence, value)
-        held: dict[tuple[bytes, bytes], Held] = {}
-        for user, key, *found in self._look_up(_HELD_OF, [change[:3] for change in latest.values()]):
-            held[user, key] = (found[0], found[1], found[2])
+                latest[user, key] = (stored_hash, user, key, sequence, value)
+        existing: dict[tuple[bytes, bytes], ExistingRow] = {}
+        for user, key, *found in self._look_up(_EXISTING_ROWS, [change[:3] for change in latest.values()]):
+            existing[user, key] = (found[0], found[1], found[2])
         users = list(dict.fromkeys(change[:2] for change in latest.values()))
-        sizes = {(stored, user): self._size(user, *size) for stored, user, *size in self._look_up(_SIZES_OF, users)}
-        self._put(latest.values(), held, sizes)
+        sizes = {
+            (stored_hash, user): self._size(user, *size) for stored_hash, user, *size in self._look_up(_SIZES_OF, users)
+        }
+        self._put(latest.values(), existing, sizes)
 
-    def _look_up(self, select: str, places: Sequence[tuple[Any, ...]]) -> Iterator[Any]:
-        """What the statement finds at each of the places, in any order."""
+    def _look_up(self, select: str, row_keys: Sequence[tuple[Any, ...]]) -> Iterator[Any]:
+        """Yield the rows that match the given primary keys, in any order."""
         first = 0
-        for count in LOOKED_UP_AT_ONCE:
-            while len(places) - first >= count:
-                wanted = [one for place in places[first : first + count] for one in place]
-                yield from self._connection.execute(_statement(select, len(wanted) // count, count), wanted)
+        for count in LOOKUP_BATCH_SIZES:
+            while len(row_keys) - first >= count:
+                parameters = [column for row_key in row_keys[first : first + count] for column in row_key]
+                yield from self._connection.execute(_statement(select, len(parameters) // count, count), parameters)
                 first += count
 
-    def merge(self, ends: tuple[Place, Place] | None) -> None:
-        """Takes in the rows of an opened chunk (chunks.py), whose first and last entry have these places.
+    def merge(self, bounds: tuple[RowKey, RowKey] | None) -> None:
+        """Merge an attached chunk (chunks.py), given the keys of its first and last entry.
 
-        Raises ValueError for rows without what each row has, or of users who hash to another place.
+        Raises ValueError if a row lacks a required column or has the wrong user hash.
         """
         try:
-            if ends is not None:
-                self._merge_entries(*ends)
+            if bounds is not None:
+                self._merge_entries(*bounds)
             self._merge_requests()
         except sqlite3.IntegrityError as error:
-            raise ValueError(f"a copy has rows that no store makes: {error}") from error
+            raise ValueError(f"chunk contains invalid rows: {error}") from error
 
-    def _merge_entries(self, first: Place, last: Place) -> None:
+    def _merge_entries(self, first: RowKey, last: RowKey) -> None:
         connection, between, users = self._connection, (*first, *last), (*first[:2], *last[:2])
-        # Most users were not here before, and SQLite adds up what they have. The others were written while the copy is
-        # made, or began in the chunk before: what they have within the chunk is taken off first, and added after.
+        # Most users are new, and SQLite computes their totals. The rest were written during the copy or began in the
+        # previous chunk. For those, subtract their rows in the chunk's range before merging and add them back after.
         sizes = {
-            (stored, user): self._size(user, *size) for stored, user, *size in connection.execute(_SIZES_BETWEEN, users)
+            (stored_hash, user): self._size(user, *size)
+            for stored_hash, user, *size in connection.execute(_SIZES_BETWEEN, users)
         }
         tombstones = -self._count_tombstones(between)
-        for place, size in sizes.items():
-            keys, size_bytes, digest = self._sum_of_keys(place, first, last)
+        for row_key, size in sizes.items():
+            keys, size_bytes, digest = self._sum_of_keys(row_key, first, last)
             size.change(-keys, -size_bytes, -digest)
         connection.execute(_MERGE_ENTRIES)
-        for place, size in sizes.items():
-            size.change(*self._sum_of_keys(place, first, last))
+        for row_key, size in sizes.items():
+            size.change(*self._sum_of_keys(row_key, first, last))
         self._put_sizes(sizes, tombstones + self._count_tombstones(between))
         if connection.execute(_ADD_SIZES, between).rowcount > 0:
             self._count_added([size for size in sizes.values() if size.keys > 0], sum_users(connection, users))
 
-    def _count_added(self, counted: Sequence[Size], there: tuple[int, int, int, int]) -> None:
-        """Adds to the counts what all users of a stretch have, but for those who are counted."""
-        users, rows, size_bytes, digest = there
+    def _count_added(self, counted: Sequence[UserTotals], totals: tuple[int, int, int, int]) -> None:
+        """Add the totals of a range of users to `meta`, excluding the users that are already `counted`."""
+        users, rows, size_bytes, digest = totals
         meta = self.meta
         self.meta = replace(
             meta, users=meta.users + users - len(counted),
@@ -235,10 +239,10 @@ class Tables:
         count: int = self._connection.execute(_TOMBSTONES_BETWEEN, between).fetchone()[0]
         return count
 
-    def _sum_of_keys(self, place: tuple[int, bytes], first: Place, last: Place) -> tuple[int, int, int]:
-        """Keys, bytes and digest of what one user has between two places."""
-        from_key = first[2] if place == first[:2] else b""
-        keys, size_bytes, high, low = self._connection.execute(_SUM_OF_KEYS, (*place, from_key, *last)).fetchone()
+    def _sum_of_keys(self, row_key: tuple[int, bytes], first: RowKey, last: RowKey) -> tuple[int, int, int]:
+        """Return one user's key count, bytes and digest between two row keys, inclusive."""
+        from_key = first[2] if row_key == first[:2] else b""
+        keys, size_bytes, high, low = self._connection.execute(_SUM_OF_KEYS, (*row_key, from_key, *last)).fetchone()
         return keys, size_bytes, add_digests((high << 32) + low, keys << 63)
 
     def _merge_requests(self) -> None:
@@ -248,11 +252,11 @@ class Tables:
             return
         added = connection.execute(_ADD_REQUESTS + "NOTHING").rowcount
         if added < count:
-            connection.execute(_ADD_REQUESTS + _OR_RAISE)
+            connection.execute(_ADD_REQUESTS + _UPDATE_IF_NEWER)
         self.meta = replace(meta, requests=meta.requests + added, newest_ms=max(meta.newest_ms, newest_ms))
 
     def put_requests(self, requests: Iterable[tuple[bytes, bytes, int, int]]) -> None:
-        """User, request id, version and time of requests that were answered."""
+        """Store `(user, request id, version, time_ms)` rows, which deduplicate retried writes."""
         rows = [
             (user_hash(user), user, request_id, version, time_ms,
              to_stored(request_digest(user, request_id, version, time_ms)))
@@ -262,46 +266,49 @@ class Tables:
             return
         added = self._connection.executemany(_ADD_REQUEST, rows).rowcount
         if added < len(rows):
-            self._connection.executemany(_RAISE_REQUEST, rows)
+            self._connection.executemany(_UPDATE_REQUEST, rows)
         newest_ms = max(self.meta.newest_ms, max(row[4] for row in rows))
         self.meta = replace(self.meta, requests=self.meta.requests + added, newest_ms=newest_ms)
 
-    def forget_requests(self, remembered_ms: int, requests_kept: int, limit: int) -> None:
-        """Forgets the oldest requests that are too old, by the time of the latest record, or too many."""
+    def expire_requests(self, remembered_ms: int, requests_kept: int, limit: int) -> None:
+        """Delete up to `limit` of the oldest request ids that exceed the count limit or, in log time, the age limit."""
         count, oldest_ms = self.meta.requests, self.meta.newest_ms - remembered_ms
         if not count:
             return
         found = self._connection.execute(_OLDEST_REQUESTS, (1,)).fetchone()
         if count <= requests_kept and (found is None or found[3] > oldest_ms):
             return
-        leaving: list[tuple[int, bytes, bytes]] = []
-        for stored, user, request_id, time_ms in self._connection.execute(_OLDEST_REQUESTS, (limit,)).fetchall():
-            if time_ms > oldest_ms and count - len(leaving) <= requests_kept:
+        expired: list[tuple[int, bytes, bytes]] = []
+        for stored_hash, user, request_id, time_ms in self._connection.execute(_OLDEST_REQUESTS, (limit,)).fetchall():
+            if time_ms > oldest_ms and count - len(expired) <= requests_kept:
                 break
-            leaving.append((stored, user, request_id))
-        self._connection.executemany(_REMOVE_REQUEST, leaving)
-        self.meta = replace(self.meta, requests=count - len(leaving))
+            expired.append((stored_hash, user, request_id))
+        self._connection.executemany(_REMOVE_REQUEST, expired)
+        self.meta = replace(self.meta, requests=count - len(expired))
 
     def drop_tombstones(self) -> None:
-        """Drops the first of them, unless they are kept."""
+        """Purge up to TOMBSTONES_DROPPED_MAX tombstones, unless they must be kept."""
         if self._keeps_tombstones or not self.meta.tombstones:
             return
-        leaving = self._connection.execute(_TOMBSTONES, (TOMBSTONES_DROPPED_MAX,)).fetchall()
-        self._connection.executemany(_REMOVE, leaving)
-        self.meta = replace(self.meta, tombstones=self.meta.tombstones - len(leaving))
+        expired = self._connection.execute(_TOMBSTONES, (TOMBSTONES_DROPPED_MAX,)).fetchall()
+        self._connection.executemany(_REMOVE, expired)
+        self.meta = replace(self.meta, tombstones=self.meta.tombstones - len(expired))
 
     def _put(
-        self, changes: Iterable[Change], held: dict[tuple[bytes, bytes], Held], sizes: dict[tuple[int, bytes], Size]
+        self,
+        changes: Iterable[Change],
+        existing: dict[tuple[bytes, bytes], ExistingRow],
+        sizes: dict[tuple[int, bytes], UserTotals],
     ) -> None:
-        """`held` and `sizes` are what is there of the rows and users of `changes`, and maybe of others."""
+        """Write `changes`. `existing` and `sizes` must include every stored row and user that the changes touch."""
         puts: list[tuple[int, bytes, bytes, int, bytes | None, int]] = []
         removals: list[tuple[int, bytes, bytes]] = []
         tombstones = 0
-        for stored, user, key, version, value in changes:
-            found = held.get((user, key))
+        for stored_hash, user, key, version, value in changes:
+            found = existing.get((user, key))
             if found is not None and found[0] >= version:
                 continue
-            size = sizes.get((stored, user)) or sizes.setdefault((stored, user), Size())
+            size = sizes.get((stored_hash, user)) or sizes.setdefault((stored_hash, user), UserTotals())
             if found is not None and found[1] is not None:
                 size.change(-1, -len(key) - found[1], -from_stored(found[2]))
             elif found is not None:
@@ -311,25 +318,25 @@ class Tables:
                 size.change(1, len(key) + len(value), digest)
             elif not self._keeps_tombstones:
                 if found is not None:
-                    removals.append((stored, user, key))
+                    removals.append((stored_hash, user, key))
                 continue
             else:
                 tombstones += 1
-            puts.append((stored, user, key, version, value, to_stored(digest)))
+            puts.append((stored_hash, user, key, version, value, to_stored(digest)))
         self._connection.executemany(_REMOVE, removals)
         self._connection.executemany(_PUT, puts)
         self._put_sizes(sizes, tombstones)
 
-    def _size(self, user: bytes, keys: int, size_bytes: int, digest: int, proof: int) -> Size:
-        if size_digest(user, keys, size_bytes, from_stored(digest)) != from_stored(proof):
-            raise damaged(self._path, f"the size of user {user!r} does not match its checksum")
-        return Size(keys, size_bytes, from_stored(digest), keys, size_bytes, from_stored(digest))
+    def _size(self, user: bytes, keys: int, size_bytes: int, digest: int, checksum: int) -> UserTotals:
+        if size_digest(user, keys, size_bytes, from_stored(digest)) != from_stored(checksum):
+            raise corruption_error(self._path, f"the size of user {user!r} does not match its checksum")
+        return UserTotals(keys, size_bytes, from_stored(digest), keys, size_bytes, from_stored(digest))
 
-    def _put_sizes(self, sizes: dict[tuple[int, bytes], Size], tombstones: int) -> None:
+    def _put_sizes(self, sizes: dict[tuple[int, bytes], UserTotals], tombstones: int) -> None:
         users, rows, total_bytes, digest = self.meta.users, self.meta.rows, self.meta.bytes, self.meta.digest
         puts: list[tuple[int, bytes, int, int, int, int]] = []
         removals: list[tuple[int, bytes]] = []
-        for (stored, user), size in sizes.items():
+        for (stored_hash, user), size in sizes.items():
             if (size.keys, size.bytes, size.digest) == (size.keys_before, size.bytes_before, size.digest_before):
                 continue
             rows += size.keys - size.keys_before
@@ -337,10 +344,10 @@ class Tables:
             digest = to_stored(add_digests(from_stored(digest), size.digest - size.digest_before))
             users += (size.keys > 0) - (size.keys_before > 0)
             if size.keys > 0:
-                proof = to_stored(size_digest(user, size.keys, size.bytes, size.digest))
-                puts.append((stored, user, size.keys, size.bytes, to_stored(size.digest), proof))
+                checksum = to_stored(size_digest(user, size.keys, size.bytes, size.digest))
+                puts.append((stored_hash, user, size.keys, size.bytes, to_stored(size.digest), checksum))
             elif size.keys_before:
-                removals.append((stored, user))
+                removals.append((stored_hash, user))
         self._connection.executemany(_REMOVE_SIZE, removals)
         self._connection.executemany(_PUT_SIZE, puts)
         self.meta = replace(

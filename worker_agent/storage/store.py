@@ -1,23 +1,21 @@
-"""What one shard keeps on disk: its log and its users' rows in one SQLite database.
+"""One shard's replication log and user rows, stored in a single SQLite database.
 
-Theory of operation. Invariants, in memory and on disk alike:
+Invariants, both in memory and on disk:
 
-    first - 1 <= applied <= last        what is applied may leave the log, what is not stays
-    log = records first..last           without a gap; empty only when applied = last
-    tables = all effects up to applied  (of a complete store); each row at its highest version, which is its sequence
+    first - 1 <= applied <= last        only applied records may be trimmed
+    log = records first..last           no gaps; empty only if applied = last
+    tables = all effects up to applied  in a complete store; a row's version is the sequence of its last write
 
-Order rules. A record and an epoch are on disk before the call that brings them returns: one sync for all of a call.
-Applied rows are visible at once and on disk with the next sync; a power cut before that takes them back together with
-`applied`, and the log applies them again (database.py says why that holds). Copied rows likewise, together with
-their cursor: the copy goes on there; that it is complete is synced, and all rows with it. What takes something
-away, a truncation or a copy begun anew, first takes it off the mark (files.py), which notices lost records at
-the next opening.
+Ordering rules:
+1. Records and epochs are durable before the call returns, with one fsync per call.
+2. Applied rows are visible immediately and durable with the next fsync. Power loss before that rolls them back together
+   with `applied`, and they are reapplied from the log (see database.py).
+3. Copied rows likewise roll back together with their cursor, where the copy then resumes. Finishing a copy syncs the
+   completion flag and all rows.
+4. Truncating the log or restarting a copy first lowers the high-water mark (files.py), which detects lost records when
+   the store is next opened.
 
-Nothing reads a clock: remembered requests age by the times in the records, so that all replicas agree.
-
-Where things are: files.py names, lock and mark; database.py connections, durability, errors; codec.py
-bytes and digests; log.py the log; rows.py how rows merge; chunks.py copies; scan.py the scrub;
-reader.py reads beside; split_merge.py split and merge.
+Nothing reads a clock. Request ids expire by record time, so all replicas agree.
 """
 
 from __future__ import annotations
@@ -29,25 +27,25 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from coordinator.api.v1 import replication_pb2
-from worker_agent.storage.chunks import opened, read_chunk
+from worker_agent.storage.chunks import open_chunk, read_chunk
 from worker_agent.storage.codec import CURSOR_END, from_stored
 from worker_agent.storage.database import (
     FORMAT_VERSION,
     Meta,
     Writer,
-    check_room,
-    close_made,
+    check_free_space,
     connect_reader,
     connect_writer,
+    finalize_database,
     make_database,
     new_meta,
     read_meta,
-    told,
+    translate_errors,
     write_meta,
 )
-from worker_agent.storage.files import Mark, MarkFile, beside, damaged, publish, remove_files
-from worker_agent.storage.interface import CopyChunk, Digest, LogRecord, StoreFigures, StorePosition
-from worker_agent.storage.log import add_records, drop_behind, log_bounds, log_records, trim
+from worker_agent.storage.files import Mark, MarkFile, corruption_error, publish, remove_files, sidecar_path
+from worker_agent.storage.interface import CopyChunk, Digest, LogRecord, StorePosition, StoreStats
+from worker_agent.storage.log import add_records, delete_after, log_bounds, log_records, trim
 from worker_agent.storage.reader import StoreReader
 from worker_agent.storage.rows import Tables
 from worker_agent.storage.scan import scrub
@@ -55,23 +53,23 @@ from worker_agent.storage.scan import scrub
 
 @dataclass(frozen=True, slots=True)
 class StoreSettings:
-    """What one process may choose for its stores; replicas of a shard need not agree on any but the first two."""
+    """Per-process store settings. The replicas of a shard must agree on the first two only."""
 
     remembered_ms: int = 3_600_000
-    """How long the result of a request is remembered, by the times in the records."""
+    """How long request ids are kept for deduplication, in record time."""
     requests_kept: int = 100_000
-    """Remembered requests of a shard at most; the oldest are forgotten, some hundreds at a time."""
+    """Maximum request ids per shard. The oldest are deleted first, in batches."""
     log_records_kept: int = 10_000
-    """Applied records that stay in the log at most, for replicas that catch up; an eighth goes at a time."""
+    """Maximum applied records retained for replicas that are catching up. Trimmed an eighth at a time."""
     log_bytes_kept: int = 16 << 20
-    """Bytes of their payloads at most."""
+    """Maximum total payload size of those records."""
     checkpoint_pages: int = 2_000
-    """Changed pages after which the write-ahead log moves into the database: 8 MB, some 10 ms."""
+    """Changed pages that trigger a checkpoint. 2,000 pages are 8 MB and take about 10 ms."""
 
 
 DEFAULT_SETTINGS = StoreSettings()
-REQUESTS_FORGOTTEN_MAX = 1_000
-"""In one call, besides as many as it added."""
+REQUESTS_EXPIRED_MAX = 1_000
+"""Request ids expired per `apply` call, plus one for each applied record."""
 
 
 def create_store(
@@ -89,59 +87,62 @@ def create_store(
     A store that is to receive a copy must start incomplete, or an aborted copy would pass for an empty shard.
     """
     if path.exists():
-        raise FileExistsError(f"{path} is there already; open it, or delete it first")
-    new_path = beside(path, "new")
-    with told(path):
+        raise FileExistsError(f"{path} already exists; open it, or delete it first")
+    new_path = sidecar_path(path, "new")
+    with translate_errors(path):
         meta = replace(new_meta(shard_id, lo, hi), applied=base_sequence, is_complete=int(is_complete))
-        close_made(make_database(new_path, meta))
+        finalize_database(make_database(new_path, meta))
         publish(new_path, path)
     return open_store(path, shard_id, lo, hi, settings)
 
 
 def open_store(path: Path, shard_id: int, lo: int, hi: int, settings: StoreSettings = DEFAULT_SETTINGS) -> ShardStore:
-    """Opens the store of this shard and range.
+    """Open a store and verify that it has the expected shard id and range.
 
-    Raises FileNotFoundError, StoreInUse, Damaged (also when it is another shard's), StoreFull (SQLite needs 32 KiB for
-    its index), OSError.
+    Raises FileNotFoundError, StoreInUse, Damaged (also for the wrong shard), StoreFull (SQLite needs 32 KiB for its WAL
+    index) or OSError.
     """
     store = ShardStore(path, settings)
     if (store.shard_id, store.lo, store.hi) != (shard_id, lo, hi):
-        has = f"shard {store.shard_id} from {store.lo:#x} to {store.hi:#x}"
+        actual = f"shard {store.shard_id} from {store.lo:#x} to {store.hi:#x}"
         store.close()
-        raise damaged(path, f"it holds {has}, not shard {shard_id} from {lo:#x} to {hi:#x}")
+        raise corruption_error(path, f"the store holds {actual}, not shard {shard_id} from {lo:#x} to {hi:#x}")
     return store
 
 
 def delete_store(path: Path) -> None:
-    """Removes a store that is not open, and what a crash has left of one. Raises StoreInUse, OSError."""
+    """Delete a closed store, including any files left by a crash. Raises StoreInUse or OSError."""
     mark_file = MarkFile(path)
     try:
         remove_files(path)
     finally:
         mark_file.close()
-    beside(path, "mark").unlink(missing_ok=True)
+    sidecar_path(path, "mark").unlink(missing_ok=True)
 
 
 class ShardStore:
-    """`Store` of a shard of users' state. Used by one thread at a time; its reader by one other, read_chunk by any."""
+    """The SQLite implementation of `Store`.
+
+    Use it from one thread at a time. One other thread may use its reader, and any thread may call `read_chunk`.
+    """
 
     def __init__(self, path: Path, settings: StoreSettings = DEFAULT_SETTINGS) -> None:
-        """Opens what is there, whichever shard it is. Raises FileNotFoundError, StoreInUse, Damaged, OSError."""
+        """Open an existing store of any shard. Raises FileNotFoundError, StoreInUse, Damaged or OSError."""
         if not path.exists():
-            raise FileNotFoundError(f"{path} is not there")
+            raise FileNotFoundError(f"{path} does not exist")
         self.path = path
         self.settings = settings
         self._mark_file = MarkFile(path)
         self._reader: StoreReader | None = None
         try:
-            with told(path):
+            with translate_errors(path):
                 connection = connect_writer(path)
                 self._writer = Writer(path, connection, settings.checkpoint_pages)
         except BaseException:
             self._mark_file.close()
             raise
         try:
-            with told(path):
+            with translate_errors(path):
                 self._load(connection)
         except BaseException:
             self._writer.close()
@@ -160,30 +161,34 @@ class ShardStore:
             if record.sequence > applied:
                 self._last_epoch = record.epoch
             elif record.epoch != self._meta.applied_epoch:
-                raise damaged(self.path, f"log record {applied} has epoch {record.epoch}, another one was applied")
+                raise corruption_error(
+                    self.path, f"log record {applied} has epoch {record.epoch}, not the applied epoch"
+                )
         self._compare_with_mark(connection)
         self._set_mark()
 
     def _compare_with_mark(self, connection: sqlite3.Connection) -> None:
         mark = self._mark_file.read()
-        what = ""
+        problem = ""
         if self._last < mark.last:
-            what = f"it ends with record {self._last}, but once had record {mark.last} on disk"
+            problem = f"the log ends with record {self._last}, but record {mark.last} was durable"
         elif self._meta.epoch_seen < mark.epoch_seen:
-            what = f"it knows epoch {self._meta.epoch_seen}, but once had epoch {mark.epoch_seen} on disk"
+            problem = f"the stored epoch is {self._meta.epoch_seen}, but epoch {mark.epoch_seen} was durable"
         elif mark.is_complete and not self._meta.is_complete:
-            what = "it is an unfinished copy, but was complete once"
+            problem = "the store is an unfinished copy, but was previously complete"
         elif self._first <= mark.last:
             records = list(log_records(connection, self.path, mark.last, mark.last))
             if records and records[0].epoch < mark.last_epoch:
-                what = f"record {mark.last} is of epoch {records[0].epoch}, but one of {mark.last_epoch} was on disk"
-        if what:
-            raise damaged(self.path, what)
+                problem = (
+                    f"record {mark.last} has epoch {records[0].epoch}, but was durable with epoch {mark.last_epoch}"
+                )
+        if problem:
+            raise corruption_error(self.path, problem)
 
-    # What is there
+    # Reads
 
     def position(self) -> StorePosition:
-        """Where it stands; from memory."""
+        """Return the current position, without I/O."""
         meta = self._meta
         return StorePosition(
             meta.epoch_seen, self._first, self._last, self._last_epoch, meta.applied, meta.applied_epoch,
@@ -196,70 +201,70 @@ class ShardStore:
         return self._meta.newest_ms
 
     def digest(self) -> Digest:
-        """Of what is applied; from memory."""
+        """Return the digest of the applied rows, without I/O."""
         return Digest(self._meta.applied, from_stored(self._meta.digest), self._meta.rows)
 
-    def figures(self) -> StoreFigures:
-        """How much it holds; from memory but for the median, which is looked up when something was applied since."""
+    def stats(self) -> StoreStats:
+        """Return size statistics. Only the median needs a query, and it is cached until the rows change."""
         meta, median = self._meta, 0
         if meta.users >= 2:
             if self._median is None:
-                with told(self.path):
+                with translate_errors(self.path):
                     query = "SELECT hash FROM users ORDER BY hash LIMIT 1 OFFSET ?"
                     found = self._writer.connection.execute(query, (meta.users // 2,)).fetchone()
                 if found is None:
-                    raise damaged(self.path, f"it has less than the {meta.users} users that it counted")
+                    raise corruption_error(self.path, f"the users table has fewer than the expected {meta.users} rows")
                 self._median = (meta.applied, from_stored(found[0]))
             median = self._median[1]
         log_records_held = self._last + 1 - self._first
-        return StoreFigures(meta.users, meta.rows, meta.bytes, median, log_records_held, meta.requests)
+        return StoreStats(meta.users, meta.rows, meta.bytes, median, log_records_held, meta.requests)
 
     def reader(self) -> StoreReader:
-        """The reader; always the same one."""
+        """Return the shared reader, opening it on first use."""
         if self._reader is None:
-            with told(self.path):
+            with translate_errors(self.path):
                 self._reader = StoreReader(self.path)
         return self._reader
 
     def read_log(self, first: int, *, records_max: int, bytes_max: int) -> list[LogRecord]:
-        """Records from there on, one at least where there is one. Raises KeyError when the log begins later."""
+        """Return records starting at `first`: at least one, if any exist. Raises KeyError if `first` was trimmed."""
         if first < self._first:
             raise KeyError(first)
         records: list[LogRecord] = []
         size = 0
-        with told(self.path):
+        with translate_errors(self.path):
             for record in log_records(self._writer.connection, self.path, first, first + records_max - 1):
                 size += len(record.payload)
                 if records and size > bytes_max:
                     break
                 records.append(record)
         if first <= self._last and (not records or records[0].sequence != first):
-            raise damaged(self.path, f"log record {first} is missing")
+            raise corruption_error(self.path, f"log record {first} is missing")
         return records
 
     def read_chunk(self, cursor: bytes, *, bytes_max: int) -> CopyChunk:
-        """Rows behind the cursor, tombstones among them, one at least where there is one.
+        """Return the rows after `cursor`, including tombstones: at least one, if any remain.
 
-        Any thread may call it, beside one that uses the rest: the rows, and what was applied when, are of one moment.
+        Thread-safe. The rows and `read_at` come from the same read transaction.
         """
-        with told(self.path):
+        with translate_errors(self.path):
             with closing(connect_reader(self.path)) as connection:
                 return read_chunk(connection, self.path, cursor, bytes_max)
 
     def scrub(self, cursor: bytes) -> bytes:
-        """Checks a stretch of what is on disk; returns where the next begins, empty at the end. Raises Damaged."""
-        return self.scrub_stretch(cursor)[0]
+        """Verify one batch and return the next cursor, which is empty at the end of a pass. Raises Damaged."""
+        return self.scrub_batch(cursor)[0]
 
-    def scrub_stretch(self, cursor: bytes) -> tuple[bytes, int]:
-        """The same, and the bytes that were checked."""
-        with told(self.path):
+    def scrub_batch(self, cursor: bytes) -> tuple[bytes, int]:
+        """Run `scrub`, and also return the number of bytes verified."""
+        with translate_errors(self.path):
             with closing(connect_reader(self.path)) as connection:
                 return scrub(connection, self.path, cursor)
 
-    # What changes the log
+    # Log updates
 
     def see_epoch(self, epoch: int) -> None:
-        """Remembers an epoch for good; a lower one than known changes nothing."""
+        """Persist `epoch` if it is the highest seen so far."""
         if epoch > self._meta.epoch_seen:
             with self._writer.transaction(is_durable=True) as connection:
                 meta = replace(self._meta, epoch_seen=epoch)
@@ -268,12 +273,12 @@ class ShardStore:
             self._set_mark()
 
     def append(self, records: Sequence[LogRecord]) -> None:
-        """Adds records behind `last`; all or none, with one sync. Raises ValueError for a gap or an overlap."""
+        """Atomically append records after `last`, with one fsync. Raises ValueError for a gap or an overlap."""
         if not records:
             return
-        for place, record in enumerate(records, self._last + 1):
-            if record.sequence != place:
-                raise ValueError(f"{self.path}: record {record.sequence} cannot follow {place - 1}")
+        for expected, record in enumerate(records, self._last + 1):
+            if record.sequence != expected:
+                raise ValueError(f"{self.path}: record {record.sequence} cannot follow {expected - 1}")
         with self._writer.transaction(is_durable=True) as connection:
             add_records(connection, records)
         self._last, self._last_epoch = records[-1].sequence, records[-1].epoch
@@ -281,9 +286,9 @@ class ShardStore:
         self._writer.checkpoint_if_due(records)
 
     def truncate(self, last: int) -> None:
-        """Drops the records behind `last`. Raises ValueError when it is below `applied`."""
+        """Delete the records after `last`. Raises ValueError if `last` is below `applied`."""
         if last < self._meta.applied:
-            raise ValueError(f"{self.path}: the log cannot end at {last}, {self._meta.applied} is applied")
+            raise ValueError(f"{self.path}: cannot truncate to {last}, record {self._meta.applied} is applied")
         if last >= self._last:
             return
         last_epoch = self._meta.applied_epoch
@@ -291,15 +296,15 @@ class ShardStore:
             last_epoch = self.read_log(last, records_max=1, bytes_max=1)[0].epoch
         self._lower_mark(Mark(last, last_epoch, self._meta.epoch_seen, bool(self._meta.is_complete)))
         with self._writer.transaction(is_durable=True) as connection:
-            drop_behind(connection, last)
+            delete_after(connection, last)
         self._last, self._last_epoch = last, last_epoch
 
-    # What changes the tables
+    # Table updates
 
     def apply(self, up_to: int, *, keeps_tombstones: bool) -> Digest:
-        """Applies the log up to there, visible to the reader when it returns, durable with the next append.
+        """Apply the log through `up_to`. The result is visible at once and durable with the next append.
 
-        Raises ValueError when the log does not reach so far.
+        Raises ValueError if `up_to` is beyond the end of the log.
         """
         if up_to > self._last:
             raise ValueError(f"{self.path}: record {up_to} cannot be applied, the last one is {self._last}")
@@ -310,7 +315,7 @@ class ShardStore:
         with self._writer.transaction(is_durable=False) as connection:
             records = list(log_records(connection, self.path, meta.applied + 1, up_to))
             if len(records) != max(0, up_to - meta.applied):
-                raise damaged(self.path, f"records are missing between {meta.applied} and {up_to}")
+                raise corruption_error(self.path, f"records are missing between {meta.applied} and {up_to}")
             tables = Tables(connection, self.path, meta, keeps_tombstones=keeps_tombstones)
             if records:
                 tables.meta = replace(
@@ -323,8 +328,8 @@ class ShardStore:
                 (effect.user.encode(), effect.request_id.encode(), record.sequence, record.time_ms)
                 for record, effect in effects if effect.request_id
             )  # fmt: skip
-            limit = REQUESTS_FORGOTTEN_MAX + len(records)
-            tables.forget_requests(settings.remembered_ms, settings.requests_kept, limit)
+            limit = REQUESTS_EXPIRED_MAX + len(records)
+            tables.expire_requests(settings.remembered_ms, settings.requests_kept, limit)
             tables.drop_tombstones()
             write_meta(connection, tables.meta)
             log_bytes = self._log_bytes + sum(len(record.payload) for record in records)
@@ -337,7 +342,7 @@ class ShardStore:
         return self.digest()
 
     def begin_copy(self, start: int, start_epoch: int) -> None:
-        """Forgets all rows and records: incomplete, applied and last are `start`."""
+        """Delete all rows and records, mark the store incomplete, and set `applied` and `last` to `start`."""
         meta = Meta(
             FORMAT_VERSION, self._meta.shard_id, self._meta.lo, self._meta.through, epoch_seen=self._meta.epoch_seen,
             applied=start, applied_epoch=start_epoch, is_complete=0, copy_start=start,
@@ -352,16 +357,16 @@ class ShardStore:
         self._set_mark()
 
     def merge_chunk(self, chunk: CopyChunk) -> None:
-        """Takes rows in; of two versions of one row the higher stays. Raises ValueError when it is not the next one."""
+        """Merge copied rows, keeping the higher version of each. Raises ValueError for an invalid chunk."""
         meta = self._meta
         if meta.is_complete or chunk.cursor != meta.copy_cursor:
             raise ValueError(f"{self.path}: a chunk from {chunk.cursor!r} cannot follow {meta.copy_cursor!r}")
-        with opened(self._writer.connection, chunk, meta) as ends:
+        with open_chunk(self._writer.connection, chunk, meta) as bounds:
             # The rows of a chunk lie together: about as many pages as their bytes need, and those of their users.
             pages = len(chunk.rows) // 2_048 + chunk.count // 20 + 4
             with self._writer.transaction(is_durable=False, pages=pages) as connection:
                 tables = Tables(connection, self.path, meta, keeps_tombstones=True)
-                tables.merge(ends)
+                tables.merge(bounds)
                 meta = replace(
                     tables.meta, copy_cursor=chunk.next_cursor, copy_read_at=max(meta.copy_read_at, chunk.read_at)
                 )
@@ -370,12 +375,12 @@ class ShardStore:
         self._writer.checkpoint_if_due()
 
     def finish_copy(self) -> None:
-        """From now on it is complete. Raises ValueError before the last chunk, or before all that its rows saw."""
+        """Mark the store complete. Raises ValueError until the last chunk is merged and `copy_read_at` is applied."""
         meta = self._meta
         if meta.is_complete or meta.copy_cursor != CURSOR_END or meta.applied < meta.copy_read_at:
             raise ValueError(
-                f"{self.path}: the copy is not whole: at {meta.copy_cursor!r}, applied {meta.applied} of"
-                f" {meta.copy_read_at}"
+                f"{self.path}: the copy is incomplete: cursor {meta.copy_cursor!r}, applied {meta.applied} of "
+                f"{meta.copy_read_at}"
             )
         with self._writer.transaction(is_durable=True) as connection:
             meta = replace(meta, is_complete=1, copy_start=0, copy_cursor=b"", copy_read_at=0)
@@ -384,25 +389,25 @@ class ShardStore:
         self._set_mark()
 
     def try_write(self) -> None:
-        """Writes what is there already, as durably as a record. Raises StoreFull also where little room is left."""
-        check_room(self.path)
+        """Probe the disk with a durable no-op write. Also raises StoreFull if the disk is nearly full."""
+        check_free_space(self.path)
         with self._writer.transaction(is_durable=True) as connection:
             write_meta(connection, self._meta)
 
-    # How
+    # High-water mark and shutdown
 
     def _set_mark(self) -> None:
         meta = self._meta
-        # The mark is a second look: a full disk may keep it from being right, never from being used.
+        # The mark is only a cross-check. A full disk may leave it stale, but must not fail the operation.
         with suppress(OSError):
             self._mark_file.write(Mark(self._last, self._last_epoch, meta.epoch_seen, bool(meta.is_complete)))
 
     def _lower_mark(self, mark: Mark) -> None:
-        with told(self.path):
+        with translate_errors(self.path):
             self._mark_file.write(mark, sync=True)
 
     def close(self, *, checkpoints: bool = True) -> None:
-        """Closes; with a checkpoint, what was applied is then on disk too. Closing twice does nothing."""
+        """Close the store. With `checkpoints`, applied rows also become durable. Idempotent."""
         try:
             if self._reader is not None:
                 self._reader.close()

@@ -136,7 +136,7 @@ def test_a_kill_in_the_middle_of_a_compaction_loses_the_log(tmp_path: Path, monk
     journal._destroy()
 
 
-def test_an_append_that_overlaps_cuts_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_append_that_overlaps_truncates_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
     """A shorter append that comes again takes away what was acknowledged since, without any conflict."""
     monkeypatch.setattr("pysyncobj.syncobj.monotonicTime", lambda: 0.0)
     leader = Node("m2")

@@ -42,7 +42,7 @@ def test_a_lone_caller_never_waits() -> None:
         batcher.should_wait(index, NOW_S + index + 0.001)
 
 
-def test_commands_gather_while_a_batch_is_on_its_way() -> None:
+def test_commands_queue_while_a_batch_is_in_flight() -> None:
     """What is proposed before the commit is held, and not longer than COMMIT_WAIT_S_MAX where no commit comes."""
     batcher = gathering_with(1)
     batcher.appended(1, NOW_S)

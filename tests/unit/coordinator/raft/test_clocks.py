@@ -88,7 +88,7 @@ def test_a_step_of_the_own_clock_shows_at_once() -> None:
     assert found.uncertainty_s < 0.1
 
 
-def test_what_is_old_does_not_count() -> None:
+def test_samples_expire() -> None:
     """Shows that a clock that was not heard for SAMPLE_TTL_S is not known any more, and less certain before."""
     one, other = Side(), Side()
     exchange(one, "m1", other, "m2")
@@ -102,7 +102,7 @@ def test_what_is_old_does_not_count() -> None:
     assert one.clocks.status(one.now_s) == ClockStatus()
 
 
-def test_others_are_known_through_a_third() -> None:
+def test_clock_samples_are_relayed() -> None:
     """Shows that a follower learns of another follower's clock from the leader, and that its own word comes first."""
     leader, two, three = Side(), Side(1.0), Side(-4.0)
     exchange(leader, "m1", three, "m3")
@@ -130,7 +130,7 @@ def test_a_new_connection_echoes_nothing_old() -> None:
 
 
 @pytest.mark.parametrize("echo_us", [2**64 - 1, 1, 2_000_000_000])
-def test_what_cannot_be_true_is_not_taken(echo_us: int) -> None:
+def test_implausible_readings_are_ignored(echo_us: int) -> None:
     """Shows that an echo of what was never sent, or of what is long over, tells nothing."""
     side = Side()
     reading = peer_pb2.ClockReading(wall_unix_ms=2**63 - 1, sent_at_us=2**64 - 1, echo_us=echo_us, held_us=0)
@@ -174,7 +174,7 @@ def test_readings_of_any_size_can_be_passed_on() -> None:
         (0.0, [4.9, 9.0, 12.0, -3.0], -4.9, True, False),
     ],
 )
-def test_the_measure_is_the_median(
+def test_the_reference_is_the_median(
     wall_offset_s: float, others_s: list[float], offset_s: float, is_skewed: bool, refuses_to_lead: bool
 ) -> None:
     """Shows the verdict on one clock among exactly known ones."""
@@ -191,7 +191,7 @@ def test_an_offset_counts_only_beyond_its_uncertainty() -> None:
     assert evaluate_clock(EXACT, (EXACT, sure, sure), SETTINGS).refuses_to_lead
 
 
-def test_news_come_once_per_change() -> None:
+def test_status_changes_are_logged_once() -> None:
     """Shows one line when a clock goes wrong, one when it is worse, one when it is right, and none for trembling."""
     side = Side()
 
@@ -235,7 +235,7 @@ def status(net: Network, id: str) -> ClockStatus:
 
 
 @pytest.mark.parametrize("step_s", [10.0, -10.0])
-def test_a_leader_whose_clock_steps_hands_over(tmp_path: Path, step_s: float) -> None:
+def test_a_leader_whose_clock_steps_transfers_leadership(tmp_path: Path, step_s: float) -> None:
     """Shows that a leader whose clock steps by 10 s is followed within 2 s by another one, and nothing is lost."""
     with network(tmp_path) as net:
         old = net.elect()

@@ -71,7 +71,7 @@ def test_a_commit_needs_no_heartbeat(tmp_path: Path) -> None:
         assert [reason for _, reason in outcome] == [FAIL_REASON.SUCCESS]
 
 
-def test_a_commit_is_told_with_the_next_append(tmp_path: Path) -> None:
+def test_a_commit_is_sent_with_the_next_append(tmp_path: Path) -> None:
     """Shows that a command through the leader costs a follower one message, and that the news is not long in coming."""
     with network(tmp_path) as net:
         leader = net.elect()
@@ -106,7 +106,7 @@ def test_commands_of_one_turn_are_one_append(tmp_path: Path) -> None:
         net.run(lambda: all(outcomes))
 
 
-def test_leading_whole_waits_for_older_terms(tmp_path: Path) -> None:
+def test_leader_readiness_waits_for_older_terms(tmp_path: Path) -> None:
     """A new leader does not say that it leads before it has applied what its predecessors committed."""
     with network(tmp_path) as net:
         old = net.elect()
@@ -365,7 +365,7 @@ def test_log_without_its_snapshot_refuses_to_start(tmp_path: Path) -> None:
             net.start("m1")
 
 
-def test_what_comes_after_the_end_is_not_taken_in(tmp_path: Path) -> None:
+def test_messages_after_close_are_ignored(tmp_path: Path) -> None:
     """Shows that an append that arrives while a stopped master closes its connections touches no closed file."""
     with network(tmp_path) as net:
         leader = net.elect()
@@ -381,7 +381,7 @@ def test_what_comes_after_the_end_is_not_taken_in(tmp_path: Path) -> None:
         net.masters.pop(follower)
 
 
-def test_an_answer_to_a_command_of_an_earlier_life_acknowledges_nothing(tmp_path: Path) -> None:
+def test_an_answer_to_a_command_of_an_earlier_process_acknowledges_nothing(tmp_path: Path) -> None:
     """Shows that a follower that was killed with a command on its way does not take its answer for a later one's."""
     with network(tmp_path) as net:
         leader = net.elect()

@@ -61,7 +61,7 @@ def test_a_master_that_was_cut_off_deposes_nobody(tmp_path: Path) -> None:
         assert {master.term for master in net.masters.values()} == {term}
 
 
-def test_without_pre_votes_it_does(tmp_path: Path) -> None:
+def test_without_pre_vote_a_rejoining_master_deposes_the_leader(tmp_path: Path) -> None:
     """Shows what the protection is for: with it switched off the same partition costs the leader its place."""
     with network(tmp_path, protections=Protections(leader_stickiness=False)) as net:
         leader = net.elect()
@@ -73,7 +73,7 @@ def test_without_pre_votes_it_does(tmp_path: Path) -> None:
         assert max(master.term for master in net.masters.values()) > term
 
 
-def test_a_half_cut_follower_does_not_depose_the_leader(tmp_path: Path) -> None:
+def test_a_partly_partitioned_follower_does_not_depose_the_leader(tmp_path: Path) -> None:
     """Shows that a follower that reaches another follower but not the leader gets no vote, however long it asks."""
     with network(tmp_path) as net:
         leader = net.elect()
@@ -85,7 +85,7 @@ def test_a_half_cut_follower_does_not_depose_the_leader(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("ids", [("m1", "m2", "m3"), ("m1", "m2", "m3", "m4", "m5")])
-def test_of_those_who_ask_at_the_same_moment_one_is_elected(tmp_path: Path, ids: tuple[str, ...]) -> None:
+def test_simultaneous_pre_votes_elect_one_leader(tmp_path: Path, ids: tuple[str, ...]) -> None:
     """Shows that the followers of a lost leader whose timeouts end together need one election, not another timeout."""
     with network(tmp_path, ids) as net:
         leader = elect_and_be_heard(net)
@@ -100,7 +100,7 @@ def test_of_those_who_ask_at_the_same_moment_one_is_elected(tmp_path: Path, ids:
         assert net.leader() == max(left)
 
 
-def test_who_said_yes_lets_the_other_stand_first(tmp_path: Path) -> None:
+def test_granting_a_pre_vote_delays_campaigning(tmp_path: Path) -> None:
     """Shows that a voter whose own timeout ends with the candidate's question does not stand in the same term."""
     with network(tmp_path) as net:
         leader = elect_and_be_heard(net)
@@ -119,7 +119,7 @@ def test_who_said_yes_lets_the_other_stand_first(tmp_path: Path) -> None:
         assert net.masters[second].term == term + 1
 
 
-def test_a_voter_that_hears_a_leader_ignores_candidates(tmp_path: Path) -> None:
+def test_a_voter_with_an_active_leader_ignores_candidates(tmp_path: Path) -> None:
     """Shows that a request for a vote in a later term changes neither term nor leader while a leader is heard."""
     with network(tmp_path) as net:
         leader = net.elect()
@@ -146,7 +146,7 @@ def test_a_voter_that_has_just_started_waits(tmp_path: Path) -> None:
         assert net.masters[voter].term == term
 
 
-def test_a_later_term_of_a_follower_makes_the_leader_stand_again(tmp_path: Path) -> None:
+def test_a_later_term_of_a_follower_makes_the_leader_campaign_again(tmp_path: Path) -> None:
     """Shows that a follower with a later term, which the leader could never command, is in again after an election."""
     with network(tmp_path) as net:
         leader = net.elect()
@@ -256,7 +256,7 @@ def test_a_transfer_needs_no_timeout_and_ends_the_lease(tmp_path: Path) -> None:
         net.commit(target, "after")
 
 
-def test_who_was_asked_to_take_over_and_votes_for_another_lets_that_one_lead(tmp_path: Path) -> None:
+def test_voting_for_another_master_cancels_a_pending_transfer(tmp_path: Path) -> None:
     """Shows that a request to take over ends with its term, also where the next thing that comes is another's."""
     with network(tmp_path) as net:
         old = net.elect()
@@ -273,7 +273,7 @@ def test_who_was_asked_to_take_over_and_votes_for_another_lets_that_one_lead(tmp
         assert (net.leader(), net.masters[second].term) == (second, term + 1)
 
 
-def test_nothing_is_appended_while_a_transfer_is_on_its_way(tmp_path: Path) -> None:
+def test_nothing_is_appended_while_a_transfer_is_in_flight(tmp_path: Path) -> None:
     """Commands that come in after the target was asked wait, so it lacks nothing, wins, and they are applied there."""
     with network(tmp_path) as net:
         old = net.elect()

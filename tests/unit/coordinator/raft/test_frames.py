@@ -56,14 +56,14 @@ def test_message_survives_the_wire(message: Message) -> None:
     assert to_message(parse(pack(to_frame(message))[4:])) == message
 
 
-def test_pickled_parts_do_not_travel() -> None:
+def test_pickled_parts_are_not_sent() -> None:
     """The message whose receiver would unpickle bytes has no frame."""
     message = MESSAGES[0] | {"transmission": "start", "data": b""}
     with pytest.raises(ValueError, match="pickles"):
         to_frame(message)
 
 
-def test_unknown_message_does_not_travel() -> None:
+def test_unknown_message_is_not_sent() -> None:
     """A message type that PySyncObj may grow is refused rather than guessed at."""
     with pytest.raises(ValueError, match="surprise"):
         to_frame({"type": "surprise"})
@@ -91,7 +91,7 @@ def test_splitter_refuses_a_length_above_the_limit() -> None:
 
 
 @pytest.mark.parametrize("body", [b"\xff\xff\xff", b"\x0a\x80", b"GET / HTTP/1.1\r\n"])
-def test_rubbish_is_no_frame(body: bytes) -> None:
+def test_a_malformed_frame_is_rejected(body: bytes) -> None:
     """Bytes that are no PeerFrame are a violation, never another exception."""
     with pytest.raises(ProtocolViolation):
         parse(body)

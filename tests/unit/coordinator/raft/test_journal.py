@@ -54,7 +54,7 @@ def test_overlap_without_conflict_keeps_the_log(tmp_path: Path) -> None:
         assert journal[:] == list(entries(1, 20))
 
 
-def test_conflict_cuts_the_log_on_disk(tmp_path: Path) -> None:
+def test_conflict_truncates_the_log_on_disk(tmp_path: Path) -> None:
     """An entry of another term replaces the one there and all behind it, across segments."""
     fill(tmp_path, 50)
     with closing(open_journal(tmp_path)) as journal:
@@ -72,7 +72,7 @@ def test_gap_is_refused(tmp_path: Path) -> None:
         journal.add(b"\x00", 7, 1)
 
 
-def test_cutting_drops_whole_segments_and_rewrites_none(tmp_path: Path) -> None:
+def test_compaction_drops_whole_segments_and_rewrites_none(tmp_path: Path) -> None:
     """After a snapshot the old segments go; those that stay keep their bytes."""
     before = {path: path.read_bytes() for path in fill(tmp_path, 50)}
     with closing(open_journal(tmp_path)) as journal:
@@ -114,7 +114,7 @@ def test_torn_tail_is_dropped(tmp_path: Path, cut: int) -> None:
     assert segment.read_bytes() == content
 
 
-def test_damage_in_the_middle_refuses_to_start(tmp_path: Path) -> None:
+def test_corruption_in_the_middle_refuses_to_start(tmp_path: Path) -> None:
     """Any flipped byte before the last record is named with its file, and nothing is cut."""
     segment = fill(tmp_path, 5)[0]
     content = segment.read_bytes()
@@ -153,7 +153,7 @@ def test_term_and_vote_survive(tmp_path: Path) -> None:
         assert (journal.getCurrentTerm(), journal.getVotedForNodeId()) == (7, "m3")
 
 
-def test_vote_must_be_sound(tmp_path: Path) -> None:
+def test_vote_must_be_valid(tmp_path: Path) -> None:
     """A vote that cannot be read, or is missing beside a log, refuses to start."""
     fill(tmp_path, 2)
     vote = tmp_path / "vote.json"

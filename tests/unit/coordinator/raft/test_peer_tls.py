@@ -238,7 +238,7 @@ def mixed(place: Path, foreign: Credentials) -> Credentials:
 
 @pytest.mark.parametrize("new_loop", loops())
 @pytest.mark.parametrize(("first", "second", "words"), REFUSALS)
-def test_who_is_not_the_peer_is_cut_off_and_named(
+def test_an_impostor_is_rejected_and_logged(
     tmp_path: Path,
     new_loop: Callable[[], asyncio.AbstractEventLoop],
     first: Callable[[Path], Credentials | None],
@@ -270,7 +270,7 @@ async def heard() -> AsyncIterator[Said]:
 
 
 @pytest.mark.parametrize("new_loop", loops())
-def test_an_address_that_is_none_does_not_end_the_dialling(
+def test_an_invalid_address_does_not_end_the_dialling(
     tmp_path: Path, new_loop: Callable[[], asyncio.AbstractEventLoop]
 ) -> None:
     """Shows that a typo in a peer's address is a line in the log, and that the right one is dialled after it."""
@@ -288,7 +288,7 @@ def test_an_address_that_is_none_does_not_end_the_dialling(
 
 
 @pytest.mark.parametrize("new_loop", loops())
-def test_strangers_in_the_handshake_are_bounded(
+def test_unidentified_clients_in_the_handshake_are_bounded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, new_loop: Callable[[], asyncio.AbstractEventLoop]
 ) -> None:
     """Shows that connections that never shake hands are few, are cut in time, and keep no peer out for long."""
@@ -328,9 +328,7 @@ async def connected(port: int) -> socket.socket:
 
 
 @pytest.mark.parametrize("new_loop", loops())
-def test_what_a_peer_does_not_read_is_bounded(
-    tmp_path: Path, new_loop: Callable[[], asyncio.AbstractEventLoop]
-) -> None:
+def test_the_send_queue_is_bounded(tmp_path: Path, new_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
     """Shows that a peer that stopped reading holds appends back at 2 MiB, and is cut off and named beyond 64 MiB."""
 
     async def scene() -> None:

@@ -42,7 +42,7 @@ async def test_without_a_leader_nothing_is_queued() -> None:
         await proposals.propose(command("x"), 0.01)
 
 
-async def test_places_are_given_back() -> None:
+async def test_proposal_slots_are_released() -> None:
     """A proposal that failed or was cancelled frees its place among those in flight."""
     proposals = Proposals("m1", RaftSettings(proposals_max=2), lambda: None)
     waiting = [asyncio.create_task(proposals.propose(command("x"), 60.0)) for _ in range(2)]

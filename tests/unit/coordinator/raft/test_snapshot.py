@@ -69,7 +69,7 @@ def test_file_round_trip() -> None:
     assert decode_file(encode_file(snapshot, MACHINE.encode), "file", MACHINE.decode) == snapshot
 
 
-def test_every_damage_is_found() -> None:
+def test_every_corruption_is_found() -> None:
     """Each flipped byte and each cut raises Damaged with the file's name, never anything else."""
     content = encode_file(snapshot_at(9), MACHINE.encode)
     damaged = [content[:size] for size in range(len(content))]
@@ -151,7 +151,7 @@ def test_slow_write_does_not_overtake_an_installed_snapshot(tmp_path: Path) -> N
     assert make_store(tmp_path, late).load() == snapshot_at(20)
 
 
-def test_damaged_and_old_snapshots_are_not_installed(tmp_path: Path) -> None:
+def test_corrupt_and_old_snapshots_are_not_installed(tmp_path: Path) -> None:
     """What the leader sent is checked before it replaces anything, and never takes this master back."""
     late = LateExecutor()
     store = make_store(tmp_path, late)
@@ -182,7 +182,7 @@ def test_chunk_without_a_beginning_is_ignored(tmp_path: Path) -> None:
     assert not store.setTransmissionData(None)
 
 
-def test_damaged_snapshot_is_not_sent(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_corrupt_snapshot_is_not_sent(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """A leader that finds its own file damaged writes a new one instead of spreading it."""
     late = LateExecutor()
     store = make_store(tmp_path, late)
@@ -237,7 +237,7 @@ def test_the_log_is_needed_from_the_older_snapshot_on(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("damage", [b"", b"FCSNAP", b"rubbish" * 10])
-def test_a_damaged_snapshot_is_passed_over(tmp_path: Path, damage: bytes, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_corrupt_snapshot_is_skipped(tmp_path: Path, damage: bytes, caplog: pytest.LogCaptureFixture) -> None:
     """The one before is used, the damaged one named and put aside, and the next write keeps the sound one."""
     written(tmp_path, 9, 20)
     (tmp_path / "snapshot").write_bytes(damage)
@@ -266,7 +266,7 @@ def test_a_previous_snapshot_that_would_forget_something_is_not_used(tmp_path: P
     assert not (tmp_path / "snapshot.previous").exists()
 
 
-def test_what_this_software_cannot_read_is_not_passed_over(tmp_path: Path) -> None:
+def test_what_this_software_cannot_read_is_not_skipped(tmp_path: Path) -> None:
     """A whole file of a newer version, or of a state that does not decode, stops the master: it is no damage."""
     written(tmp_path, 9, 20)
     content = bytearray((tmp_path / "snapshot").read_bytes())
@@ -280,7 +280,7 @@ def test_what_this_software_cannot_read_is_not_passed_over(tmp_path: Path) -> No
         make_store(tmp_path, LateExecutor()).load()
 
 
-def test_two_damaged_snapshots_stop_the_master(tmp_path: Path) -> None:
+def test_two_corrupt_snapshots_stop_the_master(tmp_path: Path) -> None:
     """Nothing is made up."""
     written(tmp_path, 9, 20)
     (tmp_path / "snapshot").write_bytes(b"x")
@@ -290,7 +290,7 @@ def test_two_damaged_snapshots_stop_the_master(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("ends_after", ["the first rename", "the second rename"])
-def test_a_process_that_ends_while_it_changes_names(tmp_path: Path, ends_after: str) -> None:
+def test_a_crash_between_renames(tmp_path: Path, ends_after: str) -> None:
     """Whatever names are there after it, the newest snapshot is found, and only one of each is left."""
     written(tmp_path, 9, 20)
     (tmp_path / "snapshot").replace(tmp_path / "snapshot.previous")
@@ -303,7 +303,7 @@ def test_a_process_that_ends_while_it_changes_names(tmp_path: Path, ends_after: 
     assert [path.name for path in tmp_path.iterdir()] == ["snapshot"]
 
 
-def test_a_damaged_snapshot_that_was_to_be_sent_does_not_take_the_sound_one_s_place(tmp_path: Path) -> None:
+def test_a_corrupt_snapshot_found_while_sending_does_not_replace_the_valid_one(tmp_path: Path) -> None:
     """The next write replaces it, and the one before it stays the previous one."""
     late = LateExecutor()
     store = make_store(tmp_path, late)

@@ -30,7 +30,7 @@ def commit_many(net: Network, leader: str, count: int, name: str) -> None:
     net.turn()
 
 
-def test_the_disk_keeps_the_log_behind_the_older_snapshot(tmp_path: Path) -> None:
+def test_the_disk_keeps_the_log_after_the_older_snapshot(tmp_path: Path) -> None:
     """After many snapshots the first segment holds the older one's last entries, and not much more."""
     with network(tmp_path, settings=SETTINGS) as net:
         leader = net.elect()
@@ -42,7 +42,7 @@ def test_the_disk_keeps_the_log_behind_the_older_snapshot(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("damage", ["flip", "cut", "gone"])
-def test_a_master_starts_from_the_snapshot_before_a_damaged_one(tmp_path: Path, damage: str) -> None:
+def test_a_master_starts_from_the_snapshot_before_a_corrupt_one(tmp_path: Path, damage: str) -> None:
     """All masters lose their newest snapshot at once: every acknowledged command is there, and it goes on."""
     with network(tmp_path, settings=SETTINGS) as net:
         leader = net.elect()
@@ -137,7 +137,7 @@ def test_a_new_leader_is_followed_while_a_snapshot_is_checked(tmp_path: Path) ->
         net.run(lambda: net.masters[away].state == net.masters[other].state)
 
 
-def test_a_damaged_transfer_is_dropped_and_repeated(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_corrupt_transfer_is_dropped_and_repeated(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """A snapshot that came in wrong is named in the log, and the leader sends it again."""
     with network(tmp_path, settings=SETTINGS) as net:
         leader = net.elect()

@@ -295,7 +295,7 @@ def test_a_disk_gives_no_vote_in_the_term_of_its_admission(tmp_path: Path) -> No
         assert (journal.getCurrentTerm(), journal.getVotedForNodeId()) == (net.masters[leader].term, lost)
 
 
-def test_the_replaced_disk_counts_nowhere(tmp_path: Path) -> None:
+def test_the_replaced_disk_is_ignored(tmp_path: Path) -> None:
     """When the disk that was thought lost comes back, it gets no vote, gives none, and acknowledges nothing."""
     with fleet(tmp_path) as fleet_:
         net = fleet_.net
@@ -318,7 +318,7 @@ def test_the_replaced_disk_counts_nowhere(tmp_path: Path) -> None:
         assert net.masters[lost].voters.replaced_by in ("", new_disk)
 
 
-def test_an_admission_takes_the_old_disk_s_say_before_it_is_committed(tmp_path: Path) -> None:
+def test_an_admission_revokes_the_old_disk_before_it_is_committed(tmp_path: Path) -> None:
     """Whoever has it in the log no longer counts the old disk, and that itself no longer speaks."""
     with fleet(tmp_path) as fleet_:
         net = fleet_.net
@@ -383,7 +383,7 @@ def test_a_learner_may_come_by_snapshot(tmp_path: Path) -> None:
         assert applied(net.masters[lost].state)[-1] == "c4"
 
 
-def test_the_log_is_read_again_after_a_cut(tmp_path: Path) -> None:
+def test_the_log_is_read_again_after_truncation(tmp_path: Path) -> None:
     """An admission that a new leader overwrites is forgotten with its entry."""
     with fleet(tmp_path) as fleet_:
         master = fleet_.net.masters["m1"]
@@ -465,7 +465,7 @@ def test_lost_disks_at_random(tmp_path: Path, seed: int) -> None:
         assert len(acknowledged) > 5
 
 
-def test_where_masters_have_moved_outlives_the_process(tmp_path: Path) -> None:
+def test_address_overrides_survive_a_restart(tmp_path: Path) -> None:
     """An identity knows the addresses of the latest state that it was told of, whatever an older snapshot says."""
     identity = Identity(tmp_path)
     identity.set_addresses({"m2": "there:1"}, 7)

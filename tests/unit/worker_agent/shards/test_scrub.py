@@ -91,15 +91,15 @@ async def test_a_question_to_a_store_ends_in_any_case(tmp_path: Path) -> None:
 
     with ThreadPoolExecutor(1) as pool:
         queue = StoreQueue(store, pool, pool, events.append)
-        assert await queue.ask(lambda store: store.position().last) == 0
+        assert await queue.call(lambda store: store.position().last) == 0
         with pytest.raises(Damaged):
-            await queue.ask(damage)
+            await queue.call(damage)
         queue.put(SeeEpoch("no epoch"))  # type: ignore[arg-type]
-        assert await queue.ask(lambda store: store.position().last) is None
+        assert await queue.call(lambda store: store.position().last) is None
         assert [type(event) for event in events] == [StoreFailed]
-        assert await queue.ask(lambda store: store.position().last) == 0
+        assert await queue.call(lambda store: store.position().last) == 0
         await queue.close()
-        assert await queue.ask(lambda store: store.position().last) is None
+        assert await queue.call(lambda store: store.position().last) is None
 
 
 async def test_chunks_of_a_copy_are_read_beside_what_else_is_done(tmp_path: Path) -> None:
@@ -110,7 +110,7 @@ async def test_chunks_of_a_copy_are_read_beside_what_else_is_done(tmp_path: Path
 
     with ThreadPoolExecutor(1) as pool, ThreadPoolExecutor(1) as copies_pool:
         queue = StoreQueue(store, pool, copies_pool, events.put_nowait)
-        held = asyncio.create_task(queue.ask(lambda store: gate.wait(10)))
+        held = asyncio.create_task(queue.call(lambda store: gate.wait(10)))
         await asyncio.sleep(0)  # It has its turn: the others stand behind it.
         chunk = ReadChunk("w2", b"")
         queue.put(chunk)

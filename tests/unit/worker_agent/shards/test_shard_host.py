@@ -41,7 +41,7 @@ from worker_agent.storage import queue as store_queue
 from worker_agent.storage.database import SyncFailed
 from worker_agent.storage.interface import LogRecord
 from worker_agent.storage.queue import StoreQueue
-from worker_agent.storage.reopen import open_again, write_log_anew
+from worker_agent.storage.reopen import copy_wal, reopen_store
 from worker_agent.storage.store import ShardStore, StoreSettings, create_store
 
 Said = TypeVar("Said")
@@ -183,17 +183,17 @@ async def test_a_last_copy_takes_writes_again_after_a_failed_sync(
     def write_log(path: Path) -> None:
         if len(faults) == 2:
             raise OSError(faults.pop(0))
-        write_log_anew(path)
+        copy_wal(path)
 
     def open_store(store: ShardStore) -> ShardStore:
         if faults:
             store.close()
             raise OSError(faults.pop())
-        return open_again(store)
+        return reopen_store(store)
 
-    monkeypatch.setattr(store_queue, "write_log_anew", write_log)
-    monkeypatch.setattr(store_queue, "open_again", open_store)
-    monkeypatch.setattr(store_queue, "RENEW_S", 0.05)
+    monkeypatch.setattr(store_queue, "copy_wal", write_log)
+    monkeypatch.setattr(store_queue, "reopen_store", open_store)
+    monkeypatch.setattr(store_queue, "REOPEN_DELAY_S", 0.05)
     monkeypatch.setattr(core, "TRY_S", 0.1)
     await hosting.put("a")
     assert hosting.shard._queue is not None
@@ -202,9 +202,9 @@ async def test_a_last_copy_takes_writes_again_after_a_failed_sync(
     error.sqlite_errorcode = sqlite3.SQLITE_IOERR_FSYNC
     with pytest.raises(SyncFailed), store._writer.transaction(is_durable=True):
         raise error
-    with pytest.raises(OutcomeUnknown, match="failed a sync"):
+    with pytest.raises(OutcomeUnknown, match="fsync failed"):
         await hosting.put("b")
-    assert "failed a sync" in hosting.shard.problem
+    assert "fsync failed" in hosting.shard.problem
     async with asyncio.timeout(10):
         while hosting.shard.problem:  # noqa: ASYNC110 - nobody tells of it
             await asyncio.sleep(0.01)
@@ -300,7 +300,7 @@ async def test_a_copy_of_a_damaged_last_copy_fails_and_harms_nothing(hosting: As
     assert list(hosting.reports[-1].lagging) == ["w1", "w2"]
     assert "w1 cannot read its rows: " in hosting.reports[-1].reason
     assert "w2 cannot be given a copy" in hosting.reports[-1].reason
-    assert "copied anew" not in hosting.reports[-1].reason, "there is no other one"
+    assert "will be rebuilt" not in hosting.reports[-1].reason, "there is no other one"
     assert not any(message.HasField("copy_chunk") for message in hosting.sent)
     assert "does not match" in await hosting.damage_told()
     assert hosting.shard.is_serving
@@ -342,7 +342,7 @@ async def test_a_disk_that_hangs_is_told(hosting: AssignmentTracker, monkeypatch
     writing = asyncio.create_task(hosting.put("a"))
     await begun.wait()
     assert not hosting.shard.problem, "it may only be slow"
-    monkeypatch.setattr(shard_module, "HANG_PATIENCE", 0.0)
+    monkeypatch.setattr(shard_module, "HUNG_WRITE_FACTOR", 0.0)
     assert "hangs" in hosting.shard.problem
     assert hosting.shard.is_serving, "its reads go on"
     goes_on.set()

@@ -20,7 +20,7 @@ from worker_agent.shards import shard as shard_module
 from worker_agent.shards.host import Shards
 from worker_agent.shards.opening import find_store
 from worker_agent.state.interface import Elsewhere, Place
-from worker_agent.storage.files import find_aside
+from worker_agent.storage.files import prepare_set_aside_directory
 from worker_agent.storage.interface import LogRecord
 from worker_agent.storage.store import create_store, open_store
 
@@ -259,7 +259,7 @@ async def test_what_a_restored_cluster_does_not_know_is_kept(tmp_path: Path, cap
 
 async def test_a_crash_while_stores_are_set_aside_deletes_none(tmp_path: Path) -> None:
     """The next process, which is told of no restore, goes on with it: also between the two files of one store."""
-    aside = find_aside(tmp_path, "new")
+    aside = prepare_set_aside_directory(tmp_path, "new")
     assert aside is not None
     create_store(tmp_path / "300.sqlite", 300, 0, HASH_SPACE).close()
     (aside / "301.sqlite").write_bytes(b"")
@@ -271,7 +271,7 @@ async def test_a_crash_while_stores_are_set_aside_deletes_none(tmp_path: Path) -
             await asyncio.sleep(0.01)
     await shards.close()
     assert {path.name for path in aside.iterdir()} >= {"300.sqlite", "301.sqlite", "301.sqlite-wal"}
-    assert find_aside(tmp_path, "") is None
+    assert prepare_set_aside_directory(tmp_path, "") is None
 
 
 async def test_an_aborted_repair_leaves_no_store_that_could_serve(tmp_path: Path) -> None:

@@ -126,7 +126,7 @@ class Damageable(Rows):
             raise Damaged("key 'bad' does not match its checksum")
         return super().get(user, keys)
 
-    def reach(self, user: str, keys: Iterable[str]) -> None:
+    def check_readable(self, user: str, keys: Iterable[str]) -> None:
         if "bad" in keys:
             raise Damaged("database disk image is malformed")
 

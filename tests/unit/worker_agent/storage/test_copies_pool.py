@@ -10,7 +10,7 @@ from worker_agent.storage.queue import COPIES_NICE, make_copies_pool
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only on Linux has each thread a priority of its own")
-def test_copies_stand_back_alone() -> None:
+def test_only_the_copy_thread_has_low_priority() -> None:
     """Only that thread gets nicer, by so much as is said, whatever the worker itself began with."""
 
     def nice() -> int:

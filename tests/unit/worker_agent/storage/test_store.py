@@ -16,7 +16,7 @@ from coordinator.api.v1 import replication_pb2
 from coordinator.model import HASH_SPACE, WallMs, key_hash
 from coordinator.model.errors import Damaged
 from tests.support.chunk_rows import Row, unpack_rows
-from worker_agent.storage.files import StoreInUse, beside
+from worker_agent.storage.files import StoreInUse, sidecar_path
 from worker_agent.storage.interface import CopyChunk, LogRecord, Reader, StateItem, Store, UserSize
 from worker_agent.storage.split_merge import merge_stores, split_store
 from worker_agent.storage.store import ShardStore, StoreSettings, create_store, delete_store, open_store
@@ -84,7 +84,7 @@ def store(tmp_path: Path, keep: Keep) -> ShardStore:
     return keep(create_store(tmp_path / "shard-7.db", *SHARD))
 
 
-def test_it_is_what_the_interface_says(store: ShardStore) -> None:
+def test_the_store_implements_the_interface(store: ShardStore) -> None:
     """Types hold it to the protocols, and a new store is complete, empty and at 0."""
     by_interface: Store = store
     reader: Reader = by_interface.reader()
@@ -117,17 +117,17 @@ def test_reads_show_what_was_applied(store: ShardStore) -> None:
     assert reader.applied() == 2
     write(store, "ann", dict.fromkeys(("a", "b", "\u00e9", "a/\U0001f600", "a/\u00ff")))
     assert reader.size("ann") == UserSize()
-    assert store.figures().users == 0
+    assert store.stats().users == 0
 
 
-def test_a_moment_stands_still(store: ShardStore) -> None:
+def test_a_read_transaction_is_isolated(store: ShardStore) -> None:
     """What is asked inside a moment is as of its first question, whatever is applied meanwhile; moments nest."""
     reader = store.reader()
     write(store, "ann", {"a": b"1"})
-    with reader.moment():
+    with reader.transaction():
         assert reader.size("ann").keys == 1
         write(store, "ann", {"b": b"2"})
-        with reader.moment():
+        with reader.transaction():
             assert reader.size("ann").keys == 1
         assert [item.key for item in reader.get("ann", ["a", "b"])] == ["a"]
         assert [item.key for item in reader.scan("ann", "", "", 9)] == ["a"]
@@ -200,7 +200,7 @@ def test_the_log_keeps_what_may_be_needed(tmp_path: Path, keep: Keep) -> None:
     store = keep(create_store(tmp_path / "shard.db", *SHARD, settings))
     store.append([record(number, "ann", {"a": b"1"}) for number in range(1, 101)])
     store.apply(10, keeps_tombstones=False)
-    assert (store.position().first, store.figures().log_records) == (1, 100)
+    assert (store.position().first, store.stats().log_records) == (1, 100)
     store.apply(40, keeps_tombstones=False)
     assert (store.position().first, store.position().last) == (27, 100)
     with pytest.raises(KeyError):
@@ -218,7 +218,7 @@ def test_the_log_keeps_what_may_be_needed(tmp_path: Path, keep: Keep) -> None:
     store.close()
 
 
-def test_requests_are_forgotten_by_the_times_in_the_records(tmp_path: Path, keep: Keep) -> None:
+def test_requests_expire_by_record_time(tmp_path: Path, keep: Keep) -> None:
     """Never by a clock: those an hour older than the latest record go, and the oldest where there are too many."""
     store = keep(create_store(tmp_path / "shard.db", *SHARD, StoreSettings(remembered_ms=1_000, requests_kept=3)))
     reader = store.reader()
@@ -235,7 +235,7 @@ def test_requests_are_forgotten_by_the_times_in_the_records(tmp_path: Path, keep
     for number in (3, 4, 5):
         write(store, "ann", {}, f"r{number}", 5_800 + number)
     assert known() == ["r3", "r4", "r5"]
-    assert store.figures().requests == 3
+    assert store.stats().requests == 3
     write(store, "ann", {}, "r4", 6_100)
     assert reader.request("ann", "r4") == store.position().last
     store.close()
@@ -258,7 +258,7 @@ def test_tombstones_stay_only_while_they_are_kept(store: ShardStore) -> None:
     scrub(store)
 
 
-def test_a_digest_is_of_the_rows_not_of_their_way(tmp_path: Path, keep: Keep) -> None:
+def test_a_digest_is_independent_of_write_order(tmp_path: Path, keep: Keep) -> None:
     """One by one, all at once, or by a copy beside the log, in chunks of any size: the same rows, digest and counts."""
     random_numbers = random.Random(4)
     records = [
@@ -285,7 +285,7 @@ def test_a_digest_is_of_the_rows_not_of_their_way(tmp_path: Path, keep: Keep) ->
             if joiner.position().copy_cursor != b"\xff":
                 joiner.merge_chunk(source.read_chunk(joiner.position().copy_cursor, bytes_max=bytes_max))
     for joiner in stores[3:]:
-        with pytest.raises(ValueError, match="the copy is not whole"):
+        with pytest.raises(ValueError, match="the copy is incomplete"):
             joiner.finish_copy()
         joiner.append(records[50:])
         joiner.apply(120, keeps_tombstones=True)
@@ -295,11 +295,11 @@ def test_a_digest_is_of_the_rows_not_of_their_way(tmp_path: Path, keep: Keep) ->
         other.apply(120, keeps_tombstones=False)
         assert other.digest() == stores[0].digest()
         assert rows(other) == rows(stores[0])
-        assert other.figures().bytes == stores[0].figures().bytes
+        assert other.stats().bytes == stores[0].stats().bytes
         scrub(other)
 
 
-def test_a_copy_begun_anew_forgets_everything_but_the_epoch(store: ShardStore, keep: Keep) -> None:
+def test_a_restarted_copy_forgets_everything_but_the_epoch(store: ShardStore, keep: Keep) -> None:
     """Rows, records, requests and the marks of them are gone, also after a reopen; chunks out of turn are refused."""
     store.see_epoch(5)
     write(store, "ann", {"a": b"1"}, "r1")
@@ -311,7 +311,7 @@ def test_a_copy_begun_anew_forgets_everything_but_the_epoch(store: ShardStore, k
     again = keep(open_store(store.path, *SHARD))
     position = again.position()
     assert (position.epoch_seen, position.first, position.last, position.last_epoch) == (5, 41, 40, 3)
-    assert (position.is_complete, position.copy_start, again.figures().requests) == (False, 40, 0)
+    assert (position.is_complete, position.copy_start, again.stats().requests) == (False, 40, 0)
     again.merge_chunk(chunk)
     with pytest.raises(ValueError, match="cannot follow"):
         again.merge_chunk(chunk)
@@ -320,21 +320,21 @@ def test_a_copy_begun_anew_forgets_everything_but_the_epoch(store: ShardStore, k
     again.close()
 
 
-def test_figures_name_the_median_of_the_users(store: ShardStore) -> None:
+def test_stats_report_the_median_of_the_users(store: ShardStore) -> None:
     """Half of the users lie below it, by the hash of their names, however many keys they have."""
-    assert store.figures().median_hash == 0
+    assert store.stats().median_hash == 0
     write(store, "user-0", {str(number): b"" for number in range(50)})
-    assert store.figures().median_hash == 0
+    assert store.stats().median_hash == 0
     for number in range(1, 11):
         write(store, f"user-{number}", {"a": b""})
     hashes = sorted(key_hash(f"user-{number}") for number in range(11))
-    assert store.figures().median_hash == hashes[5]
-    assert (store.figures().users, store.figures().rows) == (11, 60)
+    assert store.stats().median_hash == hashes[5]
+    assert (store.stats().users, store.stats().rows) == (11, 60)
 
 
 def test_a_store_is_opened_once(store: ShardStore) -> None:
     """A second opener is refused, in this process and in another one; so is its removal; closing frees it."""
-    with pytest.raises(StoreInUse, match="open already"):
+    with pytest.raises(StoreInUse, match="already open"):
         open_store(store.path, *SHARD)
     with pytest.raises(StoreInUse):
         delete_store(store.path)
@@ -368,15 +368,15 @@ def test_a_store_is_of_one_shard(store: ShardStore) -> None:
 def test_what_is_deleted_is_gone(store: ShardStore, tmp_path: Path, keep: Keep) -> None:
     """No file is left, deleting again does nothing, and leftovers do not come back under the same name."""
     write(store, "ann", {"a": b"1"})
-    wal = beside(store.path, "wal").read_bytes()
-    mark = beside(store.path, "mark").read_bytes()
+    wal = sidecar_path(store.path, "wal").read_bytes()
+    mark = sidecar_path(store.path, "mark").read_bytes()
     store.close()
     delete_store(store.path)
     delete_store(store.path)
     assert list(tmp_path.iterdir()) == []
-    beside(store.path, "wal").write_bytes(wal)
-    beside(store.path, "mark").write_bytes(mark)
-    beside(store.path, "new").write_bytes(b"half")
+    sidecar_path(store.path, "wal").write_bytes(wal)
+    sidecar_path(store.path, "mark").write_bytes(mark)
+    sidecar_path(store.path, "new").write_bytes(b"half")
     again = keep(create_store(store.path, *SHARD))
     assert again.position().last == 0
     assert rows(again) == []
@@ -389,7 +389,7 @@ def family(tmp_path: Path, keep: Keep) -> tuple[ShardStore, list[tuple[Path, int
     parent.see_epoch(3)
     for number in range(40):
         write(parent, f"user-{number}", {"a": b"%d" % number, "b": b""}, f"r{number}", 1_000 + number)
-    cut = parent.figures().median_hash
+    cut = parent.stats().median_hash
     return parent, [(tmp_path / "shard-8.db", 8, 0, cut), (tmp_path / "shard-9.db", 9, cut, HASH_SPACE)]
 
 
@@ -401,7 +401,7 @@ def test_children_have_their_parents_rows(tmp_path: Path, keep: Keep) -> None:
     parent.close()
     split_store(parent.path, children)
     lower, upper = (keep(open_store(*child)) for child in children)
-    assert (lower.figures().users, upper.figures().users) == (20, 20)
+    assert (lower.stats().users, upper.stats().users) == (20, 20)
     position = lower.position()
     assert (position.first, position.last, position.last_epoch, position.epoch_seen) == (42, 41, 3, 3)
     assert (lower.digest().value + upper.digest().value) % HASH_SPACE == digest.value
@@ -415,13 +415,13 @@ def test_children_have_their_parents_rows(tmp_path: Path, keep: Keep) -> None:
     merge_stores([child[0] for child in children], (tmp_path / "shard-10.db", 10, 0, HASH_SPACE))
     merged = keep(open_store(tmp_path / "shard-10.db", 10, 0, HASH_SPACE))
     assert (merged.position().last, merged.position().applied, merged.digest().rows) == (42, 42, 80)
-    assert merged.figures().requests == 40
+    assert merged.stats().requests == 40
     scrub(merged)
     merged.close()
     assert parent.path.exists()
 
 
-def test_a_join_forgets_no_request(tmp_path: Path, keep: Keep) -> None:
+def test_a_merge_forgets_no_request(tmp_path: Path, keep: Keep) -> None:
     """One parent's log has times far behind the other's: its requests are remembered for as long as before."""
     settings, middle = StoreSettings(remembered_ms=1_000), HASH_SPACE // 2
     names = {key_hash(user) >= middle: user for user in ("ann", "bob", "cleo", "dora", "eve")}
@@ -448,7 +448,7 @@ def test_an_interrupted_split_is_done_again(tmp_path: Path, keep: Keep) -> None:
     parent, children = family(tmp_path, keep)
     parent.append([record(41, "user-3", {"z": b"!"})])
     parent.close()
-    beside(children[0][0], "new").write_bytes(b"half a database")
+    sidecar_path(children[0][0], "new").write_bytes(b"half a database")
     split_store(parent.path, children)
     stores = [keep(open_store(*child)) for child in children]
     assert sum(store.digest().rows for store in stores) == 81
@@ -482,9 +482,9 @@ def test_a_split_needs_ranges_that_fit_and_a_whole_parent(tmp_path: Path, keep: 
     with pytest.raises(StoreInUse):
         split_store(parent.path, [lower, upper])
     parent.close()
-    with pytest.raises(ValueError, match="are not those of the parents"):
+    with pytest.raises(ValueError, match="do not match the parent ranges"):
         split_store(parent.path, [(*lower[:2], lower[2], upper[3] + 1)])
-    with pytest.raises(ValueError, match="do not join"):
+    with pytest.raises(ValueError, match="are not adjacent"):
         split_store(parent.path, [lower, (*upper[:2], upper[2] + 1, upper[3])])
     again = keep(open_store(parent.path, *SHARD))
     again.begin_copy(50, 1)
@@ -512,7 +512,7 @@ def test_the_write_ahead_log_does_not_grow_for_ever(tmp_path: Path, keep: Keep) 
     store = keep(create_store(tmp_path / "shard.db", *SHARD, StoreSettings(checkpoint_pages=50)))
     for number in range(400):
         write(store, f"user-{number}", {"a": b"x" * 500})
-    assert beside(store.path, "wal").stat().st_size < 200 * 4_120
+    assert sidecar_path(store.path, "wal").stat().st_size < 200 * 4_120
     assert store.path.stat().st_size > 400 * 500
     assert scrub(store) > 1
     store.close()

@@ -51,11 +51,14 @@ def altered(chunk: CopyChunk, *statements: str) -> CopyChunk:
 @pytest.mark.parametrize(
     ("statement", "words"),
     [
-        ("DROP TABLE requests", "not packed"),
-        ("CREATE TRIGGER more AFTER INSERT ON entries BEGIN DELETE FROM entries; END", "not packed"),
-        ("UPDATE sqlite_schema SET sql = 'CREATE TABLE entries(hash, user)' WHERE name = 'entries'", "not packed"),
+        ("DROP TABLE requests", "unexpected schema"),
+        ("CREATE TRIGGER more AFTER INSERT ON entries BEGIN DELETE FROM entries; END", "unexpected schema"),
+        (
+            "UPDATE sqlite_schema SET sql = 'CREATE TABLE entries(hash, user)' WHERE name = 'entries'",
+            "unexpected schema",
+        ),
         ("UPDATE sqlite_schema SET rootpage = 2", "damaged"),
-        ("UPDATE sqlite_schema SET rootpage = 9999", "cannot be read|damaged"),
+        ("UPDATE sqlite_schema SET rootpage = 9999", "cannot be read|corrupt"),
         ("UPDATE entries SET user = NULL WHERE rowid = 50", "entries.user"),
         ("UPDATE entries SET digest = NULL WHERE rowid = 50", "entries.digest"),
         ("UPDATE entries SET version = 0 WHERE rowid = 50", "1 rows"),
@@ -66,21 +69,19 @@ def altered(chunk: CopyChunk, *statements: str) -> CopyChunk:
         ("UPDATE requests SET time_ms = NULL WHERE rowid = 7", "requests.time_ms"),
     ],
 )
-def test_rows_that_no_store_makes_are_refused(
-    source: ShardStore, joiner: ShardStore, statement: str, words: str
-) -> None:
+def test_invalid_rows_are_refused(source: ShardStore, joiner: ShardStore, statement: str, words: str) -> None:
     """Other tables, values, versions and places, with a checksum that fits: nothing of the chunk is kept."""
-    chunk, before = source.read_chunk(b"", bytes_max=1 << 20), (joiner.position(), joiner.figures(), rows(joiner))
+    chunk, before = source.read_chunk(b"", bytes_max=1 << 20), (joiner.position(), joiner.stats(), rows(joiner))
     with pytest.raises(ValueError, match=words):
         joiner.merge_chunk(altered(chunk, statement))
-    assert (joiner.position(), joiner.figures(), rows(joiner)) == before
+    assert (joiner.position(), joiner.stats(), rows(joiner)) == before
     scrub(joiner)
     joiner.merge_chunk(chunk)
     joiner.finish_copy()
     scrub(joiner)
 
 
-def test_a_chunk_of_anything_is_refused_or_harmless(source: ShardStore, joiner: ShardStore) -> None:
+def test_an_arbitrary_chunk_is_refused_or_harmless(source: ShardStore, joiner: ShardStore) -> None:
     """Bytes changed anywhere, whole pages, half an image, none: never an error but that of a faulty chunk."""
     chunk, places, refused = source.read_chunk(b"", bytes_max=1 << 20), random.Random(5), 0
     image = chunk.rows
@@ -94,16 +95,16 @@ def test_a_chunk_of_anything_is_refused_or_harmless(source: ShardStore, joiner: 
         pages = [image[at : at + 4_096] for at in range(0, len(image), 4_096)]
         pages[places.randrange(len(pages))] = places.choice(pages)
         others.append(b"".join(pages))
-    before = joiner.figures()
+    before = joiner.stats()
     for other in others:
         try:
             joiner.merge_chunk(replace(chunk, rows=other))
         except ValueError:
             refused += 1
-            assert joiner.figures() == before
+            assert joiner.stats() == before
         else:
             joiner.begin_copy(40, 1)
-            before = joiner.figures()
+            before = joiner.stats()
     assert refused > 200
     joiner.begin_copy(40, 1)
     joiner.merge_chunk(chunk)

@@ -17,11 +17,11 @@ import pytest
 from coordinator.model import HASH_SPACE
 from coordinator.model.errors import Damaged
 from tests.unit.worker_agent.storage.test_store import SHARD, record, rows, scrub, write
-from worker_agent.storage.database import SyncFailed, meaning
-from worker_agent.storage.files import ADVICE, Mark, MarkFile, beside
+from worker_agent.storage.database import SyncFailed, translate_sqlite_error
+from worker_agent.storage.files import ADVICE, Mark, MarkFile, sidecar_path
 from worker_agent.storage.interface import StateItem, StoreFull
 from worker_agent.storage.log import add_records
-from worker_agent.storage.reopen import open_again, write_log_anew
+from worker_agent.storage.reopen import copy_wal, reopen_store
 from worker_agent.storage.split_merge import split_store
 from worker_agent.storage.store import ShardStore, StoreSettings, create_store, open_store
 
@@ -43,7 +43,7 @@ def filled(path: Path) -> ShardStore:
 def answers(store: ShardStore) -> list[object]:
     """Everything that it can be asked."""
     reader = store.reader()
-    told: list[object] = [store.position(), store.digest(), store.figures(), reader.applied()]
+    told: list[object] = [store.position(), store.digest(), store.stats(), reader.applied()]
     told += store.read_log(store.position().first, records_max=99, bytes_max=1 << 20)
     told += rows(store)
     for place, user in enumerate(USERS):
@@ -118,19 +118,19 @@ def test_a_flipped_bit_is_not_served_before_the_scrub(tmp_path: Path) -> None:
         path.unlink()
 
 
-def test_records_lost_from_the_write_ahead_log_are_missed(tmp_path: Path) -> None:
+def test_records_lost_from_the_write_ahead_log_are_detected(tmp_path: Path) -> None:
     """A bit flipped there, or the file gone, and SQLite shows an older state as sound: the mark tells it is not."""
     store = filled(tmp_path / "shard.db")
-    expected, wal = answers(store), beside(store.path, "wal").read_bytes()
+    expected, wal = answers(store), sidecar_path(store.path, "wal").read_bytes()
     places, found = random.Random(13), 0
     for number in range(40):
         path = copy_of(store.path, tmp_path / str(number))
-        flip(beside(path, "wal"), places.randrange(8 * len(wal)))
+        flip(sidecar_path(path, "wal"), places.randrange(8 * len(wal)))
         found += complaint(path, expected) != ""
     assert found > 20
     path = copy_of(store.path, tmp_path / "gone")
-    beside(path, "wal").unlink()
-    with pytest.raises(Damaged, match="it ends with record 0, but once had record 33 on disk"):
+    sidecar_path(path, "wal").unlink()
+    with pytest.raises(Damaged, match="log ends with record 0, but record 33 was durable"):
         open_store(path, *SHARD)
     store.close()
     open_store(store.path, *SHARD).close()
@@ -140,11 +140,11 @@ def test_records_lost_from_the_write_ahead_log_are_missed(tmp_path: Path) -> Non
     ("mark", "words"),
     [
         (Mark(34, 1, 0, False), "ends with record 33"),
-        (Mark(1, 1, 5, False), "knows epoch 4"),
-        (Mark(33, 2, 0, False), "record 33 is of epoch 1"),
+        (Mark(1, 1, 5, False), "stored epoch is 4"),
+        (Mark(33, 2, 0, False), "record 33 has epoch 1"),
     ],
 )
-def test_a_store_with_less_than_its_mark_is_damaged(tmp_path: Path, mark: Mark, words: str) -> None:
+def test_a_store_behind_its_mark_is_corrupt(tmp_path: Path, mark: Mark, words: str) -> None:
     """A record, an epoch or another log that was once on disk; a mark that cannot be read says nothing."""
     store = filled(tmp_path / "shard.db")
     store.close()
@@ -154,11 +154,11 @@ def test_a_store_with_less_than_its_mark_is_damaged(tmp_path: Path, mark: Mark, 
     mark_file.close()
     with pytest.raises(Damaged, match=words):
         open_store(store.path, *SHARD)
-    flip(beside(store.path, "mark"), 50)
+    flip(sidecar_path(store.path, "mark"), 50)
     open_store(store.path, *SHARD).close()
 
 
-def test_an_unfinished_copy_that_was_complete_is_damaged(tmp_path: Path) -> None:
+def test_an_unfinished_copy_that_was_complete_is_corrupt(tmp_path: Path) -> None:
     """The end of a copy is marked; a copy begun anew takes that back."""
     store = create_store(tmp_path / "shard.db", *SHARD)
     store.begin_copy(0, 0)
@@ -203,7 +203,7 @@ def test_the_scrub_finds_what_does_not_add_up(tmp_path: Path, statement: str) ->
         assert ADVICE in str(told.value)
 
 
-def test_a_reader_does_not_give_away_what_was_altered(tmp_path: Path) -> None:
+def test_a_reader_does_not_return_altered_rows(tmp_path: Path) -> None:
     """Values, sizes and requests are checked when they are read; those of other users stay readable."""
     with closing(filled(tmp_path / "shard.db")) as store:
         with closing(sqlite3.connect(store.path)) as connection:
@@ -239,13 +239,13 @@ def test_a_page_that_cannot_be_read_is_known_before_a_write(tmp_path: Path) -> N
 def reaches(store: ShardStore, user: str) -> bool:
     """Whether a new key of the user could be written."""
     try:
-        store.reader().reach(user, ["new"])
+        store.reader().check_readable(user, ["new"])
     except Damaged:
         return False
     return True
 
 
-def test_a_file_that_is_no_database_is_damaged(tmp_path: Path) -> None:
+def test_a_file_that_is_no_database_is_corrupt(tmp_path: Path) -> None:
     """Text, zeros, half a file, nothing: one line with the file and what becomes of it."""
     store = filled(tmp_path / "shard.db")
     store.close()
@@ -266,7 +266,7 @@ def small(store: ShardStore) -> Callable[[], object]:
     return lambda: connection.execute("PRAGMA max_page_count=1000000")
 
 
-def test_a_write_without_room_changes_nothing(tmp_path: Path) -> None:
+def test_a_write_without_space_changes_nothing(tmp_path: Path) -> None:
     """Each kind of write on a full store is refused as such and keeps nothing; reads go on; with room it succeeds."""
     source = filled(tmp_path / "source.db")
     store = filled(tmp_path / "shard.db")
@@ -368,7 +368,7 @@ def test_after_a_failed_sync_nothing_is_written(tmp_path: Path) -> None:
         lambda: store.append([record(last + 1, "ann", {})]), lambda: store.see_epoch(99),
         lambda: store.apply(last, keeps_tombstones=True), lambda: store.begin_copy(1, 1),
     ):  # fmt: skip
-        with pytest.raises(SyncFailed, match="failed a sync"):
+        with pytest.raises(SyncFailed, match="fsync failed"):
             refused()
     assert store.reader().get("user-1", ["a"])
     store.close()
@@ -379,7 +379,7 @@ def test_after_a_failed_sync_nothing_is_written(tmp_path: Path) -> None:
 
 def test_a_clean_stop_after_a_failed_sync_harms_nothing(tmp_path: Path) -> None:
     """What the kernel could not write is gone from its memory: the last to close makes no checkpoint out of that."""
-    store, log = filled(tmp_path / "shard.db"), beside(tmp_path / "shard.db", "wal")
+    store, log = filled(tmp_path / "shard.db"), sidecar_path(tmp_path / "shard.db", "wal")
     last, on_disk = store.position().last, log.read_bytes()
     store.apply(last, keeps_tombstones=True)
     with pytest.raises(SyncFailed), store._writer.transaction(is_durable=True):
@@ -392,17 +392,17 @@ def test_a_clean_stop_after_a_failed_sync_harms_nothing(tmp_path: Path) -> None:
     again.close()
 
 
-def test_large_values_make_a_long_log_and_long_stretches(tmp_path: Path) -> None:
+def test_large_values_make_a_long_log_and_long_scrub_batches(tmp_path: Path) -> None:
     """A checkpoint comes by the size of what was written, a stretch of the scrub ends by it, though rows are few."""
     store = create_store(tmp_path / "shard.db", *SHARD)
     for number in range(40):
         write(store, f"user-{number}", {"a": bytes(512 << 10)})
-    assert beside(store.path, "wal").stat().st_size < 3 * 4096 * store.settings.checkpoint_pages
+    assert sidecar_path(store.path, "wal").stat().st_size < 3 * 4096 * store.settings.checkpoint_pages
     assert scrub(store) > 8
     store.close()
 
 
-def test_a_store_is_opened_again_after_a_failed_sync(tmp_path: Path) -> None:
+def test_a_store_is_reopened_after_a_failed_sync(tmp_path: Path) -> None:
     """It stands where it stood, with a log in another file; a record that was refused meanwhile does not come back."""
     store = filled(tmp_path / "shard.db")
     last, digest = store.position().last, store.apply(store.position().last, keeps_tombstones=True)
@@ -414,10 +414,10 @@ def test_a_store_is_opened_again_after_a_failed_sync(tmp_path: Path) -> None:
         other.execute("COMMIT")
     with pytest.raises(SyncFailed), store._writer.transaction(is_durable=True):
         raise failure(sqlite3.SQLITE_IOERR_FSYNC)
-    log = beside(store.path, "wal")
+    log = sidecar_path(store.path, "wal")
     log_before = log.stat().st_ino
-    write_log_anew(store.path)
-    again = open_again(store)
+    copy_wal(store.path)
+    again = reopen_store(store)
     assert log.stat().st_ino != log_before
     assert (again.position(), again.digest()) == (before, digest)
     again.append([record(last + 1, "ann", {"a": b"taken"})])
@@ -425,18 +425,18 @@ def test_a_store_is_opened_again_after_a_failed_sync(tmp_path: Path) -> None:
     assert again.reader().get("ann", ["a"])[0].value == b"taken"
     scrub(again)
     again.close()
-    assert not beside(store.path, "again").exists()
+    assert not sidecar_path(store.path, "again").exists()
 
 
-def test_other_errors_are_told_apart(tmp_path: Path) -> None:
+def test_other_errors_are_distinguished(tmp_path: Path) -> None:
     """A busy file or a failing disk is an OSError, a malformed one Damaged; what is no error of SQLite's stays."""
     path = tmp_path / "shard.db"
-    assert isinstance(meaning(path, failure(sqlite3.SQLITE_IOERR_READ)), OSError)
-    assert isinstance(meaning(path, failure(sqlite3.SQLITE_BUSY)), OSError)
-    assert isinstance(meaning(path, failure(sqlite3.SQLITE_FULL)), StoreFull)
-    assert isinstance(meaning(path, failure(sqlite3.SQLITE_CORRUPT)), Damaged)
-    assert isinstance(meaning(path, sqlite3.ProgrammingError("closed")), sqlite3.ProgrammingError)
-    told = meaning(path, failure(sqlite3.SQLITE_IOERR_READ))
+    assert isinstance(translate_sqlite_error(path, failure(sqlite3.SQLITE_IOERR_READ)), OSError)
+    assert isinstance(translate_sqlite_error(path, failure(sqlite3.SQLITE_BUSY)), OSError)
+    assert isinstance(translate_sqlite_error(path, failure(sqlite3.SQLITE_FULL)), StoreFull)
+    assert isinstance(translate_sqlite_error(path, failure(sqlite3.SQLITE_CORRUPT)), Damaged)
+    assert isinstance(translate_sqlite_error(path, sqlite3.ProgrammingError("closed")), sqlite3.ProgrammingError)
+    told = translate_sqlite_error(path, failure(sqlite3.SQLITE_IOERR_READ))
     assert isinstance(told, OSError)
     assert (told.errno, told.filename) == (errno.EIO, str(path))
 
@@ -474,18 +474,18 @@ def test_a_power_cut_takes_no_record(tmp_path: Path) -> None:
     """The write-ahead log ends anywhere behind the last sync, its last frame torn: all records and epochs are there,
     and what was applied is a prefix that the log completes."""
     store = filled(tmp_path / "shard.db")
-    synced, last = beside(store.path, "wal").stat().st_size, store.position().last
+    synced, last = sidecar_path(store.path, "wal").stat().st_size, store.position().last
     before = store.position().applied
     digests = {before: store.digest()}
     for number in range(before + 1, last + 1):
         digests[number] = store.apply(number, keeps_tombstones=True)
-    wal, places, seen = beside(store.path, "wal").read_bytes(), random.Random(14), set()
+    wal, places, seen = sidecar_path(store.path, "wal").read_bytes(), random.Random(14), set()
     assert len(wal) > synced
     for number in range(40):
         path = copy_of(store.path, tmp_path / str(number))
         end = places.randrange(synced, len(wal) + 1)
         torn = wal[:end] + places.randbytes(places.choice([0, 10, 4_000])) if number % 2 else wal[:end]
-        beside(path, "wal").write_bytes(torn)
+        sidecar_path(path, "wal").write_bytes(torn)
         with closing(open_store(path, *SHARD)) as opened:
             position = opened.position()
             assert (position.last, position.epoch_seen) == (last, 4)

@@ -69,7 +69,7 @@ def may_start(cluster: LocalCluster, what: str, made: list[str]) -> bool:
     )
 
 
-def test_a_damaged_master_is_refused_and_the_others_go_on(tmp_path: Path) -> None:
+def test_a_corrupt_master_is_refused_and_the_others_go_on(tmp_path: Path) -> None:
     """Each kind of damage after a clean stop is told with file, offset and advice; a torn write is mended."""
     with LocalCluster(tmp_path, masters=3, workers=0, change=with_snapshots) as cluster:
         cluster.start()

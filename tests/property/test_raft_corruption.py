@@ -191,7 +191,7 @@ def check_message(error: Damaged, directory: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", range(100))
-def test_damage_after_a_clean_stop_refuses_or_loses_nothing(stopped: Path, tmp_path: Path, seed: int) -> None:
+def test_corruption_after_a_clean_stop_refuses_or_loses_nothing(stopped: Path, tmp_path: Path, seed: int) -> None:
     """After a clean stop the whole log is marked as durable, so that no cut of it can pass for a torn write."""
     directory = tmp_path / "m1"
     shutil.copytree(stopped, directory)
@@ -205,7 +205,7 @@ def test_damage_after_a_clean_stop_refuses_or_loses_nothing(stopped: Path, tmp_p
 
 
 @pytest.mark.parametrize("seed", range(100))
-def test_damage_after_a_kill_loses_the_unmarked_tail_at_most(killed: Path, tmp_path: Path, seed: int) -> None:
+def test_corruption_after_a_kill_loses_the_unmarked_tail_at_most(killed: Path, tmp_path: Path, seed: int) -> None:
     """After a kill the end of the last segment may go as a torn write, but nothing before the latest mark, ever."""
     directory = tmp_path / "m1"
     shutil.copytree(killed, directory)
@@ -240,7 +240,7 @@ def test_a_flipped_bit_of_the_log_is_found_wherever_it_is(killed: Path, tmp_path
         check_message(caught.value, directory)
 
 
-def test_a_cut_of_a_log_that_was_stopped_cleanly_is_found(stopped: Path, tmp_path: Path) -> None:
+def test_truncation_of_a_log_that_was_stopped_cleanly_is_found(stopped: Path, tmp_path: Path) -> None:
     """Lost sectors at the end, wherever they begin: between two records too, and in the segment's header."""
     directory = shutil.copytree(stopped, tmp_path / "m1")
     path = max(directory.glob("journal-*.log"))
@@ -280,7 +280,7 @@ def test_a_torn_write_is_still_dropped(killed: Path, tmp_path: Path) -> None:
         assert start(directory) == WHOLE
 
 
-def test_a_log_that_a_leader_cut_is_no_damage(tmp_path: Path) -> None:
+def test_a_log_truncated_by_a_leader_is_not_corrupt(tmp_path: Path) -> None:
     """A conflict shortens the log on purpose, below the mark: the mark is lowered first, at every step of a crash."""
     with closing(open_journal(tmp_path)) as journal:
         for index in range(1, 21):
