@@ -42,7 +42,7 @@ from worker_agent.storage.interface import (
     UserSize,
 )
 from worker_agent.storage.rows import TOMBSTONES_DROPPED_MAX
-from worker_agent.storage.store import DEFAULT_SETTINGS, REQUESTS_FORGOTTEN_MAX, StoreSettings
+from worker_agent.storage.store import DEFAULT_SETTINGS, REQUESTS_EXPIRED_MAX, StoreSettings
 
 User = tuple[int, bytes]
 """Stored hash and name: the order of the store."""
@@ -188,7 +188,7 @@ class ModelStore:
         state = before
         for number in numbers:
             state = _apply_record(state, before.log[number])
-        state = self._forget_requests(state, REQUESTS_FORGOTTEN_MAX + len(numbers))
+        state = self._forget_requests(state, REQUESTS_EXPIRED_MAX + len(numbers))
         if not keeps_tombstones:
             state = _drop_tombstones(state, before)
         self._write(self._trim(state), sync=False)

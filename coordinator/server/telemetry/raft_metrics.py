@@ -1,4 +1,23 @@
-"""Prometheus metrics for Raft. All names start with `coordinator_`; the help strings below describe them.
+"""Prometheus metrics for Raft. All names start with `coordinator_`:
+
+    last_index                      gauge      index of the last log entry
+    commit_lag                      gauge      entries not yet known to be committed
+    apply_lag                       gauge      committed entries not yet applied
+    has_lease                       gauge      1 if this master holds the leader lease
+    elections_total                 counter    elections started
+    pre_votes_total                 counter    pre-vote rounds started
+    journal_sync_seconds            histogram  log fsync latency, which is part of every commit
+    proposals_in_flight             gauge      local proposals awaiting a result
+    peer_messages_total             counter    peer messages, by `direction` (sent, received) and `type`
+    peer_queued_bytes               gauge      send queue size, by `peer`
+    peer_lag                        gauge      unacknowledged entries, by `peer` (leader only)
+    clock_offset_seconds            gauge      local wall clock minus the median of all masters
+    peer_clock_offset_seconds       gauge      a `peer`'s wall clock minus the local one
+    peer_clock_uncertainty_seconds  gauge      maximum error of that offset
+    refuses_to_lead                 gauge      1 if the clock offset exceeds clock_offset_max_s
+    snapshot_index                  gauge      last log index in the newest snapshot, or 0
+    snapshot_bytes                  gauge      size of that snapshot
+    snapshot_age_seconds            gauge      age of its last entry
 
 metrics.py exports the basic ones: term, leadership, commit and applied index, log size and connected peers.
 

@@ -354,7 +354,7 @@ def test_a_store_is_opened_once(store: ShardStore) -> None:
 def test_a_store_is_of_one_shard(store: ShardStore) -> None:
     """The file of another shard or range is refused; one that is not there is said to be not there."""
     store.close()
-    with pytest.raises(Damaged, match="it holds shard 7"):
+    with pytest.raises(Damaged, match="store holds shard 7"):
         open_store(store.path, 8, 0, HASH_SPACE)
     with pytest.raises(Damaged, match="not shard 7 from 0x0 to 0x10"):
         open_store(store.path, 7, 0, 16)

@@ -465,7 +465,7 @@ def test_what_must_be_durable_is_synced(tmp_path: Path) -> None:
         durable()
         assert level(store) == 2
         store._writer.connection.executescript("PRAGMA synchronous=NORMAL")
-        store._writer._is_full = False
+        store._writer._is_sync_full = False
     source.close()
     store.close()
 
