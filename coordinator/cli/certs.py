@@ -64,7 +64,7 @@ def certs() -> None:
     """Create and inspect certificates.
 
     A certificate carries a role and an ID. Each master and worker has one with its configured ID. An operator has full
-    access, a reader has read-only access, and a service can also trigger jobs.
+    access, a reader has read-only access, and a service can also trigger jobs. Only an operator can read run output.
 
     \b
     To set up a cluster, run on the machine that holds the CA:

@@ -91,15 +91,20 @@ def shared_digest(config: ClusterConfig) -> str:
     """Hash the settings that all masters must agree on, including cron jobs.
 
     Per-process and worker settings are excluded. So are the masters' addresses: the Raft log is authoritative for
-    those, and files may be updated later.
+    those, and files may be updated later. Job environment values are excluded because every role can read the digest
+    and could use it to test guesses.
     """
+    jobs = [
+        dataclasses.replace(job, environment=tuple((name, "") for name, _ in job.environment))
+        for job in config.cron.jobs
+    ]
     shared = dataclasses.replace(
         config,
         data_directory="",
         masters=tuple(MasterSettings(master.id, "", "", "") for master in config.masters),
         discovery=dataclasses.replace(config.discovery, consul=ConsulSettings()),
         security=dataclasses.replace(config.security, directory=""),
-        cron=dataclasses.replace(config.cron, jobs=tuple(sorted(config.cron.jobs, key=lambda job: job.id))),
+        cron=dataclasses.replace(config.cron, jobs=tuple(sorted(jobs, key=lambda job: job.id))),
         logging=LoggingSettings(),
         worker=WorkerSettings(),
         workers=(),

@@ -74,7 +74,8 @@ def check_job(job: CronJobSpec, report: Report, path: KeyPath) -> None:
     sources: dict[str, str] = {}
     for key in ("environment", "secret_files", "secret_variables"):
         for name, value in getattr(job, key):
-            variable = (*path, key, name)
+            # A name written as NAME=value contains the secret.
+            variable = (*path, key, name.partition("=")[0] + "=..." if "=" in name else name)
             if not name or "=" in name or "\0" in name + value:
                 report.reject(variable, "cannot be a variable; use a name without = and NUL")
             elif sources.setdefault(name, key) != key:

@@ -24,6 +24,7 @@ from coordinator.config.settings import ClusterConfig, DiscoverySettings, Master
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.ports import free_ports
 from coordinator.model.errors import CoordinatorError
+from coordinator.runtime.files import write_durably
 from coordinator.security.credentials import PLAINTEXT, Credentials, client_credentials
 from coordinator.security.provision import OPERATOR, ensure_cluster
 
@@ -100,7 +101,7 @@ class LocalCluster:
             config = make_config(masters, workers, discovery)
             self.config = config if change is None else change(config)
             directory.mkdir(parents=True, exist_ok=True)
-            self.config_path.write_text(render(self.config), encoding="utf-8")
+            write_durably(self.config_path, render(self.config).encode())
         else:
             self.config = existing
         self._issue_certificates()

@@ -73,6 +73,13 @@ def load_jobs(path: Path) -> list[CronJobSpec]:
                 return jobs_of(json.loads(text, object_pairs_hook=_unique_keys), str(path))
             case _:
                 return jobs_of(yaml.load(text, _StrictLoader), str(path))
+    except yaml.MarkedYAMLError as error:
+        # str(error) quotes the line, which may hold a secret. An unquoted secret can also parse as an alias or a tag.
+        problem = ", ".join(filter(None, (error.context, error.problem)))
+        problem = re.sub(r"""\b(alias|tag|handle) ['"].*""", r"\1; quote the value", problem)
+        marks = [mark for mark in (error.context_mark, error.problem_mark) if mark]
+        location = " to ".join(f"line {mark.line + 1}, column {mark.column + 1}" for mark in marks)
+        raise ConfigError([f"{path}: invalid YAML at {location}: {problem}"]) from None
     except (tomllib.TOMLDecodeError, json.JSONDecodeError, yaml.YAMLError, _AmbiguousInput) as error:
         raise ConfigError([f"{path}: {' '.join(str(error).split())}"]) from None
 

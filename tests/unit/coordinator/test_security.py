@@ -182,7 +182,7 @@ def test_the_table_names_every_call_and_no_other() -> None:
 def test_the_whole_table() -> None:
     """Shows for every role and every call whether it is allowed, against the rule in words."""
     changes = {"DrainNode", "UndrainNode", "RemoveNode", "SetNodeWeight", "SplitShard", "MergeShards"}
-    changes |= {"ReleaseShard", "ReadOutput"}
+    changes |= {"ReleaseShard", "DiscardCopies", "RecoverShard", "ReadOutput"}
     changes |= {"ChangeSettings", "AbortMove", "ApplyJobs", "DeleteJob", "SetJobPaused", "TransferLeadership", "Backup"}
     changes |= {"ReplaceMaster", "CancelLaunches", "FinishRestore"}
     for method in authorization.allowed_roles():

@@ -141,7 +141,7 @@ def test_another_clusters_certificate_is_refused(tmp_path: Path) -> None:
     ensure(tmp_path, "other", [(Role.OPERATOR, "ann")])
     with pytest.raises(ConfigError, match="issue a certificate for coordinator://fleet/operator/ann"):
         credentials.client_credentials(CONFIG, directory=tmp_path)
-    with pytest.raises(ConfigError, match="of cluster 'other', not of 'fleet'"):
+    with pytest.raises(ConfigError, match="belongs to cluster 'other'; use the CA of 'fleet'"):
         issue(tmp_path, Identity("fleet", Role.OPERATOR, "ann"), NOW)
 
 

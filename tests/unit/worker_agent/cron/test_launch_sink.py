@@ -1,4 +1,4 @@
-"""The example of worker_agent/README.md: a sink that checks tokens."""
+"""The example in coordinator/cron/README.md: a sink that checks tokens."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import sqlite3
 from pathlib import Path
 from typing import Any
 
-README = Path(__file__).resolve().parents[4] / "worker_agent" / "README.md"
+README = Path(__file__).resolve().parents[4] / "coordinator" / "cron" / "README.md"
 
 
 def test_the_sink_of_the_readme_takes_each_scheduled_time_once() -> None:
@@ -17,7 +17,7 @@ def test_the_sink_of_the_readme_takes_each_scheduled_time_once() -> None:
     names: dict[str, Any] = {}
     exec(example.group(1), names)
     connection = sqlite3.connect(":memory:")
-    connection.execute("CREATE TABLE launches (job, scheduled_at, attempt, done, PRIMARY KEY (job, scheduled_at))")
+    connection.execute("CREATE TABLE launches (job, scheduled_at, PRIMARY KEY (job, scheduled_at))")
     effects: list[str] = []
     for token in ("tick/1/1", "tick/1/1", "tick/1/2", "tick/2/2", "tick/2/1", "a/b/1/1"):
         names["record"](connection, token, lambda _, token=token: effects.append(token))
