@@ -26,8 +26,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from coordinator.api.v1 import command_pb2, session_pb2
-from coordinator.control.in_flight import Ended, InFlight
 from coordinator.control.interface import Action, Tokens
+from coordinator.control.proposals import Ended, InFlight
 from coordinator.control.timers import Moment, Timers
 from coordinator.cron.actions import SendLaunch, StopLaunch
 from coordinator.cron.launches import commands

@@ -31,7 +31,6 @@ import heapq
 from collections.abc import Iterable, Sequence
 
 from coordinator.api.v1 import command_pb2
-from coordinator.control.in_flight import InFlight
 from coordinator.control.interface import (
     Action,
     Applied,
@@ -45,6 +44,7 @@ from coordinator.control.interface import (
     Step,
     Tokens,
 )
+from coordinator.control.proposals import InFlight
 from coordinator.control.timers import Gathered, Moment
 from coordinator.cron.launches.job_workers import has_moved_on, serving_workers, waits_without_deadline, why_none_serves
 from coordinator.cron.launches.reports import Report

@@ -33,7 +33,7 @@ from coordinator.api.v1 import command_pb2
 from coordinator.config.settings import RaftSettings
 from coordinator.machine.state import State, Transition
 from coordinator.model import WallMs
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import Damaged, UpgradeRequired
 from coordinator.raft.protocol.append_rules import adjust_append
 from coordinator.raft.protocol.batching import Batcher
 from coordinator.raft.protocol.clock_links import ClockedLinks
@@ -424,6 +424,8 @@ class Consensus:
             if not is_command(command):
                 raise ValueError(f"invalid entry of type {command[:1]!r} with {len(command)} bytes")
             transition = self._apply(self.state, payload_of(command), index, time_of(command))
+        except UpgradeRequired:
+            raise
         except Exception as error:
             raise ApplyFailed(f"log entry {index} cannot be applied: {type(error).__name__}: {error}") from error
         self.state = transition.state
