@@ -23,10 +23,10 @@ from coordinator.cron.machine.tables import JOBS
 from coordinator.cron.model import CronJob
 from coordinator.machine.state import State
 from coordinator.model import Node, NodeState
-from coordinator.placement.board import RingOf, is_drained, member_of
 from coordinator.placement.planner import Planner
+from coordinator.placement.projection import RingFactory, is_draining, ring_member
 from coordinator.placement.ring import Ring, name_position
-from coordinator.placement.shares import band_around, fill
+from coordinator.placement.shares import band_around, divide_by_weight
 
 JobAssignment = tuple[str, str, tuple[str, ...]]
 """Job id, owner, backups in their order."""
@@ -34,21 +34,21 @@ JobAssignment = tuple[str, str, tuple[str, ...]]
 
 def place_jobs(planner: Planner, state: State) -> list[JobAssignment]:
     """Return (job id, owner, backups) for each job whose workers must change."""
-    return JobPlacer(state, planner.settings, planner.ring_of).decide()
+    return JobPlacer(state, planner.settings, planner.get_ring).decide()
 
 
 class JobPlacer:
     """One round of decisions about jobs."""
 
-    def __init__(self, state: State, settings: PlacementSettings, ring_of: RingOf) -> None:
+    def __init__(self, state: State, settings: PlacementSettings, get_ring: RingFactory) -> None:
         self._jobs = sorted(JOBS.of(state).values(), key=lambda job: (not job.spec.required_labels, job.id))
         """Those that require labels first: they have the smaller choice."""
         self._by_id = {job.id: job for job in self._jobs}
         self._nodes: dict[str, Node] = dict(sorted(state.nodes.items()))
         self._members = {
-            node.id: member_of(node) for node in self._nodes.values() if node.may_receive and not is_drained(node)
+            node.id: ring_member(node) for node in self._nodes.values() if node.may_receive and not is_draining(node)
         }
-        self._ring_of = ring_of
+        self._ring_factory = get_ring
         self._ring: Ring | None = None
         self._cron_backups = settings.cron_backups
         self._labelled = {
@@ -65,7 +65,7 @@ class JobPlacer:
         self._backed_max = self._bounds(weights, backups, settings.load_bound)
 
     def _bounds(self, weights: list[float], total: int, load_bound: float) -> dict[str, int]:
-        shares = fill(weights, [float(max(total, 1))] * len(weights), float(total)) if weights else []
+        shares = divide_by_weight(weights, [float(max(total, 1))] * len(weights), float(total)) if weights else []
         return {name: band_around(share, load_bound).high for name, share in zip(self._members, shares, strict=True)}
 
     def _fit(self, job: CronJob) -> frozenset[str]:
@@ -146,7 +146,7 @@ class JobPlacer:
         node = self._nodes.get(name)
         if node is None or not node.has_labels(job.spec.required_labels):
             return False
-        return node.state is NodeState.ACTIVE and not is_drained(node)
+        return node.state is NodeState.ACTIVE and not is_draining(node)
 
     def _choose_backup(self, job: CronJob, owner: str, backups: list[str]) -> str:
         taken = frozenset((owner, *backups))
@@ -174,5 +174,5 @@ class JobPlacer:
 
     def _get_ring(self) -> Ring:
         if self._ring is None:
-            self._ring = self._ring_of(tuple(self._members.values()))
+            self._ring = self._ring_factory(tuple(self._members.values()))
         return self._ring

@@ -12,7 +12,7 @@ from coordinator.cron.schedule.parser import format_wall
 from coordinator.machine.state import State
 from coordinator.model import WallMs
 from coordinator.model.formatting import format_duration, format_names
-from coordinator.placement.board import is_drained
+from coordinator.placement.projection import is_draining
 
 TIME_AHEAD_MS = 5_000
 """Log time never decreases, so it is ahead of a wall clock that was set back. Smaller gaps are not reported."""
@@ -40,7 +40,7 @@ def problems(state: State, now_ms: WallMs) -> list[str]:
 def drain_problems(state: State, node_id: str) -> list[str]:
     """Return a problem if the worker owns jobs and no other worker can take them."""
     has_successor = any(
-        node.id != node_id and node.may_receive and not is_drained(node) for node in state.nodes.values()
+        node.id != node_id and node.may_receive and not is_draining(node) for node in state.nodes.values()
     )
     if not has_successor and any(job.owner == node_id for job in JOBS.of(state).values()):
         return [f"no other worker can own the cron jobs of {node_id}"]

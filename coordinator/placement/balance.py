@@ -1,21 +1,19 @@
-"""Balance: workers below their band are filled, workers above it are relieved, everybody else is left alone.
+"""Move replicas until every worker's load is within its band.
 
-Who gives to whom is a matching, nearest first: every shard that may leave its worker is offered to the
-taker that the ring prefers for it, and the offers are taken in the order of their distance on the ring. So
-a newcomer gets the shards that it would have had from the start, and the same change always gives the same
-plan.
+Each movable shard is matched with the target that the ring prefers, and matches are applied in order of ring distance.
+A new worker therefore gets the shards it would have had from the start, and plans are deterministic. Replicas move:
 
-    1. from workers above their band  to those that are being filled
-    2. from workers above their share to those that are being filled
-    3. from workers within the band   to those still below it
-    4. from workers above their band  to anybody with room
+1. from workers above their band to workers being filled;
+2. from workers above their fair share to workers being filled;
+3. from workers within their band to workers still below it;
+4. from workers above their band to any worker with room.
 
-A worker below its band is filled up to its fair share, over several rounds if the budgets make it so: one
-that took a balance move within the dwell time counts as being filled. Workers above their band go down to
-the band only.
+A worker below its band is filled to its fair share. The budgets may spread this over several rounds, so the target of a
+balance move counts as being filled until the move cooldown ends. An overloaded worker is only reduced to the top of its
+band.
 
-It ends, and never swings: steps 1 and 4 lower the excess above the bands, steps 2 and 3 the lack below the
-goals, and no step makes a worker leave its band at either end.
+Balancing terminates and cannot oscillate: steps 1 and 4 reduce the total excess, steps 2 and 3 reduce the total
+deficit, and no step takes a worker out of its band.
 """
 
 from __future__ import annotations
@@ -24,153 +22,159 @@ from collections.abc import Callable
 from itertools import chain
 
 from coordinator.model import MoveKind, MovePhase, Shard
-from coordinator.placement.board import FAIR, FULL, LOW, Board
+from coordinator.placement.projection import FAIR, FULL, LOW, Projection
 from coordinator.placement.ring import Ring, shard_position
 
 SUBSET_SHARE_MAX = 0.25
-"""With fewer takers than this share of the members a ring of their own saves long walks."""
+"""If fewer than this fraction of the workers are targets, a ring of only the targets is faster to search."""
 
-Test = Callable[[str], bool]
+Predicate = Callable[[str], bool]
 
 
-def balance(board: Board) -> None:
-    """Plans the moves that bring every worker into its band."""
-    if not board.replicas or len(board.receiving) < 2:
+def balance(projection: Projection) -> None:
+    """Plan the moves that bring every worker into its band."""
+    if not projection.replicas or len(projection.eligible) < 2:
         return
-    _Balancer(board).run()
+    _Balancer(projection).run()
 
 
 class _Balancer:
-    """One plan's balancing."""
+    """The state of one balancing pass."""
 
-    def __init__(self, board: Board) -> None:
-        self._board = board
+    def __init__(self, projection: Projection) -> None:
+        self._projection = projection
         self._movable: dict[str, list[Shard]] | None = None
-        self._waits = 0
-        """Shards that stay because they moved lately."""
+        self._cooldown_count = 0
+        """Number of shards skipped because they moved recently."""
 
     def run(self) -> None:
-        board = self._board
+        projection = self._projection
         filling = self._being_filled()
 
         def is_over(name: str) -> bool:
-            return board.load[name] > board.bands[name].high
+            return projection.load[name] > projection.bands[name].high
 
         def is_under(name: str) -> bool:
-            return board.level[name] == LOW
+            return projection.level[name] == LOW
 
-        def wants(name: str) -> bool:
-            return name in filling and board.load[name] < board.bands[name].goal
+        def needs_more(name: str) -> bool:
+            return name in filling and projection.load[name] < projection.bands[name].goal
 
         if filling:
-            self._match(is_over, wants)
-            self._match(lambda name: board.load[name] > board.bands[name].goal, wants)
-            self._match(lambda name: board.load[name] > board.bands[name].low, is_under)
-        if any(is_over(name) for name in board.receiving):
-            self._match(is_over, lambda name: board.level[name] <= FAIR)
-            self._match(is_over, lambda name: board.level[name] != FULL)
+            self._match(is_over, needs_more)
+            self._match(lambda name: projection.load[name] > projection.bands[name].goal, needs_more)
+            self._match(lambda name: projection.load[name] > projection.bands[name].low, is_under)
+        if any(is_over(name) for name in projection.eligible):
+            self._match(is_over, lambda name: projection.level[name] <= FAIR)
+            self._match(is_over, lambda name: projection.level[name] != FULL)
         self._explain()
 
     def _being_filled(self) -> set[str]:
-        board = self._board
-        filling = {name for name in board.receiving if board.level[name] == LOW}
-        for move in chain(board.state.moves.values(), board.state.ended_moves.values()):
+        projection = self._projection
+        filling = {name for name in projection.eligible if projection.level[name] == LOW}
+        for move in chain(projection.state.moves.values(), projection.state.ended_moves.values()):
             if (
                 move.kind is not MoveKind.BALANCE
                 or move.phase is MovePhase.ABORTED
-                or move.target not in board.receiving
+                or move.target not in projection.eligible
             ):
                 continue
-            if not move.has_ended or board.was_lately(max(move.phase_since_ms, move.started_ms)):
+            if not move.has_ended or projection.is_recent(max(move.phase_since_ms, move.started_ms)):
                 filling.add(move.target)
         return filling
 
     def _movable_by_worker(self) -> dict[str, list[Shard]]:
-        """Shards that balance may move, by each worker that holds them."""
+        """Return the movable shards on each worker."""
         if self._movable is None:
-            self._movable = {name: [] for name in self._board.receiving}
-            for shard in self._board.free_shards():
-                if self._board.is_dwelling(shard):
-                    self._waits += 1
-                elif self._board.is_serving(shard.primary):
+            self._movable = {name: [] for name in self._projection.eligible}
+            for shard in self._projection.movable_shards():
+                if self._projection.in_cooldown(shard):
+                    self._cooldown_count += 1
+                elif self._projection.is_serving(shard.primary):
                     for name in shard.in_sync:
                         if name in self._movable:
                             self._movable[name].append(shard)
         return self._movable
 
-    def _match(self, gives: Test, takes: Test) -> None:
-        """Matches until nobody gives, nobody takes, or nothing fits."""
-        board = self._board
+    def _match(self, is_source: Predicate, is_target: Predicate) -> None:
+        """Plan moves until no valid pair of source and target remains."""
+        projection = self._projection
         while True:
-            givers = [name for name in board.receiving if gives(name)]
-            takers = frozenset(name for name in board.receiving if takes(name) and name not in board.crowded)
-            if not givers or not takers:
+            sources = [name for name in projection.eligible if is_source(name)]
+            targets = frozenset(
+                name for name in projection.eligible if is_target(name) and name not in projection.constrained
+            )
+            if not sources or not targets:
                 return
             applied = 0
-            for _, shard_id, giver, taker, shard in self._offers(givers, takers):
-                if shard_id not in board.busy and gives(giver) and takes(taker):
-                    board.add(shard, giver, taker, MoveKind.BALANCE, self._reason(giver, taker))
+            for _, shard_id, source, target, shard in self._candidates(sources, targets):
+                if shard_id not in projection.busy and is_source(source) and is_target(target):
+                    projection.add(shard, source, target, MoveKind.BALANCE, self._reason(source, target))
                     applied += 1
             if not applied:
                 return
 
-    def _offers(self, givers: list[str], takers: frozenset[str]) -> list[tuple[int, int, str, str, Shard]]:
-        """(distance, shard id, giver, taker, shard) for each shard that may move, nearest first."""
-        board = self._board
-        is_few = len(takers) < SUBSET_SHARE_MAX * len(board.receiving)
-        ring = board.ring.subset(takers) if is_few else board.ring
-        taker_domains = {board.domains[name] for name in takers}
+    def _candidates(self, sources: list[str], targets: frozenset[str]) -> list[tuple[int, int, str, str, Shard]]:
+        """Return (distance, shard id, source, target, shard) for each possible move, nearest first."""
+        projection = self._projection
+        use_subset = len(targets) < SUBSET_SHARE_MAX * len(projection.eligible)
+        ring = projection.ring.subset(targets) if use_subset else projection.ring
+        target_domains = {projection.domains[name] for name in targets}
         movable = self._movable_by_worker()
-        offers: list[tuple[int, int, str, str, Shard]] = []
-        for giver in givers:
-            for shard in movable[giver]:
-                if shard.id not in board.busy:
-                    found = self._taker_of(ring, shard, giver, takers, taker_domains)
+        candidates: list[tuple[int, int, str, str, Shard]] = []
+        for source in sources:
+            for shard in movable[source]:
+                if shard.id not in projection.busy:
+                    found = self._best_target(ring, shard, source, targets, target_domains)
                     if found is not None:
-                        offers.append((found[0], shard.id, giver, found[1], shard))
-        offers.sort(key=lambda offer: offer[:3])
-        return offers
+                        candidates.append((found[0], shard.id, source, found[1], shard))
+        candidates.sort(key=lambda candidate: candidate[:3])
+        return candidates
 
-    def _taker_of(
-        self, ring: Ring, shard: Shard, giver: str, takers: frozenset[str], taker_domains: set[str]
+    def _best_target(
+        self, ring: Ring, shard: Shard, source: str, targets: frozenset[str], target_domains: set[str]
     ) -> tuple[int, str] | None:
-        """The taker that the ring prefers for the shard; never one that brings two copies into one zone."""
-        board = self._board
-        domains = board.domains
+        """Return (distance, worker) for the preferred target that does not reduce the shard's spread across zones."""
+        projection = self._projection
+        domains = projection.domains
         holders = shard.in_sync
-        others = {board.domain(name) for name in holders if name != giver}
-        if len(others | {board.domain(giver)}) > len(others):
-            if taker_domains <= others:
+        others = {projection.domain(name) for name in holders if name != source}
+        if len(others | {projection.domain(source)}) > len(others):
+            if target_domains <= others:
                 return None
             return ring.first(
                 shard_position(shard.lo),
-                lambda name: name in takers and name not in holders and domains[name] not in others,
+                lambda name: name in targets and name not in holders and domains[name] not in others,
             )
-        if len(takers) <= len(holders) and takers.issubset(holders):
+        if len(targets) <= len(holders) and targets.issubset(holders):
             return None
-        return ring.first(shard_position(shard.lo), lambda name: name in takers and name not in holders)
+        return ring.first(shard_position(shard.lo), lambda name: name in targets and name not in holders)
 
-    def _reason(self, giver: str, taker: str) -> str:
-        board = self._board
-        band = board.bands[taker]
-        if board.load[giver] > board.bands[giver].high:
-            return f"{giver} holds {board.load[giver]} copies, its bound is {board.bands[giver].high}"
-        return f"{taker} holds {board.load[taker]} copies, its fair share is {band.fair:.1f}"
+    def _reason(self, source: str, target: str) -> str:
+        projection = self._projection
+        band = projection.bands[target]
+        if projection.load[source] > projection.bands[source].high:
+            return f"{source} holds {projection.load[source]} copies, its bound is {projection.bands[source].high}"
+        return f"{target} holds {projection.load[target]} copies, its fair share is {band.fair:.1f}"
 
     def _explain(self) -> None:
-        """Says who stays outside its band, and why."""
-        board = self._board
-        total = sum(board.load[name] for name in board.receiving)
-        if total < sum(board.bands[name].low for name in board.receiving):
+        """Record why each remaining worker is outside its band."""
+        projection = self._projection
+        total = sum(projection.load[name] for name in projection.eligible)
+        if total < sum(projection.bands[name].low for name in projection.eligible):
             return
-        waits = f"{self._waits} shards moved less than {board.settings.move_cooldown_s:g} s ago" if self._waits else ""
-        why = waits or "every move would break a rule or another worker's bound"
-        changing = board.changing()
-        for name in sorted(board.receiving):
-            load, band = board.load[name], board.bands[name]
-            if name in changing or name in board.crowded:
-                continue  # What moves now opens the way for more; the next plan will say.
+        cooldown = (
+            f"{self._cooldown_count} shards moved less than {projection.settings.move_cooldown_s:g} s ago"
+            if self._cooldown_count
+            else ""
+        )
+        why = cooldown or "every move would break a rule or another worker's bound"
+        busy_workers = projection.busy_workers()
+        for name in sorted(projection.eligible):
+            load, band = projection.load[name], projection.bands[name]
+            if name in busy_workers or name in projection.constrained:
+                continue  # Current moves may enable further ones, so leave this to the next plan.
             if load > band.high:
-                board.refusals.sentence(f"{name} holds {load} copies, above its bound of {band.high}: {why}", name)
+                projection.refusals.add(f"{name} holds {load} copies, above its bound of {band.high}: {why}", name)
             elif load < band.low:
-                board.refusals.sentence(f"{name} holds {load} copies, below its bound of {band.low}: {why}", name)
+                projection.refusals.add(f"{name} holds {load} copies, below its bound of {band.low}: {why}", name)

@@ -1,9 +1,8 @@
-"""The first workers of shards that never had any.
+"""Initial placement of shards that have never been assigned.
 
-Shard by shard the ring chooses, with bounded loads and distinct zones. The last shards may find the only
-free places on a worker that they have already, or in one zone; a few rounds of the planner's own mending
-and balancing, on paper, put that right. So does an evening out of the primary roles. A new cluster begins
-with nothing to move wherever that is possible.
+Shards are placed one at a time on the ring, with bounded loads and distinct zones. This greedy pass can leave the last
+shards badly placed, so a few simulated rounds of zone spreading and balancing follow, and then primaries are balanced.
+Where possible, a new cluster starts with nothing to move.
 """
 
 from __future__ import annotations
@@ -14,53 +13,55 @@ from coordinator.config.settings import PlacementSettings
 from coordinator.machine.state import State
 from coordinator.model import Shard
 from coordinator.placement.balance import balance
-from coordinator.placement.board import Board, RingOf
-from coordinator.placement.primaries import Edge, RoleGraph
-from coordinator.placement.upkeep import spread_zones
+from coordinator.placement.maintenance import spread_zones
+from coordinator.placement.primaries import Edge, TransferGraph
+from coordinator.placement.projection import Projection, RingFactory
 
-POLISH_ROUNDS_MAX = 5
+REFINE_ROUNDS_MAX = 5
 
 Choice = tuple[str, tuple[str, ...]]
 """The primary and all holders of a shard."""
 
 
-def assign_fresh(state: State, settings: PlacementSettings, ring_of: RingOf) -> list[tuple[int, tuple[str, ...]]]:
-    """(shard id, workers with the primary first), by shard id; empty while no worker may receive."""
-    fresh = [shard for _, shard in sorted(state.shards.items()) if not shard.in_sync and shard.epoch == 0]
-    if not fresh:
+def assign_new_shards(
+    state: State, settings: PlacementSettings, get_ring: RingFactory
+) -> list[tuple[int, tuple[str, ...]]]:
+    """Return (shard id, workers with the primary first) in id order. Empty if no worker is eligible."""
+    unassigned = [shard for _, shard in sorted(state.shards.items()) if not shard.in_sync and shard.epoch == 0]
+    if not unassigned:
         return []
-    board = Board(state, settings, state.time_ms, ring_of, shard_count=len(state.shards))
-    if not board.receiving or not board.replicas:
+    projection = Projection(state, settings, state.time_ms, get_ring, shard_count=len(state.shards))
+    if not projection.eligible or not projection.replicas:
         return []
-    chosen = {shard.id: _choose(board, shard) for shard in fresh}
-    for _ in range(POLISH_ROUNDS_MAX):
-        polished = _polish(state, settings, ring_of, chosen)
-        if polished is None:
+    chosen = {shard.id: _choose(projection, shard) for shard in unassigned}
+    for _ in range(REFINE_ROUNDS_MAX):
+        refined = _refine(state, settings, get_ring, chosen)
+        if refined is None:
             break
-        board, chosen = polished
-    primaries = _level_roles(board, chosen)
+        projection, chosen = refined
+    primaries = _balance_primaries(projection, chosen)
     return [
         (shard_id, (primaries[shard_id], *(name for name in holders if name != primaries[shard_id])))
         for shard_id, (_, holders) in chosen.items()
     ]
 
 
-def _choose(board: Board, shard: Shard) -> Choice:
+def _choose(projection: Projection, shard: Shard) -> Choice:
     holders: tuple[str, ...] = ()
-    while len(holders) < min(board.replicas, len(board.receiving)):
-        name = board.choose(shard.lo, holders, overflow=True)
-        assert name is not None, "there are more workers than the shard has"
-        board.add_load(name, 1)
+    while len(holders) < min(projection.replicas, len(projection.eligible)):
+        name = projection.choose(shard.lo, holders, overflow=True)
+        assert name is not None, "an eligible worker without this shard must exist"
+        projection.add_load(name, 1)
         holders = (*holders, name)
-    primary = min(holders, key=lambda name: (board.primaries[name] + 1) / board.fair_now[name])
-    board.primaries[primary] += 1
+    primary = min(holders, key=lambda name: (projection.primaries[name] + 1) / projection.fair_now[name])
+    projection.primaries[primary] += 1
     return primary, holders
 
 
-def _polish(
-    state: State, settings: PlacementSettings, ring_of: RingOf, chosen: dict[int, Choice]
-) -> tuple[Board, dict[int, Choice]] | None:
-    """One round of mending on paper; None when nothing was to be mended."""
+def _refine(
+    state: State, settings: PlacementSettings, get_ring: RingFactory, chosen: dict[int, Choice]
+) -> tuple[Projection, dict[int, Choice]] | None:
+    """Simulate one round of moves. Return None if there is nothing to improve."""
     shards = {
         shard_id: replace(
             state.shards[shard_id], epoch=1, primary=primary, in_sync=tuple(sorted(holders)), is_formed=True
@@ -68,27 +69,27 @@ def _polish(
         for shard_id, (primary, holders) in chosen.items()
     }
     trial = replace(state, shards=state.shards.update(shards))
-    board = Board(trial, settings, state.time_ms, ring_of)
-    board.busy.update(shard.id for shard in board.shards if shard.id not in chosen)
-    spread_zones(board)
-    balance(board)
-    if not board.planned:
+    projection = Projection(trial, settings, state.time_ms, get_ring)
+    projection.busy.update(shard.id for shard in projection.shards if shard.id not in chosen)
+    spread_zones(projection)
+    balance(projection)
+    if not projection.planned:
         return None
-    for move in board.planned:
+    for move in projection.planned:
         shard = shards[move.shard_id]
-        chosen[move.shard_id] = (board.primary(shard), board.holders(shard))
-    return board, chosen
+        chosen[move.shard_id] = (projection.primary(shard), projection.holders(shard))
+    return projection, chosen
 
 
-def _level_roles(board: Board, chosen: dict[int, Choice]) -> dict[int, str]:
-    """The primaries of new shards, evened out."""
+def _balance_primaries(projection: Projection, chosen: dict[int, Choice]) -> dict[int, str]:
+    """Return a balanced choice of primaries, by shard id."""
     primaries = {shard_id: primary for shard_id, (primary, _) in chosen.items()}
 
-    def take(edge: Edge) -> None:
+    def on_transfer(edge: Edge) -> None:
         shard_id, source, target = edge
         primaries[shard_id] = target
-        board.primaries[source] -= 1
-        board.primaries[target] += 1
+        projection.primaries[source] -= 1
+        projection.primaries[target] += 1
 
-    RoleGraph(chosen, board.primary_bands, once=False).level(board.primaries, take)
+    TransferGraph(chosen, projection.primary_bands, once=False).balance(projection.primaries, on_transfer)
     return primaries

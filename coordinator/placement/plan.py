@@ -1,4 +1,4 @@
-"""What the planner answers: moves with their reasons, refusals, and what the moves do to the loads; and the budgets."""
+"""The planner's result types, and the budgets that limit concurrent moves."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ MayStart = Callable[["PlannedMove"], bool]
 
 
 @dataclass(frozen=True, slots=True)
-class Without:
-    """Workers and shards that a plan has to do without, by what a leader saw lately."""
+class Exclusions:
+    """Workers and shards to avoid, based on the leader's recent observations."""
 
-    crowded: frozenset[str] = frozenset()
-    """Workers to whom balance gives nothing, for want of memory or because they cannot write."""
-    avoided: frozenset[str] = frozenset()
-    """Workers that took nothing of their last copy: they get no other one."""
-    shunned: frozenset[str] = frozenset()
-    """Workers whose disks took no writes: a repair goes to them where nobody else can take the copy."""
+    constrained: frozenset[str] = frozenset()
+    """Workers that are short of memory or cannot write. Balancing does not target them."""
+    stalled: frozenset[str] = frozenset()
+    """Workers whose last incoming copy stalled. They receive no new copy."""
+    unwritable: frozenset[str] = frozenset()
+    """Workers whose disks rejected writes. Repairs target them only as a last resort."""
     unreadable: frozenset[int] = frozenset()
-    """Shards whose primaries could not read them for their last copy: they get no other one."""
+    """Shards whose primary failed to read them during the last copy. They are not copied."""
 
 
 @dataclass(frozen=True, slots=True)
 class PlannedMove:
-    """A move that the planner would start. Fields as in cluster.proto, the epoch as in `StartMove` of command.proto."""
+    """A proposed move. See cluster.proto for the fields, and `StartMove` in command.proto for the epoch."""
 
     shard_id: int
     source: str
@@ -42,9 +42,9 @@ class PlannedMove:
     expected_epoch: int
     within_budget: bool = False
     key_share: float = 0.0
-    """Share of the key space that the shard holds, above 0, at most 1."""
+    """The shard's fraction of the key space, in (0, 1]."""
     sender: str = ""
-    """Worker that the copy comes out of; empty when nothing is copied."""
+    """Worker that sends the data; empty if nothing is copied."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,11 +61,11 @@ class LoadChange:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The whole way from here to a good placement, in the order in which the moves would start."""
+    """All moves needed to reach a balanced placement, in start order."""
 
     moves: tuple[PlannedMove, ...] = ()
     refusals: tuple[str, ...] = ()
-    """What would be desirable and is not possible now; one sentence each."""
+    """One message for each needed change that is not possible now."""
     loads: tuple[LoadChange, ...] = ()
     """Sorted by worker."""
     peak_to_average_before: float = 0.0
@@ -73,16 +73,16 @@ class Plan:
     key_share_moved: float = 0.0
     """Share of the key space that the plan copies."""
     wake_ms: WallMs | None = None
-    """When waiting alone (a hold, a dwell) may change the plan; None when nothing waits."""
+    """When the next repair delay or move cooldown ends and may change the plan; None if there is none."""
 
     @property
     def startable(self) -> tuple[PlannedMove, ...]:
-        """The moves that the budgets let start now."""
+        """The moves that fit the budgets now."""
         return tuple(move for move in self.moves if move.within_budget)
 
 
 class DrainCheck(NamedTuple):
-    """Is it safe to remove a worker? Fields as in `DrainNodeResponse` of cluster.proto."""
+    """Whether a worker can be removed safely. See `DrainNodeResponse` in cluster.proto."""
 
     safe: bool
     problems: tuple[str, ...] = ()
@@ -90,26 +90,26 @@ class DrainCheck(NamedTuple):
 
 
 class Refusals:
-    """Collects refusals; shards that are refused for the same reason share one sentence."""
+    """Collects the reasons why moves are not possible, grouping shards that have the same reason."""
 
     def __init__(self) -> None:
         self._shards: dict[tuple[str, str, str], list[int]] = {}
-        self._sentences: list[tuple[str, str]] = []
+        self._messages: list[tuple[str, str]] = []
 
     def shard(self, shard_id: int, what: str, why: str, node_id: str = "") -> None:
-        """`what` has a verb for one shard, "needs|need 1 more replica"; `node_id` is the worker that it is about."""
+        """Record a refusal for a shard and, optionally, a worker. `what` gives both verb forms: "needs|need a copy"."""
         self._shards.setdefault((what, why, node_id), []).append(shard_id)
 
-    def sentence(self, text: str, node_id: str = "") -> None:
-        """A refusal that is about no single shard."""
-        self._sentences.append((text, node_id))
+    def add(self, text: str, node_id: str = "") -> None:
+        """Record a refusal that is not specific to a shard."""
+        self._messages.append((text, node_id))
 
     def about(self, node_id: str) -> tuple[str, ...]:
-        """The refusals about one worker."""
+        """Return the messages that concern one worker."""
         return tuple(text for text, about in self._all() if about == node_id)
 
-    def texts(self) -> tuple[str, ...]:
-        """All of them, in the order in which they came up."""
+    def messages(self) -> tuple[str, ...]:
+        """Return all messages in recording order, those about shards first."""
         return tuple(text for text, _ in self._all())
 
     def _all(self) -> list[tuple[str, str]]:
@@ -118,12 +118,12 @@ class Refusals:
             words = [word.partition("|") for word in what.split(" ")]
             one = len(shard_ids) == 1
             verb = " ".join(first if one or not bar else last for first, bar, last in words)
-            grouped.append((f"{name_shards(shard_ids)} {verb}: {why}", node_id))
-        return grouped + self._sentences
+            grouped.append((f"{format_shards(shard_ids)} {verb}: {why}", node_id))
+        return grouped + self._messages
 
 
-def name_shards(shard_ids: Sequence[int]) -> str:
-    """ "shard 7", "shards 1, 2 and 9", "120 shards (1, 2, 3, 4, 5, ...)"."""
+def format_shards(shard_ids: Sequence[int]) -> str:
+    """Format ids as "shard 7", "shards 1, 2 and 9" or "120 shards (1, 2, 3, 4, 5, ...)"."""
     if len(shard_ids) == 1:
         return f"shard {shard_ids[0]}"
     if len(shard_ids) <= SHARDS_NAMED_MAX:
@@ -133,33 +133,33 @@ def name_shards(shard_ids: Sequence[int]) -> str:
 
 @dataclass(slots=True)
 class _Running:
-    """Moves in the cluster, and how many of them copy into a worker and out of one."""
+    """Move counts for the cluster, and copy counts per target and sender."""
 
     moves: int = 0
     into: Counter[str] = field(default_factory=Counter)
     out_of: Counter[str] = field(default_factory=Counter)
 
     def count(self, target: str, sender: str) -> None:
-        """One more; without a sender nothing is copied."""
+        """Count one move. An empty `sender` means that nothing is copied."""
         self.moves += 1
         if sender:
             self.into[target] += 1
             self.out_of[sender] += 1
 
 
-def sender_of(state: State, move: Move) -> str:
-    """The worker that a running move copies a shard out of; empty when it copies nothing."""
+def copy_sender(state: State, move: Move) -> str:
+    """Return the worker that sends data for a running move, or "" if nothing is copied."""
     shard = state.shards.get(move.shard_id)
     is_copied = move.kind not in (MoveKind.TRANSFER, MoveKind.SURPLUS) and not move.kind.is_reshape
     return (move.source or shard.primary) if shard is not None and is_copied else ""
 
 
 class _Budget:
-    """What may start beside the moves that run already.
+    """Admits moves within the concurrency limits.
 
-    Copies count against the worker that receives and the one that sends (the primary, for a repair);
-    handing a role over or dropping a copy moves no data and counts only in the cluster.
-    Repairs count only beside each other: a shard with one copy left does not wait for the end of others' long copies.
+    A copy counts against its target and its sender (the primary, for a repair). Primary transfers and replica removals
+    only count against the cluster limit. Repairs only compete with other repairs, so a shard with one replica left
+    never waits for rebalancing.
     """
 
     def __init__(self, state: State, settings: PlacementSettings, may_start: MayStart | None) -> None:
@@ -174,7 +174,7 @@ class _Budget:
 
     def _count_running(self, state: State, move: Move) -> None:
         shard = state.shards.get(move.shard_id)
-        self._count(move.kind, move.target, sender_of(state, move))
+        self._count(move.kind, move.target, copy_sender(state, move))
         if move.kind is MoveKind.BALANCE and shard is not None:
             self._share += shard.key_share
 
@@ -205,9 +205,9 @@ class _Budget:
 def within_budgets(
     moves: Sequence[PlannedMove], state: State, settings: PlacementSettings, may_start: MayStart | None = None
 ) -> tuple[PlannedMove, ...]:
-    """The moves in their order, each marked with whether it may start now.
+    """Return the moves in the same order with `within_budget` set.
 
-    `may_start` is asked last, of those that the budgets admit; what it holds back takes nothing of them.
+    `may_start` is only called for moves that fit the budgets. A move that it rejects uses no budget.
     """
     budget = _Budget(state, settings, may_start)
     return tuple(

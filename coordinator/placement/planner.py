@@ -1,25 +1,26 @@
-"""The planner: from the state to a plan, sticky and minimal.
+"""Compute a minimal set of shard moves from the cluster state.
 
-Steps, the most urgent first (DESIGN.md section 6). Each sees the effect of those before it and of the moves
-that run:
+Each step sees the effect of earlier steps and of running moves. Moves start in this order:
 
-    REPAIR    a shard has too few copies          waits `repair_delay_s` for a lost worker unless one copy is left
-    DRAIN     a worker is to be emptied           an operator asked, so it goes on while rebalancing is paused
-    ZONE      copies share a zone, another is free
-    BALANCE   a worker is outside its band        not within `move_cooldown_s` of the shard's last move
-    TRANSFER  primary roles are uneven            likewise; nothing is copied
-    SURPLUS   a shard has too many copies
+- REPAIR: a shard has too few replicas. Waits `repair_delay_s` for a lost worker, unless only one replica is left.
+- DRAIN: an operator is draining a worker. Continues while rebalancing is paused.
+- ZONE: replicas share a zone while another zone is unused.
+- BALANCE: a worker is outside its band. Skips shards that moved within `move_cooldown_s`.
+- TRANSFER: primaries are uneven. Uses the same cooldown and copies no data.
+- SURPLUS: a shard has too many replicas.
 
-Splits of what is too big and joins of what is small follow from figures that are in no state: control/reshape.py.
-Shards that are not formed yet, or in quarantine, are left where they are.
+Uninitialized and quarantined shards are not moved. Splits and merges depend on statistics outside the replicated state,
+so `control/shards/split_merge.py` decides them.
 
-Invariants: at most one move per shard; only workers that may receive are targets; no move leaves a shard
-with fewer in-sync copies than min(wanted, workers that may receive), and none that is not a surplus copy is
-dropped without a replacement; the same state and time give the same plan; applying plans until none is left
-ends.
+Invariants:
 
-The plan holds the whole way; the budgets mark what may start now. The caller starts those and asks again
-later.
+- A shard has at most one move, and only eligible workers are targets.
+- No move takes a shard below min(configured replicas, eligible workers) in-sync replicas.
+- Only a surplus replica is removed without a replacement.
+- The same state and time give the same plan.
+- Applying plans repeatedly ends with an empty plan.
+
+The caller starts the moves that fit the budgets and plans again later.
 """
 
 from __future__ import annotations
@@ -30,28 +31,28 @@ from coordinator.config.settings import PlacementSettings
 from coordinator.machine.state import State
 from coordinator.model import MoveKind, Node, NodeState, WallMs
 from coordinator.placement.balance import balance
-from coordinator.placement.board import Board, is_drained
-from coordinator.placement.initial import assign_fresh
-from coordinator.placement.plan import DrainCheck, LoadChange, Plan, Without, within_budgets
+from coordinator.placement.initial import assign_new_shards
+from coordinator.placement.maintenance import drain, drop_surplus, repair, spread_zones
+from coordinator.placement.plan import DrainCheck, Exclusions, LoadChange, Plan, within_budgets
 from coordinator.placement.primaries import transfer
+from coordinator.placement.projection import Projection, is_draining
 from coordinator.placement.ring import Ring, RingMember
-from coordinator.placement.upkeep import drop_surplus, empty_drained, repair, spread_zones
 
-RINGS_KEPT = 4
+RING_CACHE_SIZE = 4
 
 
 class Planner:
-    """Plans placements. Keeps nothing but the rings of the last memberships, which follow from their members."""
+    """Plans shard placement. Its only state is a cache of rings."""
 
     def __init__(self, settings: PlacementSettings) -> None:
         self._settings = settings
         self._rings: dict[tuple[RingMember, ...], Ring] = {}
 
-    def ring_of(self, members: tuple[RingMember, ...]) -> Ring:
-        """The ring of a membership, remembered."""
+    def get_ring(self, members: tuple[RingMember, ...]) -> Ring:
+        """Return the ring for `members`, using the cache."""
         ring = self._rings.pop(members, None) or Ring(members, self._settings.tokens_per_weight)
         self._rings[members] = ring
-        while len(self._rings) > RINGS_KEPT:
+        while len(self._rings) > RING_CACHE_SIZE:
             del self._rings[next(iter(self._rings))]
         return ring
 
@@ -64,61 +65,62 @@ class Planner:
         self,
         state: State,
         now_ms: WallMs,
-        without: Without = Without(),  # noqa: B008 - frozen
+        exclusions: Exclusions = Exclusions(),  # noqa: B008 - frozen
     ) -> Plan:
-        """All moves that the state calls for, at the wall time `now_ms`."""
-        return self._plan(state, now_ms, without)[0]
+        """Return all moves that `state` needs at wall time `now_ms`."""
+        return self._plan(state, now_ms, exclusions)[0]
 
     def _plan(
         self,
         state: State,
         now_ms: WallMs,
-        without: Without = Without(),  # noqa: B008 - frozen
-    ) -> tuple[Plan, Board]:
-        board = Board(state, self._settings, now_ms, self.ring_of, without=without)
+        exclusions: Exclusions = Exclusions(),  # noqa: B008 - frozen
+    ) -> tuple[Plan, Projection]:
+        projection = Projection(state, self._settings, now_ms, self.get_ring, exclusions=exclusions)
         paused = state.settings.rebalance_paused
-        _refuse_unassigned(board)
-        drop_surplus(board, paused=paused)
-        repair(board)
-        empty_drained(board)
+        _refuse_unassigned(projection)
+        drop_surplus(projection, paused=paused)
+        repair(projection)
+        drain(projection)
         if not paused:
-            spread_zones(board)
-            balance(board)
-            transfer(board)
-        moves = within_budgets(sorted(board.planned, key=lambda move: move.kind.value), state, self._settings)
+            spread_zones(projection)
+            balance(projection)
+            transfer(projection)
+        moves = within_budgets(sorted(projection.planned, key=lambda move: move.kind.value), state, self._settings)
         plan = Plan(
             moves=moves,
-            refusals=board.refusals.texts(),
-            loads=_loads(board),
-            peak_to_average_before=_peak(board, board.load_before),
-            peak_to_average_after=_peak(board, board.load),
+            refusals=projection.refusals.messages(),
+            loads=_loads(projection),
+            peak_to_average_before=_peak(projection, projection.load_before),
+            peak_to_average_after=_peak(projection, projection.load),
             key_share_moved=sum(move.key_share for move in moves if move.sender),
-            wake_ms=board.wake_ms,
+            wake_ms=projection.wake_ms,
         )
-        return plan, board
+        return plan, projection
 
     def assign_initial(self, state: State) -> list[tuple[int, tuple[str, ...]]]:
-        """First workers of shards that never had any: (shard id, workers with the primary first), by id.
+        """Place shards that have never been assigned, with as many replicas as the eligible workers allow.
 
-        Empty while no worker may receive; fewer workers than wanted copies get what is possible.
+        Returns:
+            (shard id, workers with the primary first) in id order. Empty if no worker is eligible.
         """
-        return assign_fresh(state, self._settings, self.ring_of)
+        return assign_new_shards(state, self._settings, self.get_ring)
 
     def drain_check(self, state: State, node_id: str, now_ms: WallMs) -> DrainCheck:
-        """Is it safe to remove this worker? Plans as if it were being drained, and says what stands against it."""
+        """Simulate draining a worker, and report anything that makes its removal unsafe."""
         node = state.nodes.get(node_id)
         if node is None:
             return DrainCheck(False, (f"there is no worker {node_id}",))
-        drained = replace(node, drain_requested=True)
+        draining = replace(node, drain_requested=True)
         if node.state is NodeState.ACTIVE:
-            drained = replace(drained, state=NodeState.DRAINING)
-        plan, board = self._plan(replace(state, nodes=state.nodes.set(node_id, drained)), now_ms)
-        problems = list(board.refusals.about(node_id))
-        others = [other.id for other in board.nodes.values() if other.may_receive and not is_drained(other)]
+            draining = replace(draining, state=NodeState.DRAINING)
+        plan, projection = self._plan(replace(state, nodes=state.nodes.set(node_id, draining)), now_ms)
+        problems = list(projection.refusals.about(node_id))
+        others = [other.id for other in projection.nodes.values() if other.may_receive and not is_draining(other)]
         below = [
             shard.id
-            for shard in board.free_shards()
-            if node_id in shard.in_sync and len(shard.in_sync) < min(board.replicas, len(others) + 1)
+            for shard in projection.movable_shards()
+            if node_id in shard.in_sync and len(shard.in_sync) < min(projection.replicas, len(others) + 1)
         ]
         if below and not problems:
             problems.append(f"{len(below)} shards of {node_id} have too few copies already")
@@ -138,36 +140,36 @@ def placement_inputs(node: Node | None) -> tuple[object, ...] | None:
     return (node.state, node.is_suspect, node.drain_requested, node.weight, node.zone, node.labels)
 
 
-def _refuse_unassigned(board: Board) -> None:
-    for _, shard in sorted(board.state.shards.items()):
-        if not shard.in_sync and shard.epoch == 0 and not board.receiving:
-            board.refusals.shard(shard.id, "has|have no worker yet", "no worker can receive shards")
+def _refuse_unassigned(projection: Projection) -> None:
+    for _, shard in sorted(projection.state.shards.items()):
+        if not shard.in_sync and shard.epoch == 0 and not projection.eligible:
+            projection.refusals.shard(shard.id, "has|have no worker yet", "no worker can receive shards")
         elif not shard.in_sync and shard.epoch:
-            board.refusals.shard(shard.id, "has|have lost every copy", "start a worker that held it again")
+            projection.refusals.shard(shard.id, "has|have lost every copy", "restart a worker that held a copy")
 
 
-def _loads(board: Board) -> tuple[LoadChange, ...]:
-    names = {node.id for node in board.nodes.values() if node.state is not NodeState.LEFT}
-    names |= {name for name, load in board.load_before.items() if load} | {
-        name for name, load in board.load.items() if load
+def _loads(projection: Projection) -> tuple[LoadChange, ...]:
+    names = {node.id for node in projection.nodes.values() if node.state is not NodeState.LEFT}
+    names |= {name for name, load in projection.load_before.items() if load} | {
+        name for name, load in projection.load.items() if load
     }
     return tuple(
         LoadChange(
             node_id=name,
-            fair_share=board.fair_now.get(name, 0.0),
-            replicas_before=board.load_before[name],
-            replicas_after=board.load[name],
-            primaries_before=board.primaries_before[name],
-            primaries_after=board.primaries[name],
+            fair_share=projection.fair_now.get(name, 0.0),
+            replicas_before=projection.load_before[name],
+            replicas_after=projection.load[name],
+            primaries_before=projection.primaries_before[name],
+            primaries_after=projection.primaries[name],
         )
         for name in sorted(names)
     )
 
 
-def _peak(board: Board, loads: dict[str, int]) -> float:
-    """Highest load over the average among workers that may receive, weighted; 0 when there is nothing to compare."""
-    total = sum(loads[name] for name in board.receiving)
-    fair_total = sum(board.fair_now.values())
+def _peak(projection: Projection, loads: dict[str, int]) -> float:
+    """Return the weighted peak-to-average load of the eligible workers, or 0 if there is no load."""
+    total = sum(loads[name] for name in projection.eligible)
+    fair_total = sum(projection.fair_now.values())
     if not total or not fair_total:
         return 0.0
-    return max(loads[name] / board.fair_now[name] for name in board.receiving) * fair_total / total
+    return max(loads[name] / projection.fair_now[name] for name in projection.eligible) * fair_total / total

@@ -1,11 +1,12 @@
-"""Which shard holds a key: sorted ranges, and a table that answers most lookups without a search.
+"""Look up the shard that holds a key.
 
-The ranges are cut at their lower ends. The hash space is also cut into equal slots, at least four per
-shard; a slot that lies within one shard names it, so that a lookup is one hash and one index. Only a slot
-with a border inside leaves the search to bisect. With the equal ranges of a new cluster of 2^n shards no
-slot has a border inside; after splits few have.
+The hash space is divided into equal slots, at least four per shard. A slot that lies within one shard points to it, so
+most lookups take one hash and one index. Slots that contain a shard boundary fall back to binary search. A new cluster
+with 2
+n shards has no such slots, and splits add few.
 
-Invariant: the ranges cover [0, 2^64) once, or there are none.
+Invariant: the ranges cover [0, 2
+64) exactly once, or the map is empty.
 """
 
 from __future__ import annotations
@@ -20,9 +21,9 @@ from coordinator.model.errors import RefusalReason, Refused
 
 SLOTS_PER_SHARD = 4
 SLOT_BITS_MAX = 20
-"""A million slots are 8 MB; more would leave the processor's caches anyway."""
+"""A million slots take 8 MB. A larger table would not fit in the CPU cache."""
 CHUNK_KEYS = 1_024
-"""Keys that are encoded at a time: what they take stays in the processor's cache, a fifth faster than all at once."""
+"""Keys encoded per chunk. Staying in the CPU cache is about 20% faster than encoding all keys at once."""
 
 
 class ShardMap:
@@ -65,20 +66,20 @@ class ShardMap:
         return tuple(self._shards)
 
     def locate(self, key_hash: int) -> Shard:
-        """The shard whose range has `key_hash`. Raises ValueError when that is no unsigned 64-bit integer."""
+        """Return the shard that contains `key_hash`. Raises ValueError unless it is an unsigned 64-bit integer."""
         self._require_shards()
         if not 0 <= key_hash < HASH_SPACE:
-            raise ValueError(f"a key hash is 0 to 2^64 - 1, not {key_hash}")
+            raise ValueError(f"a key hash must be 0 to 2^64 - 1, not {key_hash}")
         return self._slots[key_hash >> self._shift] or self._search(key_hash)
 
     def locate_key(self, key: str) -> Shard:
-        """The shard that holds `key`. Raises InvalidRequest as `check_key` does."""
+        """Return the shard that holds `key`. Raises InvalidRequest for an invalid key."""
         return self.locate(xxh3_64_intdigest(check_key(key)))
 
     def locate_many(self, keys: Sequence[str]) -> list[Shard]:
-        """The shards that hold `keys`, in their order. Raises InvalidRequest for the first key that is none.
+        """Return the shard of each key, in order. Raises InvalidRequest for the first invalid key.
 
-        Made for batches: keys are encoded, checked and hashed without a Python call per key.
+        This is faster than `locate_key` in a loop because it avoids a Python call per key.
         """
         self._require_shards()
         slots, shift, digest, search = self._slots, self._shift, xxh3_64_intdigest, self._search
@@ -104,4 +105,6 @@ class ShardMap:
 
     def _require_shards(self) -> None:
         if not self._shards:
-            raise Refused(RefusalReason.NOT_FOUND, "the cluster has no shards yet; wait until a leader has made them")
+            raise Refused(
+                RefusalReason.NOT_FOUND, "the cluster has no shards yet; wait until a leader has created them"
+            )

@@ -1,20 +1,17 @@
-"""How much each worker should hold: weighted fair shares and the band around them.
+"""Weighted fair shares, and the band of acceptable load around them.
 
-The fair share of a worker is its part of all copies by weight, as far as the placement rules let it be so:
+A worker's fair share is its part of all replicas by weight, with two limits:
 
-- A worker never holds two copies of one shard, so nobody's share is above the number of shards; what a
-  heavy worker cannot take is spread over the others.
-- Copies of one shard go to distinct failure domains where there are enough, so a domain's share is limited
-  in the same way. Two domains of three and of four workers hold half of the copies each, and a worker of
-  the smaller one a sixth instead of a seventh. A small domain is asked for at most ZONE_STRETCH_MAX times
-  its plain share: with one worker against nine, all shards on the one would trade a risk for an outage.
-  Beyond that, copies share a domain, and the planner says so.
+- A worker holds at most one replica of a shard, so its share cannot exceed the shard count. The excess goes to the
+  other workers.
+- Replicas go to distinct failure domains where possible, which limits a domain's share in the same way. With two
+  replicas, domains of three and four workers hold half each. To avoid overloading a small domain, it takes at most
+  ZONE_STRETCH_MAX times its share by weight. Beyond that, replicas share a domain and the planner reports it.
 
-The band: nobody above `high` (bounded loads, c = 1.10), nobody below `low`, its mirror image. Within the
-band nothing moves, so the band is the planner's hysteresis. `high` is never below the rounded-up share,
-without which nothing could be placed.
+The top of the band is the fair share times the load bound, and the bottom mirrors it. Nothing moves within the band,
+which gives the planner hysteresis. The top is at least the share rounded up, so that every replica fits.
 
-Invariant: sum(low) <= copies <= sum(high), and the shares add up to the copies.
+Invariant: sum(low) <= total replicas <= sum(high), and the shares add up to the total.
 """
 
 from __future__ import annotations
@@ -31,7 +28,7 @@ _EPSILON = 1e-9
 
 @dataclass(frozen=True, slots=True)
 class Band:
-    """One worker's fair share and what it may hold. Invariant: low <= fair <= middle <= high."""
+    """A worker's fair share and acceptable load. Invariant: low <= fair <= middle <= high."""
 
     fair: float
     low: int
@@ -41,12 +38,12 @@ class Band:
 
     @property
     def goal(self) -> int:
-        """What a newcomer is filled up to: the fair share, rounded down."""
+        """The load that a new worker is filled to: the fair share, rounded down."""
         return floor(self.fair)
 
 
 def band_around(fair: float, load_bound: float) -> Band:
-    """The band around a fair share; `load_bound` is c, above 1."""
+    """Return the band around a fair share. `load_bound` must be greater than 1."""
     fair = round(fair, 9)
     middle = ceil(fair)
     high = max(middle, floor(load_bound * fair + _EPSILON))
@@ -55,60 +52,60 @@ def band_around(fair: float, load_bound: float) -> Band:
 
 
 def fair_shares(members: Sequence[RingMember], shards: int, replicas: int) -> dict[str, float]:
-    """Fair share of copies by worker, when `shards` shards have `replicas` copies each."""
+    """Return each worker's fair number of replicas."""
     if not members or not shards:
         return {member.id: 0.0 for member in members}
     copies = float(shards * min(replicas, len(members)))
     limit = float(shards)
     weights = [member.weight for member in members]
-    plain = fill(weights, [limit] * len(members), copies)
+    by_weight = divide_by_weight(weights, [limit] * len(members), copies)
     domains: dict[str, list[int]] = {}
-    for place, member in enumerate(members):
-        domains.setdefault(member.domain, []).append(place)
+    for index, member in enumerate(members):
+        domains.setdefault(member.domain, []).append(index)
     if len(domains) in (1, len(members)):
-        return {member.id: share for member, share in zip(members, plain, strict=True)}
+        return {member.id: share for member, share in zip(members, by_weight, strict=True)}
     totals = _domain_totals(
-        [fsum(plain[place] for place in places) for places in domains.values()],
-        [len(places) for places in domains.values()],
+        [fsum(by_weight[index] for index in indices) for indices in domains.values()],
+        [len(indices) for indices in domains.values()],
         limit,
         copies,
     )
     shares: dict[str, float] = {}
-    for places, total in zip(domains.values(), totals, strict=True):
-        parts = fill([weights[place] for place in places], [limit] * len(places), total)
-        shares.update((members[place].id, part) for place, part in zip(places, parts, strict=True))
+    for indices, total in zip(domains.values(), totals, strict=True):
+        parts = divide_by_weight([weights[index] for index in indices], [limit] * len(indices), total)
+        shares.update((members[index].id, part) for index, part in zip(indices, parts, strict=True))
     return shares
 
 
-def _domain_totals(plain: list[float], sizes: list[int], shards: float, copies: float) -> list[float]:
-    """What each failure domain holds: by weight, no more than lets copies be spread, within the stretch."""
-    per_domain = ceil(copies / shards / len(plain) - _EPSILON)
+def _domain_totals(by_weight: list[float], sizes: list[int], shards: float, copies: float) -> list[float]:
+    """Return each failure domain's replica count, spread across domains as far as ZONE_STRETCH_MAX allows."""
+    per_domain = ceil(copies / shards / len(by_weight) - _EPSILON)
     limits = [shards * min(size, per_domain) for size in sizes]
     if fsum(limits) < copies - _EPSILON:
-        return plain
-    totals = fill(plain, limits, copies)
-    clipped = [min(total, share * ZONE_STRETCH_MAX) for total, share in zip(totals, plain, strict=True)]
+        return by_weight
+    totals = divide_by_weight(by_weight, limits, copies)
+    clipped = [min(total, share * ZONE_STRETCH_MAX) for total, share in zip(totals, by_weight, strict=True)]
     excess = copies - fsum(clipped)
-    room = [max(0.0, share - total) for share, total in zip(plain, clipped, strict=True)]
+    room = [max(0.0, share - total) for share, total in zip(by_weight, clipped, strict=True)]
     if excess <= _EPSILON or fsum(room) <= 0:
         return totals
     factor = excess / fsum(room)
     return [total + space * factor for total, space in zip(clipped, room, strict=True)]
 
 
-def fill(weights: Sequence[float], limits: Sequence[float], total: float) -> list[float]:
-    """Splits `total` by weight with no part above its limit; what is cut off goes to the others by weight."""
+def divide_by_weight(weights: Sequence[float], limits: Sequence[float], total: float) -> list[float]:
+    """Divide `total` by weight, capping each part at its limit and redistributing the excess."""
     parts = [0.0] * len(weights)
     rest = total
-    order = sorted(range(len(weights)), key=lambda place: limits[place] / weights[place])
+    order = sorted(range(len(weights)), key=lambda index: limits[index] / weights[index])
     weight_rest = fsum(weights)
-    for number, place in enumerate(order):
+    for number, index in enumerate(order):
         # By ascending limit per weight: once one part fits below its limit, all that follow do.
-        if rest * weights[place] / weight_rest <= limits[place]:
+        if rest * weights[index] / weight_rest <= limits[index]:
             for later in order[number:]:
                 parts[later] = rest * weights[later] / weight_rest
             return parts
-        parts[place] = limits[place]
-        rest -= limits[place]
+        parts[index] = limits[index]
+        rest -= limits[index]
         weight_rest = fsum(weights[later] for later in order[number + 1 :]) if number + 1 < len(order) else 0.0
     return parts

@@ -31,7 +31,7 @@ from coordinator.control.shards.throttle import LOOK_S, Pace
 from coordinator.control.timers import earliest
 from coordinator.machine.state import MoveChanged, NodeChanged, SettingsChanged, ShardChanged, State
 from coordinator.model import Monotonic, MovePhase, WallMs
-from coordinator.placement.plan import Plan, PlannedMove, Without, within_budgets
+from coordinator.placement.plan import Exclusions, Plan, PlannedMove, within_budgets
 from coordinator.placement.planner import Planner, placement_inputs
 
 SETTLE_QUIET_S = 1.0
@@ -77,7 +77,7 @@ class BalanceControl:
         self._last_came_at = now
         self._firsts_due = now
         self._plan: Plan | None = None
-        self._planned_without = self._without(now)
+        self._planned_exclusions = self._exclusions(now)
         """What the latest plan had to do without."""
         self._planned_at = Monotonic(float("-inf"))
         self._plan_due: Monotonic | None = now
@@ -172,7 +172,7 @@ class BalanceControl:
     # Decisions
 
     def _step(self, now: Monotonic, wall: WallMs) -> Step:
-        if self._without(now) != self._planned_without:
+        if self._exclusions(now) != self._planned_exclusions:
             self._ask_plan(now)
         if not self._state.cluster_id:
             return Step()
@@ -226,8 +226,8 @@ class BalanceControl:
         """Makes a plan and proposes the moves of it that the budgets admit."""
         self._planned_at = now
         now_ms = max(wall, self._state.time_ms)
-        self._planned_without = self._without(now)
-        self._plan = plan = self._planner.plan(self._state, now_ms, self._planned_without)
+        self._planned_exclusions = self._exclusions(now)
+        self._plan = plan = self._planner.plan(self._state, now_ms, self._planned_exclusions)
         self._plan_due = self._next_plan_at(now, now_ms, plan)
         return self._start_moves(now, plan.moves)
 
@@ -242,9 +242,9 @@ class BalanceControl:
                 command = command_pb2.Command(start_move=_start_move(move))
                 yield from self._starts.propose(now, self._state.index, str(move.shard_id), command)
 
-    def _without(self, now: Monotonic) -> Without:
+    def _exclusions(self, now: Monotonic) -> Exclusions:
         stalls = self._stalls
-        return Without(self._crowded(), stalls.avoided(now), stalls.shunned(now), stalls.unreadable(now))
+        return Exclusions(self._crowded(), stalls.avoided(now), stalls.shunned(now), stalls.unreadable(now))
 
     def _next_plan_at(self, now: Monotonic, now_ms: WallMs, plan: Plan) -> Monotonic | None:
         """When to plan again if nothing changes; None when only a change could make another plan."""

@@ -5,7 +5,7 @@
     together, for `merge_after_s`                           first moved to those of the lower one
 
 - Hysteresis: what a cut makes has half of `users_max` each, together more than `merge_below_users`, which is at most
-  half of it (configuration/rules.py); and a pair must stay small for long.
+  half of it; and a pair must stay small for long.
 - The number of shards never falls below that which the cluster was cut into.
 - At most `splits_merges_max` at once: each stops a shard for as long as its data takes to copy, so none of more than
   RESHAPE_BYTES_MAX is begun here. One that was rolled back is left alone for a while, longer each time.

@@ -20,7 +20,7 @@ from collections.abc import Iterable
 from coordinator.config.settings import PlacementSettings
 from coordinator.machine.state import State
 from coordinator.model import Monotonic, MoveKind
-from coordinator.placement.plan import PlannedMove, sender_of
+from coordinator.placement.plan import PlannedMove, copy_sender
 
 ROOM_FIRST = 2
 REST_S = 2.0
@@ -109,7 +109,7 @@ class Turn:
         self.has_held_back = False
         """True when something was to start and may not yet."""
         for move in state.moves.values():
-            if not move.has_ended and sender_of(state, move):
+            if not move.has_ended and copy_sender(state, move):
                 self._count(move.target, state.shards[move.shard_id].primary)
 
     def _count(self, *names: str) -> None:

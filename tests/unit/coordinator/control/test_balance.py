@@ -10,7 +10,7 @@ from coordinator.control.shards.stalls import AVOID_S, Stalls
 from coordinator.machine.state import State
 from coordinator.model import MovePhase, WallMs
 from coordinator.model.errors import NoLeader
-from coordinator.placement.plan import Plan, Without
+from coordinator.placement.plan import Exclusions, Plan
 from coordinator.placement.planner import Planner
 from tests.support.control_driver import ControlDriver, heartbeat, only, operations
 from tests.support.machine_driver import MachineDriver
@@ -25,9 +25,9 @@ class CountingPlanner(Planner):
         super().__init__(SETTINGS)
         self.plans = 0
 
-    def plan(self, state: State, now_ms: WallMs, without: Without = Without()) -> Plan:  # noqa: B008 - frozen
+    def plan(self, state: State, now_ms: WallMs, exclusions: Exclusions = Exclusions()) -> Plan:  # noqa: B008 - frozen
         self.plans += 1
-        return super().plan(state, now_ms, without)
+        return super().plan(state, now_ms, exclusions)
 
 
 class Scene(ControlDriver):
@@ -267,7 +267,7 @@ def test_who_took_nothing_of_a_copy_is_passed_over() -> None:
     assert scene.advance(0.2) == []
     plan = scene.balance.plan()
     assert plan is not None
-    assert any(f"{lost} took nothing of its last copy" in refusal for refusal in plan.refusals), plan.refusals
+    assert any(f"{lost} stalled during its last copy" in refusal for refusal in plan.refusals), plan.refusals
     assert scene.next_wake is not None
     scene.advance(AVOID_S)
     [start] = [one.command.start_move for one in only(scene.advance(0.2), Propose)]
@@ -289,7 +289,7 @@ def test_a_shard_that_cannot_be_read_waits_alone() -> None:
     assert (start.shard_id, start.target) == (sound.id, "w2")
     plan = scene.balance.plan()
     assert plan is not None
-    why = f"shard {damaged.id} gets no further copy: w1 could not read its rows for the last copy"
+    why = f"shard {damaged.id} cannot be repaired: w1 failed to read the data during the last copy"
     assert any(why in refusal for refusal in plan.refusals), plan.refusals
     scene.settle(actions)
     [start] = [one.command.start_move for one in only(scene.advance(AVOID_S), Propose)]

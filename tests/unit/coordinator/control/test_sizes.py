@@ -15,7 +15,7 @@ from coordinator.control.shards.split_merge import RESHAPE_BYTES_MAX, ReshapeCon
 from coordinator.control.shards.split_merge import REST_S as RESHAPE_REST_S
 from coordinator.control.shards.stats import Figures
 from coordinator.model import Monotonic, MoveKind
-from coordinator.placement.plan import Without
+from coordinator.placement.plan import Exclusions
 from coordinator.placement.planner import Planner
 from tests.support.control_driver import ControlDriver, only, operations, report
 from tests.support.machine_driver import MachineDriver
@@ -333,4 +333,4 @@ class TestRelief:
         state = replace(state, nodes=state.nodes.set("w3", worker("w3")))
         planner = Planner(SETTINGS)
         assert {move.target for move in planner.plan(state, NOW_MS).moves} == {"w3"}
-        assert planner.plan(state, NOW_MS, Without(crowded=frozenset({"w3"}))).moves == ()
+        assert planner.plan(state, NOW_MS, Exclusions(constrained=frozenset({"w3"}))).moves == ()

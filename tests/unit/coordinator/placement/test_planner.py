@@ -13,8 +13,8 @@ from coordinator.cron.status import drain_problems
 from coordinator.machine.state import State
 from coordinator.model import MoveKind, Node, NodeState, WallMs
 from coordinator.placement import Plan, Planner
-from coordinator.placement.board import member_of
-from coordinator.placement.plan import Without
+from coordinator.placement.plan import Exclusions
+from coordinator.placement.projection import ring_member
 from coordinator.placement.ring import shard_position
 from tests.support.placement_cluster import (
     NOW_MS,
@@ -91,7 +91,7 @@ def test_a_worker_that_is_back_gets_its_place_again() -> None:
 
 def test_a_repair_goes_to_who_has_room() -> None:
     """One that is back and could not write lately is chosen where nobody else can take the copy, and only there."""
-    state, full = one_shard("w1", workers=named(3), absent=("w2",)), Without(shunned=frozenset({"w2"}))
+    state, full = one_shard("w1", workers=named(3), absent=("w2",)), Exclusions(unwritable=frozenset({"w2"}))
     assert summary(PLANNER.plan(state, NOW_MS, full)) == [(MoveKind.REPAIR, 1, "", "w3")]
     state = one_shard("w1", workers=named(2), absent=("w2",))
     assert summary(PLANNER.plan(state, NOW_MS, full)) == [(MoveKind.REPAIR, 1, "", "w2")]
@@ -235,7 +235,7 @@ def test_a_newcomer_is_filled_up_to_its_share() -> None:
 def test_the_newcomer_gets_what_the_ring_prefers_for_it() -> None:
     """Most of a newcomer's shards are ones that the ring would have given to it among their first two."""
     state = with_node(assigned(cluster(named(3), 256), PLANNER), worker("w4"))
-    ring = PLANNER.ring_of(tuple(sorted(map(member_of, state.nodes.values()))))
+    ring = PLANNER.get_ring(tuple(sorted(map(ring_member, state.nodes.values()))))
     moved = [state.shards[move.shard_id] for move in plan_of(state).moves if move.kind is MoveKind.BALANCE]
     hits = sum("w4" in ring.preference(shard_position(shard.lo), 2) for shard in moved)
     assert hits > 0.75 * len(moved)
@@ -261,7 +261,7 @@ def test_small_differences_move_nothing() -> None:
 
 
 def test_a_shard_that_moved_lately_stays() -> None:
-    """Balance and transfer leave a shard alone for the dwell time; repair and drain do not."""
+    """Balance and transfer leave a shard alone for the move cooldown; repair and drain do not."""
     state = assigned(cluster(named(3), 8), PLANNER)
     for shard_id, shard in sorted(state.shards.items()):
         others = [name for name in shard.in_sync if name != shard.primary]

@@ -8,7 +8,7 @@ import pytest
 
 from coordinator.placement import Ring, RingMember
 from coordinator.placement.ring import TOKENS_MAX, name_position, shard_position
-from coordinator.placement.shares import band_around, fair_shares, fill
+from coordinator.placement.shares import band_around, divide_by_weight, fair_shares
 
 
 def members(*weights: float, zones: str = "") -> list[RingMember]:
@@ -133,5 +133,5 @@ def test_bands(fair: float, low: int, middle: int, high: int) -> None:
 
 def test_fill_spreads_what_is_cut_off() -> None:
     """What a limit cuts off goes to the others, by weight, also when that brings them to their limits."""
-    assert fill([1, 1, 2], [10, 100, 10], 40) == pytest.approx([10, 20, 10])
-    assert fill([3, 1], [10, 10], 20) == pytest.approx([10, 10])
+    assert divide_by_weight([1, 1, 2], [10, 100, 10], 40) == pytest.approx([10, 20, 10])
+    assert divide_by_weight([3, 1], [10, 10], 20) == pytest.approx([10, 10])

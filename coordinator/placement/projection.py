@@ -1,14 +1,12 @@
-"""The planner's working picture: who holds what once the moves that run and those planned so far have ended.
+"""The projected placement after all running and planned moves have finished.
 
-Every step of a plan reads and changes the board, so later steps see what earlier ones decided and a plan
-never overshoots. A shard that has a move, running or planned, is busy: nothing more is planned for it.
+Each planning step reads and updates the projection, so it sees earlier decisions and the plan never overshoots. A shard
+with a running or planned move is busy and gets no further move.
 
-Who counts for the fair shares: workers that may receive, and lost ones whose place is still held. The lower
-end of the band counts both, so that a worker that is away for a moment makes nobody look too empty; the
-upper end counts only those that may receive, so that what was lost finds room.
+The bottom of a band counts both eligible workers and lost workers within the repair delay, so a short outage does not
+make the others look underloaded. The top counts only eligible workers, so there is always room for repairs.
 
-Invariant: `load` and `primaries` are the counts that `holders` and `primary` give, at any time between two
-calls.
+Invariant: between calls, `load` and `primaries` equal the counts implied by `holders` and `primary`.
 """
 
 from __future__ import annotations
@@ -20,48 +18,48 @@ from dataclasses import dataclass
 from coordinator.config.settings import PlacementSettings
 from coordinator.machine.state import State
 from coordinator.model import NEVER_MS, Move, MoveKind, Node, NodeState, Shard, WallMs
-from coordinator.placement.plan import PlannedMove, Refusals, Without
+from coordinator.placement.plan import Exclusions, PlannedMove, Refusals
 from coordinator.placement.ring import Ring, RingMember, shard_position
 from coordinator.placement.shares import Band, band_around, fair_shares
 
 LOW, FAIR, OPEN, FULL = range(4)
-"""Levels of a worker: below its band; below its fair share; below the top of its band; at the top or above."""
+"""Load levels: below the band, below the fair share, below the top of the band, and at or above the top."""
 POOL_SMALL = 8
-"""So few candidates are compared by distance; more of them are soon met on a walk along the ring."""
+"""Up to this many candidates, comparing their distances is faster than walking the ring."""
 
-RingOf = Callable[[tuple[RingMember, ...]], Ring]
-"""Gives the ring of a membership, from a cache."""
+RingFactory = Callable[[tuple[RingMember, ...]], Ring]
+"""Returns the cached ring for a set of members."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Times:
     now_ms: WallMs
-    hold_ms: int
-    dwell_ms: int
+    repair_delay_ms: int
+    cooldown_ms: int
 
 
-def is_drained(node: Node) -> bool:
-    """True while an operator wants the worker to be empty."""
+def is_draining(node: Node) -> bool:
+    """Return whether an operator has asked to drain the worker."""
     return node.drain_requested or node.state is NodeState.DRAINING
 
 
-def member_of(node: Node) -> RingMember:
-    """The worker as the ring sees it."""
+def ring_member(node: Node) -> RingMember:
+    """Convert a worker to a ring member."""
     return RingMember(node.id, node.zone, node.weight)
 
 
-class Board:
-    """See the module. `shard_count` is how many shards the fair shares are for; by default those that are assigned."""
+class Projection:
+    """The planner's working state. Fair shares are for `shard_count` shards, by default the assigned ones."""
 
     def __init__(
         self,
         state: State,
         settings: PlacementSettings,
         now_ms: WallMs,
-        ring_of: RingOf,
+        get_ring: RingFactory,
         shard_count: int | None = None,
         *,
-        without: Without = Without(),  # noqa: B008 - frozen
+        exclusions: Exclusions = Exclusions(),  # noqa: B008 - frozen
     ) -> None:
         self.state = state
         self.settings = settings
@@ -75,24 +73,28 @@ class Board:
         self._holders: dict[int, tuple[str, ...]] = {}
         self._primary: dict[int, str] = {}
         self.busy: set[int] = set()
-        self.crowded = without.crowded | without.avoided | without.shunned
-        self.avoided, self.shunned, self.unreadable = without.avoided, without.shunned, without.unreadable
-        self.receiving = {
-            node.id: member_of(node) for node in self.nodes.values() if node.may_receive and not is_drained(node)
+        self.constrained = exclusions.constrained | exclusions.stalled | exclusions.unwritable
+        self.stalled, self.unwritable, self.unreadable = (
+            exclusions.stalled,
+            exclusions.unwritable,
+            exclusions.unreadable,
+        )
+        self.eligible = {
+            node.id: ring_member(node) for node in self.nodes.values() if node.may_receive and not is_draining(node)
         }
-        self.domains = {node.id: member_of(node).domain for node in self.nodes.values()}
+        self.domains = {node.id: ring_member(node).domain for node in self.nodes.values()}
         self._serving = {node.id for node in self.nodes.values() if node.is_serving}
-        self._ring_of = ring_of
+        self._get_ring = get_ring
         self._ring: Ring | None = None
         self._count_loads()
         self._set_bands(len(self.shards) if shard_count is None else shard_count)
-        self.has_zones = len({member.domain for member in self.receiving.values()}) < len(self.receiving)
+        self.has_zones = len({member.domain for member in self.eligible.values()}) < len(self.eligible)
 
     @property
     def ring(self) -> Ring:
-        """The ring of the workers that may receive; made when it is first needed."""
+        """The ring of eligible workers, built on first use."""
         if self._ring is None:
-            self._ring = self._ring_of(tuple(self.receiving.values()))
+            self._ring = self._get_ring(tuple(self.eligible.values()))
         return self._ring
 
     def _count_loads(self) -> None:
@@ -114,113 +116,113 @@ class Board:
                 self._apply_running(shard_of_move, move)
 
     def _apply_running(self, shard: Shard, move: Move) -> None:
-        """The effect that a running move will have had in the end."""
+        """Apply the eventual effect of a running move."""
         self.busy.update(move.shard_ids)
         if move.kind.is_reshape:
             return
         self._change(shard, move.source if move.kind is not MoveKind.TRANSFER else "", move.target, move.source)
 
-    def _change(self, shard: Shard, leaving: str, coming: str, ceding: str) -> None:
+    def _change(self, shard: Shard, leaving: str, joining: str, old_primary: str) -> None:
         holders = self.holders(shard)
-        after = tuple(sorted({name for name in holders if name != leaving} | ({coming} if coming else set())))
+        after = tuple(sorted({name for name in holders if name != leaving} | ({joining} if joining else set())))
         primary = self.primary(shard)
-        if coming and primary == ceding:
+        if joining and primary == old_primary:
             self.primaries[primary] -= 1
-            self.primaries[coming] += 1
-            self._primary[shard.id] = coming
+            self.primaries[joining] += 1
+            self._primary[shard.id] = joining
         self._holders[shard.id] = after
         for name in set(holders) ^ set(after):
             self.load[name] += 1 if name in after else -1
 
     def _set_bands(self, shard_count: int) -> None:
         bound = self.settings.load_bound
-        now = fair_shares(tuple(self.receiving.values()), shard_count, self.replicas)
-        held = {node.id: member_of(node) for node in self.nodes.values() if self._is_held(node)}
+        now = fair_shares(tuple(self.eligible.values()), shard_count, self.replicas)
+        held = {node.id: ring_member(node) for node in self.nodes.values() if self._may_return(node)}
         expected = now
         if held:
-            everybody = sorted({**self.receiving, **held}.items())
-            expected = fair_shares([member for _, member in everybody], shard_count, self.replicas)
+            members = sorted({**self.eligible, **held}.items())
+            expected = fair_shares([member for _, member in members], shard_count, self.replicas)
         self.bands: dict[str, Band] = {}
-        for name in self.receiving:
+        for name in self.eligible:
             upper, lower = band_around(now[name], bound), band_around(expected[name], bound)
-            # With a place held, the lower end and the goal come from the share that it will leave to the others.
+            # The bottom and the goal assume that workers within the repair delay will return.
             self.bands[name] = upper if upper == lower else Band(lower.fair, lower.low, upper.middle, upper.high)
         self.fair_now = now
-        copies = min(self.replicas, len(self.receiving)) or 1
+        copies = min(self.replicas, len(self.eligible)) or 1
         self.primary_bands = {name: band_around(share / copies, bound) for name, share in now.items()}
         self.level: dict[str, int] = {}
         self._pools: tuple[set[str], ...] = (set(), set(), set(), set())
         self._pool_domains: tuple[Counter[str], ...] = (Counter(), Counter(), Counter(), Counter())
-        for name in self.receiving:
+        for name in self.eligible:
             self._enter_level(name)
 
-    def _is_held(self, node: Node) -> bool:
-        """True for a lost worker whose place is still kept."""
-        if node.may_receive or is_drained(node):
+    def _may_return(self, node: Node) -> bool:
+        """Return whether the worker is lost but still within the repair delay."""
+        if node.may_receive or is_draining(node):
             return False
         if node.state is NodeState.JOINING and node.id not in self.absent:
             return False
-        return self.hold_ends_ms(node) is not None
+        return self.repair_delay_end_ms(node) is not None
 
-    def hold_ends_ms(self, node: Node | None) -> WallMs | None:
-        """Until when a lost worker's place is kept; None when it is not, or no longer. Sets the wake time."""
-        if node is None or node.may_receive or is_drained(node) or node.state is NodeState.LEFT:
+    def repair_delay_end_ms(self, node: Node | None) -> WallMs | None:
+        """Return when a lost worker's repair delay ends, or None if none is running. Updates `wake_ms`."""
+        if node is None or node.may_receive or is_draining(node) or node.state is NodeState.LEFT:
             return None
         since_ms = node.suspect_since_ms if node.is_suspect else node.state_since_ms
-        ends_ms = WallMs(since_ms + self._times.hold_ms)
+        ends_ms = WallMs(since_ms + self._times.repair_delay_ms)
         if self._times.now_ms >= ends_ms:
             return None
         self._wake_at(ends_ms)
         return ends_ms
 
-    def is_dwelling(self, shard: Shard) -> bool:
-        """True while a shard that was moved must stay. Sets the wake time."""
+    def in_cooldown(self, shard: Shard) -> bool:
+        """Return whether the shard moved too recently to move again. Updates `wake_ms`."""
         if shard.moved_ms == NEVER_MS:
             return False
-        ends_ms = WallMs(shard.moved_ms + self._times.dwell_ms)
+        ends_ms = WallMs(shard.moved_ms + self._times.cooldown_ms)
         if self._times.now_ms >= ends_ms:
             return False
         self._wake_at(ends_ms)
         return True
 
-    def was_lately(self, at_ms: WallMs) -> bool:
-        """True when `at_ms` is less than a dwell time ago."""
-        return self._times.now_ms - at_ms < self._times.dwell_ms
+    def is_recent(self, at_ms: WallMs) -> bool:
+        """Return whether less than the move cooldown has passed since `at_ms`."""
+        return self._times.now_ms - at_ms < self._times.cooldown_ms
 
     def _wake_at(self, at_ms: WallMs) -> None:
         self.wake_ms = at_ms if self.wake_ms is None else min(self.wake_ms, at_ms)
 
     def holders(self, shard: Shard) -> tuple[str, ...]:
-        """Workers that will hold the shard, sorted."""
+        """Return the workers that will hold the shard, sorted."""
         return self._holders.get(shard.id, shard.in_sync)
 
     def primary(self, shard: Shard) -> str:
-        """The worker that will be primary."""
+        """Return the worker that will be the shard's primary."""
         return self._primary.get(shard.id, shard.primary)
 
     def is_serving(self, name: str) -> bool:
-        """True when the worker can send what it holds."""
+        """Return whether the worker can be the source of a copy."""
         return name in self._serving
 
-    def free_shards(self) -> Iterator[Shard]:
-        """Shards that may get a move: they have none, are formed, readable and not in quarantine. By id."""
+    def movable_shards(self) -> Iterator[Shard]:
+        """Yield the shards that are initialized, readable, not busy and not quarantined, in id order."""
         busy, unreadable = self.busy, self.unreadable
         return (
             shard for shard in self.shards if shard.id not in busy and shard.may_change and shard.id not in unreadable
         )
 
-    def changing(self) -> set[str]:
-        """Workers that hold, or will hold, a shard with a move."""
+    def busy_workers(self) -> set[str]:
+        """Return the workers that hold or will hold a busy shard."""
         shards = self.state.shards
         busy = ((shards[shard_id].in_sync, self._holders.get(shard_id, ())) for shard_id in self.busy)
         return {name for before, after in busy for name in (*before, *after)}
 
     def domain(self, name: str) -> str:
-        """Failure domain of a worker, also of one that is forgotten."""
+        """Return a worker's failure domain. A removed worker is its own domain."""
         return self.domains.get(name) or f"\0{name}"
 
     def relative_load(self, name: str, extra: int = 0) -> float:
-        """Load over fair share, for comparison between workers that may receive."""
+        """Return an eligible worker's load, plus `extra`, divided by its fair share."""
         return (self.load[name] + extra) / max(self.fair_now[name], 1e-9)
 
     # Levels
@@ -230,10 +232,10 @@ class Board:
         level = LOW if load < band.low else FAIR if load < band.middle else OPEN if load < band.high else FULL
         self.level[name] = level
         self._pools[level].add(name)
-        self._pool_domains[level][self.receiving[name].domain] += 1
+        self._pool_domains[level][self.eligible[name].domain] += 1
 
     def add_load(self, name: str, change: int) -> None:
-        """Counts copies that come or go."""
+        """Adjust a worker's replica count."""
         self.load[name] += change
         self._refresh_level(name)
 
@@ -242,13 +244,13 @@ class Board:
         if level is None:
             return
         self._pools[level].discard(name)
-        domains, domain = self._pool_domains[level], self.receiving[name].domain
+        domains, domain = self._pool_domains[level], self.eligible[name].domain
         domains[domain] -= 1
         if not domains[domain]:
             del domains[domain]
         self._enter_level(name)
 
-    # Choosing
+    # Target selection
 
     def choose(
         self,
@@ -257,17 +259,22 @@ class Board:
         *,
         spread_only: bool = False,
         overflow: bool = False,
-        but: frozenset[str] = frozenset(),
+        exclude: frozenset[str] = frozenset(),
     ) -> str | None:
-        """The worker for one more copy: the emptiest level first, within a level the ring's preference.
+        """Choose a worker for a new replica, or return None.
 
-        Failure domains that `holders` leave free come first; with `spread_only` nothing else comes.
-        `overflow` allows a full worker in the end, the least loaded one: a copy in the wrong place is
-        better than none. Never one that is avoided, or in `but`.
+        Prefers an unused failure domain, then the lowest load level, then ring order. Never chooses a stalled worker.
+
+        Args:
+            lo: Start of the shard's key range.
+            holders: Workers that already hold the shard.
+            spread_only: Require an unused failure domain.
+            overflow: Fall back to the least loaded full worker, since a badly placed replica is better than none.
+            exclude: Further workers to skip.
         """
         position = shard_position(lo)
         taken = {self.domain(name) for name in holders}
-        holders = (*holders, *self.avoided, *but)
+        holders = (*holders, *self.stalled, *exclude)
         for level in (LOW, FAIR, OPEN):
             name = self._nearest(position, level, holders, taken)
             if name is not None:
@@ -278,7 +285,7 @@ class Board:
             name = self._nearest(position, level, holders, set())
             if name is not None:
                 return name
-        others = [name for name in self.receiving if name not in holders]
+        others = [name for name in self.eligible if name not in holders]
         if not overflow or not others:
             return None
         return min(others, key=lambda name: (self.domain(name) in taken, self.relative_load(name, 1), name))
@@ -300,7 +307,7 @@ class Board:
         return None if found is None else found[1]
 
     def add(self, shard: Shard, source: str, target: str, kind: MoveKind, reason: str) -> None:
-        """Plans a move and applies its effect."""
+        """Add a move to the plan and apply its effect."""
         is_copied = kind not in (MoveKind.TRANSFER, MoveKind.SURPLUS)
         self.planned.append(
             PlannedMove(
