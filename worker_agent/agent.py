@@ -312,7 +312,7 @@ class WorkerAgent:
         metrics.open_streams = self._server.open_calls
         metrics.write_ms = self._state.core.write_times.mean_ms(asyncio.get_running_loop().time())
         metrics.running_launches = self._launcher.running
-        metrics.certificate_ends_unix_ms = self._certificate_ends_ms
+        metrics.certificate_expires_unix_ms = self._certificate_ends_ms
         metrics.unwritable_shards = sum(bool(shard.problem) for shard in self._shards.shards)
         return metrics
 

@@ -18,7 +18,7 @@ from coordinator.machine.backup import decode_backup, encode_backup
 from coordinator.model import HASH_SPACE
 from coordinator.model.errors import (
     CoordinatorError,
-    Damaged,
+    CorruptData,
     IndefiniteError,
     InvalidRequest,
     OutcomeUnknown,
@@ -51,7 +51,7 @@ def back_up_cluster(
         return write_backup(path, lambda file: file.write(masters))
     shards = decode_backup(masters, str(path)).state.shards.values()
     # Shards that have never served hold no data, and may have no worker to ask.
-    empty = {shard.lo: shard.hi for shard in shards if not shard.is_formed and not shard.restoring_from}
+    empty = {shard.lo: shard.hi for shard in shards if not shard.is_initialized and not shard.restoring_from}
 
     def export(file: BinaryIO, lo: int) -> Iterator[state_pb2.ExportUsersResponse]:
         if lo in empty:
@@ -90,9 +90,9 @@ def back_up_directory(directory: Path, path: Path) -> BackupFile:
             _copy_stopped(directory, copy := Path(scratch) / directory.name)
             try:
                 found = recover_state(copy)
-            except Damaged as error:
+            except CorruptData as error:
                 problem = str(error).removesuffix(f"; {ADVICE}").replace(str(copy), str(directory))
-                raise Damaged(f"{problem}; use another master's disk or an earlier backup") from None
+                raise CorruptData(f"{problem}; use another master's disk or an earlier backup") from None
     except DirectoryLocked:
         raise Refused(
             RefusalReason.PRECONDITION,

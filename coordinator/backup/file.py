@@ -27,7 +27,7 @@ from coordinator.api.v1 import state_pb2
 from coordinator.machine.backup import MAGIC as MASTERS_MAGIC
 from coordinator.machine.backup import Backup, decode_backup
 from coordinator.model import HASH_SPACE, key_hash
-from coordinator.model.errors import CoordinatorError, Damaged, InvalidRequest, OutcomeUnknown
+from coordinator.model.errors import CoordinatorError, CorruptData, InvalidRequest, OutcomeUnknown
 from coordinator.runtime.files import sync_directory
 
 _MAGIC = b"FCFULL"
@@ -76,7 +76,7 @@ class BackupFile:
             raise InvalidRequest(f"{self.path} is a masters-only backup; use a backup that contains user state")
 
     def batches(self, lo: int, hi: int) -> Iterator[list[state_pb2.UserItems]]:
-        """Yield the users with key hashes in [lo, hi). Raises Damaged if the file changed since it was verified."""
+        """Yield the users with key hashes in [lo, hi). Raises CorruptData if the file changed since it was verified."""
         with _open(self.path) as file:
             for section in self.sections:
                 if section.lo < hi and lo < section.hi:
@@ -121,7 +121,7 @@ def read_backup(path: Path, report: Report = ignore_progress) -> BackupFile:
     """Verify every byte of a backup file and index its sections.
 
     Raises:
-        Damaged: The file is truncated, corrupt or not a backup.
+        CorruptData: The file is truncated, corrupt or not a backup.
         InvalidRequest: The file cannot be read.
     """
     with _open(path) as file:
@@ -130,7 +130,7 @@ def read_backup(path: Path, report: Report = ignore_progress) -> BackupFile:
             rest = file.read() if prefix.startswith(MASTERS_MAGIC) else b""
             return BackupFile(path, decode_backup(prefix + rest, str(path)))
         if not _PREFIX.startswith(prefix):
-            raise Damaged(f"{path}: unsupported backup format version; use a newer clusterctl")
+            raise CorruptData(f"{path}: unsupported backup format version; use a newer clusterctl")
         frames = _FrameReader(file, path)
         masters = decode_backup(frames.read(), str(path))
         sections: list[Section] = []
@@ -147,7 +147,7 @@ def read_backup(path: Path, report: Report = ignore_progress) -> BackupFile:
             sections.append(Section(lo, batch.through_hash + 1, offset, seed))
             lo = sections[-1].hi
         if file.read(1):
-            raise Damaged(f"{path}: unexpected data after the end of the backup; use another backup")
+            raise CorruptData(f"{path}: unexpected data after the end of the backup; use another backup")
     return BackupFile(path, masters, tuple(sections), users, keys)
 
 
@@ -197,7 +197,7 @@ class _FrameReader:
             if xxh3_64_intdigest(payload, self.checksum) == checksum:
                 self.checksum = checksum
                 return payload
-        raise Damaged(f"{self.path}: checksum mismatch at offset {offset}; use another backup")
+        raise CorruptData(f"{self.path}: checksum mismatch at offset {offset}; use another backup")
 
     def section(self) -> Iterator[state_pb2.ExportUsersResponse]:
         while True:
@@ -209,5 +209,5 @@ class _FrameReader:
     def _read_exactly(self, size: int) -> bytes:
         data = self.file.read(size)
         if len(data) < size:
-            raise Damaged(f"{self.path}: truncated after {self.file.tell()} bytes; use another backup")
+            raise CorruptData(f"{self.path}: truncated after {self.file.tell()} bytes; use another backup")
         return data

@@ -10,7 +10,7 @@ from coordinator.api.v1 import cluster_pb2
 from coordinator.cli.formatting import NOTHING, age, size
 from coordinator.cli.session import Group, Session, now_unix_ms, pass_session
 from coordinator.cli.table import Column, paragraph, table
-from coordinator.model.clock import offset_words
+from coordinator.model.clock import format_offset
 
 COLUMNS = (
     Column("MASTER"),
@@ -43,14 +43,14 @@ def masters_table(masters: Iterable[cluster_pb2.Master]) -> str:
         rows.append([master.id, master.role, master.grpc_address, *(stats if answered else [NOTHING] * 7)])
         if master.problem:
             problems.append(paragraph(master.problem, f"{master.id}: "))
-        if master.clock_is_off or master.refuses_to_lead:
+        if master.clock_is_skewed or master.refuses_to_lead:
             problems.append(paragraph(clock_skew_text(master), f"{master.id}: "))
     return "\n".join([table(COLUMNS, rows), *problems])
 
 
 def clock_skew_text(master: cluster_pb2.Master) -> str:
     """Describe a master's clock skew."""
-    what = f"its wall clock is {offset_words(master.clock_offset_ms / 1_000)} the other masters'"
+    what = f"its wall clock is {format_offset(master.clock_offset_ms / 1_000)} the other masters'"
     return f"{what}, so it refuses to lead" if master.refuses_to_lead else what
 
 

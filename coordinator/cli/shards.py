@@ -53,7 +53,7 @@ class HashValue(IntegerType):
         return number
 
 
-def shards_table(shards: Iterable[types_pb2.Shard], figures: Iterable[session_pb2.ShardFigure] = ()) -> str:
+def shards_table(shards: Iterable[types_pb2.Shard], figures: Iterable[session_pb2.ShardStats] = ()) -> str:
     """Format shards as a table."""
     by_shard = {figure.shard_id: figure for figure in figures}
     rows = [
@@ -74,7 +74,7 @@ def shards_table(shards: Iterable[types_pb2.Shard], figures: Iterable[session_pb
     return table(COLUMNS, rows) if rows else "no shards"
 
 
-def shard_text(shard: types_pb2.Shard, figure: session_pb2.ShardFigure | None, health: cluster_pb2.ShardHealth) -> str:
+def shard_text(shard: types_pb2.Shard, figure: session_pb2.ShardStats | None, health: cluster_pb2.ShardHealth) -> str:
     """Format the details of a shard."""
     lost = [f"{lost.node_id} {age(lost.at_unix_ms, now_unix_ms())} ago" for lost in shard.lost_primaries]
     moved = f"{local_time(shard.moved_unix_ms)} ({age(shard.moved_unix_ms, now_unix_ms())} ago)"
@@ -98,7 +98,7 @@ def shard_text(shard: types_pb2.Shard, figure: session_pb2.ShardFigure | None, h
             ),
             ("lost primaries", names(lost)),
             ("quarantine", shard.quarantine or "no"),
-            ("corruption", (figure.damage if figure is not None else "") or "none detected"),
+            ("corruption", (figure.corruption if figure is not None else "") or "none detected"),
         ]
     )
 
@@ -138,10 +138,10 @@ def list_shards(session: Session, node: str) -> None:
       clusterctl shards list --node w1
       clusterctl shards list -o json | jq '[.shards[] | select((.in_sync | length) < 2)] | length'
     """
-    response = session.client().shards.list(node_id=node, with_figures=True)
+    response = session.client().shards.list(node_id=node, with_stats=True)
     if node and not response.shards:
         get_node(session.client(), node)  # Report a mistyped ID instead of printing an empty list.
-    session.show(response, lambda: shards_table(response.shards, response.figures))
+    session.show(response, lambda: shards_table(response.shards, response.stats))
 
 
 @shards.command("show")
@@ -154,11 +154,11 @@ def show_shard(session: Session, shard: int) -> None:
     Example:
       clusterctl shards show 17
     """
-    response = session.client().shards.list(shard_ids=[shard], with_figures=True)
+    response = session.client().shards.list(shard_ids=[shard], with_stats=True)
     found = next((item for item in response.shards if item.id == shard), None)
     if found is None:
         raise Refused(RefusalReason.NOT_FOUND, f"unknown shard {shard}; IDs change after a split or merge")
-    figure = next(iter(response.figures), None)
+    figure = next(iter(response.stats), None)
     health = next(iter(response.health), cluster_pb2.ShardHealth(unavailable_reason="the leader is changing"))
     plain = {**to_plain(found), "figure": to_plain(figure) if figure is not None else None, "health": to_plain(health)}
     session.show(plain, lambda: shard_text(found, figure, health))

@@ -122,12 +122,12 @@ class AsyncShardsClient:
         *,
         shard_ids: Iterable[int] = (),
         node_id: str = "",
-        with_figures: bool = False,
+        with_stats: bool = False,
         consistency: Consistency = LINEARIZABLE,
     ) -> cluster_pb2.ListShardsResponse:
         """List shards, optionally filtered by ID or by a worker that holds or is receiving them."""
         request = cluster_pb2.ListShardsRequest(
-            consistency=consistency, shard_ids=shard_ids, node_id=node_id, with_figures=with_figures
+            consistency=consistency, shard_ids=shard_ids, node_id=node_id, with_stats=with_stats
         )
         return await self._masters.call(lambda link: link.cluster.ListShards, request)
 

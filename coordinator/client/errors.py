@@ -42,7 +42,7 @@ _BY_NAME: dict[str, type[CoordinatorError]] = {
         errors.WorkerUnreachable,
         errors.OutcomeUnknown,
         errors.TimedOut,
-        errors.Damaged,
+        errors.CorruptData,
         errors.DefiniteError,
         errors.IndefiniteError,
     )

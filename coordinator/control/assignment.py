@@ -119,7 +119,7 @@ def is_awaited(changes: Iterable[Change]) -> bool:
             return True
     for move in moves.values():
         is_transferred = move.kind is MoveKind.TRANSFER and move.phase is MovePhase.DONE
-        if move.kind.is_reshape or is_transferred or move.phase in (MovePhase.REMOVING, MovePhase.ABORTED):
+        if move.kind.is_split_or_merge or is_transferred or move.phase in (MovePhase.REMOVING, MovePhase.ABORTED):
             return True
     return not shards <= {move.shard_id for move in moves.values()}
 
@@ -137,7 +137,7 @@ def _seen_by_workers(shard: Shard) -> tuple[object, ...]:
         shard.primary,
         shard.in_sync,
         shard.joining,
-        shard.is_formed,
+        shard.is_initialized,
         shard.parents,
         shard.forks,
     )
@@ -171,14 +171,14 @@ def _shard_assignment(shard: Shard, move: Move | None, node_id: str) -> session_
     else:
         role = session_pb2.REPLICA_ROLE_JOINING
     # Every replica is told: the epoch that is kept for the target is on their disks before anybody waits for it.
-    cedes = move is not None and move.phase is MovePhase.CEDING and move.source == shard.primary
-    seals = move is not None and move.kind.is_reshape and node_id == shard.primary
+    cedes = move is not None and move.phase is MovePhase.HANDOFF and move.source == shard.primary
+    seals = move is not None and move.kind.is_split_or_merge and node_id == shard.primary
     return session_pb2.ShardAssignment(
         shard=shard_to_proto(shard),
         role=role,
-        cede_to=move.target if cedes and move is not None else "",
+        handoff_to=move.target if cedes and move is not None else "",
         move_id=move.id if move is not None else 0,
         seal=seals,
         parents=shard.parents,
-        formed=shard.is_formed and shard.recovery is None,
+        initialized=shard.is_initialized and shard.recovery is None,
     )

@@ -75,12 +75,12 @@ class ReplicasReported:
 
 
 @dataclass(frozen=True, slots=True)
-class FiguresReported:
+class StatsReported:
     """A worker says how much is in the shards that it is primary of."""
 
     session: int
     node_id: str
-    figures: tuple[session_pb2.ShardFigure, ...]
+    stats: tuple[session_pb2.ShardStats, ...]
     copies: tuple[types_pb2.ShardCopy, ...] = ()
 
 
@@ -116,7 +116,7 @@ Event = (
     | HeartbeatReceived
     | GoodbyeReceived
     | ReplicasReported
-    | FiguresReported
+    | StatsReported
     | LaunchReported
     | DiscoveryReported
     | ProposalEnded

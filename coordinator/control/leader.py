@@ -27,7 +27,6 @@ from coordinator.control.interface import (
     Controller,
     Dispatch,
     Event,
-    FiguresReported,
     GoodbyeReceived,
     HeartbeatReceived,
     LaunchReported,
@@ -36,6 +35,7 @@ from coordinator.control.interface import (
     SendAssignment,
     SessionClosed,
     SessionOpened,
+    StatsReported,
     Step,
     Tokens,
 )
@@ -43,27 +43,27 @@ from coordinator.control.liveness import NodeLive
 from coordinator.control.membership import Membership
 from coordinator.control.shards.balance import BalanceControl
 from coordinator.control.shards.copies import CopyControl
-from coordinator.control.shards.memory_pressure import ReliefControl
+from coordinator.control.shards.memory_pressure import MemoryPressureControl
 from coordinator.control.shards.moves import MoveControl
 from coordinator.control.shards.replicas import ReplicaControl
-from coordinator.control.shards.reports import LossWishes, Reports
-from coordinator.control.shards.split_merge import ReshapeControl
+from coordinator.control.shards.reports import FailoverHints, Reports
+from coordinator.control.shards.split_merge import SplitMergeControl
 from coordinator.control.shards.stalls import Stalls
-from coordinator.control.shards.stats import CopyProgress, DamagedCopy, Figures
-from coordinator.control.shards.throttle import Pace
+from coordinator.control.shards.stats import CopyProgress, CorruptCopy, StatsTracker
+from coordinator.control.shards.throttle import MoveThrottle
 from coordinator.control.timers import earliest
 from coordinator.machine.state import State
 from coordinator.model import Monotonic, Move, Shard, WallMs
 from coordinator.placement.plan import Plan
 
-BYTES_PER_HEIR = 256
+BYTES_PER_SUCCESSOR = 256
 """A wish for a new primary takes at most 75 bytes; so all of them together take a third of the largest command."""
 PAUSE_S_MIN = 0.005
 MOVES_PAUSE_S_MIN = 0.05
 """Where nobody waits for it: several moves go on at once, and each worker takes in all its shards with every step."""
 PAUSE_S_PER_SHARD = 0.000_05
 """An assignment costs some ten microseconds per shard to build and to send; so a fifth of the leader's time at most."""
-_SHARD_EVENTS = (Applied, ProposalEnded, SessionOpened, SessionClosed, ReplicasReported, FiguresReported)
+_SHARD_EVENTS = (Applied, ProposalEnded, SessionOpened, SessionClosed, ReplicasReported, StatsReported)
 """The shard controllers share replica reports, stats and stalls, so each must run after any event that updates them."""
 
 
@@ -86,25 +86,31 @@ class LeaderControl:
         self._now = now
         self._index = AssignmentIndex(state)
         self._reports = Reports()
-        self._figures = Figures()
+        self._figures = StatsTracker()
         self._membership = Membership(
             state,
             config.session,
             tokens,
             now,
             index=self._index,
-            losses=LossWishes(self._reports, config.moves, config.raft.command_bytes_max // BYTES_PER_HEIR),
+            losses=FailoverHints(self._reports, config.moves, config.raft.command_bytes_max // BYTES_PER_SUCCESSOR),
             needs_discovery=config.discovery.backend == "consul",
             leader_id=leader_id,
             term=term,
         )
         stalls = Stalls()
-        relief = ReliefControl(
+        memory_pressure = MemoryPressureControl(
             state, config.placement, self._figures, self._membership.metrics, self._reports, tokens, now, stalls
         )
-        self._pace = Pace(config.placement)
+        self._throttle = MoveThrottle(config.placement)
         self._balance = BalanceControl(
-            state, config.placement, tokens, now, crowded=relief.crowded, stalls=stalls, pace=self._pace
+            state,
+            config.placement,
+            tokens,
+            now,
+            crowded=memory_pressure.crowded,
+            stalls=stalls,
+            throttle=self._throttle,
         )
         self._replicas = ReplicaControl(
             state,
@@ -116,16 +122,16 @@ class LeaderControl:
             config.placement.replica_wait_s,
         )
         self.copies = CopyControl(state, self._reports, tokens, self._membership.heard, config.placement.replica_wait_s)
-        self._reshape = ReshapeControl(state, config.placement, self._figures, tokens)
+        self._reshape = SplitMergeControl(state, config.placement, self._figures, tokens)
         context = LeaderContext(state, config, tokens, now, wall, rng)
         self._subscriptions = (
             Subscription(BootstrapControl(state, config, tokens, rng), (Applied, ProposalEnded)),
             Subscription(self._replicas, _SHARD_EVENTS, self._replicas.problems),
-            Subscription(self.copies, (Applied, ProposalEnded, SessionOpened, ReplicasReported, FiguresReported)),
+            Subscription(self.copies, (Applied, ProposalEnded, SessionOpened, ReplicasReported, StatsReported)),
             Subscription(MoveControl(state, config.moves, self._reports, tokens, now, stalls), _SHARD_EVENTS),
-            Subscription(self._balance, _SHARD_EVENTS, lambda: self._pace.problems(self._now)),
+            Subscription(self._balance, _SHARD_EVENTS, lambda: self._throttle.problems(self._now)),
             Subscription(self._reshape, _SHARD_EVENTS, self._reshape.problems),
-            Subscription(relief, (Applied, ProposalEnded)),
+            Subscription(memory_pressure, (Applied, ProposalEnded)),
             *(subscription for part in control_parts() for subscription in part.controllers(context)),
         )
         self._subscribers: dict[type[Event], list[Controller]] = {}
@@ -165,7 +171,7 @@ class LeaderControl:
         """What of the configuration could not be applied, and what waits for an operator; one sentence each."""
         return tuple(problem for subscription in self._subscriptions for problem in subscription.problems())
 
-    def figure(self, shard: Shard) -> session_pb2.ShardFigure | None:
+    def figure(self, shard: Shard) -> session_pb2.ShardStats | None:
         """How much is in a shard; None while its primary has not said so."""
         return self._figures.of(shard)
 
@@ -173,7 +179,7 @@ class LeaderControl:
         """How far the copy of a move is; None where nothing is copied, or nothing is known."""
         return self._figures.progress(self._state, move)
 
-    def damaged_copies(self) -> tuple[DamagedCopy, ...]:
+    def corrupt_copies(self) -> tuple[CorruptCopy, ...]:
         """Shards whose last replica serves what is sound of its data."""
         return self._figures.damaged(self._state)
 
@@ -189,7 +195,7 @@ class LeaderControl:
         actions: list[Action] = []
         is_published = self._is_published(event)
         if is_published and isinstance(event, HeartbeatReceived):
-            self._pace.take(now, event.node_id, event.heartbeat.metrics.write_ms)
+            self._throttle.take(now, event.node_id, event.heartbeat.metrics.write_ms)
         elif is_published:
             self._reports.take(event)
             self._figures.take(now, event)
@@ -222,7 +228,7 @@ class LeaderControl:
                 | SessionClosed()
                 | GoodbyeReceived()
                 | ReplicasReported()
-                | FiguresReported()
+                | StatsReported()
                 | LaunchReported()
             ):
                 return self._membership.is_current(event.node_id, event.session)

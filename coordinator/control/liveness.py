@@ -28,7 +28,7 @@ class NodeLive:
 
 
 @dataclass(slots=True)
-class Contact:
+class LivenessRecord:
     """One worker as this leader hears it. Invariant: `welcomed` only while `session` is open."""
 
     opened: SessionOpened
@@ -83,7 +83,7 @@ class Contact:
         ) or record.configured_weight != said.weight
 
 
-def heard_now(contacts: Mapping[str, Contact], now: Monotonic, suspect_s: float) -> frozenset[str]:
+def heard_now(records: Mapping[str, LivenessRecord], now: Monotonic, suspect_s: float) -> frozenset[str]:
     """Workers that are known to live: their streams are open, and their heartbeats come in time.
 
     When one is suspected, another that stopped at the same moment has been silent for `suspect_s` less a heartbeat, and
@@ -91,12 +91,12 @@ def heard_now(contacts: Mapping[str, Contact], now: Monotonic, suspect_s: float)
     """
     return frozenset(
         node_id
-        for node_id, contact in contacts.items()
-        if contact.welcomed and contact.heartbeat_at is not None and now - contact.heartbeat_at < suspect_s / 2
+        for node_id, liveness in records.items()
+        if liveness.welcomed and liveness.heartbeat_at is not None and now - liveness.heartbeat_at < suspect_s / 2
     )
 
 
-def hello_problem(now: Monotonic, older: Contact | None, hello: session_pb2.Hello, suspect_s: float) -> str:
+def hello_problem(now: Monotonic, older: LivenessRecord | None, hello: session_pb2.Hello, suspect_s: float) -> str:
     """Why this Hello cannot be taken now, for people; empty when it can. (The servicer has checked its form.)"""
     node = hello.node
     if older is None or older.session is None or older.incarnation == node.incarnation:
@@ -110,24 +110,24 @@ def hello_problem(now: Monotonic, older: Contact | None, hello: session_pb2.Hell
     return ""
 
 
-def farewell(contact: Contact, record: Node | None) -> tuple[str, bool]:
+def farewell(liveness: LivenessRecord, record: Node | None) -> tuple[str, bool]:
     """Why a welcomed session must end, empty when it goes on; and whether the worker shall stay away."""
     if record is None:
         return "the worker was removed from the cluster", True
-    if record.incarnation != contact.incarnation:
+    if record.incarnation != liveness.incarnation:
         return "another process registered with this worker's id", False
     if record.state is NodeState.LEFT:
         return "the worker has left the cluster", True
     if record.state is NodeState.DOWN:
-        if contact.goodbye is not None:
-            return f"stopped: {contact.goodbye}", False
+        if liveness.goodbye is not None:
+            return f"stopped: {liveness.goodbye}", False
         return "the session lease ended; say Hello again", False
     return "", False
 
 
-def describe_silence(now: Monotonic, began: Monotonic, record: Node, contact: Contact | None) -> str:
+def describe_silence(now: Monotonic, began: Monotonic, record: Node, liveness: LivenessRecord | None) -> str:
     """How long a worker has not been heard, for people."""
-    if contact is None or not contact.is_record_of(record):
+    if liveness is None or not liveness.is_record_of(record):
         return f"not heard since a leader began {now - began:.1f} s ago"
-    stream = "its stream is open" if contact.session is not None else "its stream is closed"
-    return f"not heard for {now - contact.heard_at:.1f} s, {stream}"
+    stream = "its stream is open" if liveness.session is not None else "its stream is closed"
+    return f"not heard for {now - liveness.heard_at:.1f} s, {stream}"

@@ -35,7 +35,6 @@ from coordinator.control.interface import (
     CloseSession,
     DiscoveryReported,
     Event,
-    FiguresReported,
     GoodbyeReceived,
     HeartbeatReceived,
     LaunchReported,
@@ -44,13 +43,14 @@ from coordinator.control.interface import (
     SendToNode,
     SessionClosed,
     SessionOpened,
+    StatsReported,
     Step,
     Tokens,
 )
 from coordinator.control.liveness import (
     ADMITTED,
     REGISTERED,
-    Contact,
+    LivenessRecord,
     NodeLive,
     describe_silence,
     farewell,
@@ -58,7 +58,7 @@ from coordinator.control.liveness import (
     hello_problem,
 )
 from coordinator.control.proposals import Outcome, Proposals
-from coordinator.control.shards.reports import LossWishes
+from coordinator.control.shards.reports import FailoverHints
 from coordinator.control.timers import Timers, earliest
 from coordinator.machine.state import NodeChanged, State
 from coordinator.model import Monotonic, Node, NodeState, WallMs
@@ -78,7 +78,7 @@ class Membership:
         now: Monotonic,
         *,
         index: AssignmentIndex,
-        losses: LossWishes,
+        losses: FailoverHints,
         needs_discovery: bool,
         leader_id: str = "",
         term: int = 0,
@@ -93,7 +93,7 @@ class Membership:
         self._term = term
         self._began = now
         self._healthy: frozenset[str] | None = None
-        self._contacts: dict[str, Contact] = {}
+        self._liveness: dict[str, LivenessRecord] = {}
         self._welcomed: list[SessionOpened] = []
         self._timers = Timers[str]()
         self._planned_wake: Monotonic | None = None
@@ -105,40 +105,40 @@ class Membership:
 
     def live(self, node_id: str, now: Monotonic) -> NodeLive | None:
         """What is seen of the worker; None when it never said Hello under this leader."""
-        contact = self._contacts.get(node_id)
-        if contact is None:
+        liveness = self._liveness.get(node_id)
+        if liveness is None:
             return None
         return NodeLive(
-            connected=contact.welcomed,
-            heartbeat_age_s=None if contact.heartbeat_at is None else now - contact.heartbeat_at,
-            metrics=contact.metrics,
-            applied_generation=contact.applied_generation,
-            incarnation=contact.incarnation,
+            connected=liveness.welcomed,
+            heartbeat_age_s=None if liveness.heartbeat_at is None else now - liveness.heartbeat_at,
+            metrics=liveness.metrics,
+            applied_generation=liveness.applied_generation,
+            incarnation=liveness.incarnation,
         )
 
     def sessions(self, now: Monotonic) -> dict[str, NodeLive]:
         """What is seen of every worker that said Hello under this leader."""
-        views = {node_id: self.live(node_id, now) for node_id in sorted(self._contacts)}
+        views = {node_id: self.live(node_id, now) for node_id in sorted(self._liveness)}
         return {node_id: view for node_id, view in views.items() if view is not None}
 
     def heard(self, now: Monotonic) -> frozenset[str]:
         """Workers that are known to live now."""
-        return heard_now(self._contacts, now, self._settings.suspect_s)
+        return heard_now(self._liveness, now, self._settings.suspect_s)
 
     def metrics(self, node_id: str) -> session_pb2.NodeMetrics | None:
         """The worker's latest figures; None before its first heartbeat under this leader."""
-        contact = self._contacts.get(node_id)
-        return contact.metrics if contact is not None and contact.heartbeat_at is not None else None
+        liveness = self._liveness.get(node_id)
+        return liveness.metrics if liveness is not None and liveness.heartbeat_at is not None else None
 
     def session_of(self, node_id: str) -> int | None:
         """The worker's session once it is welcomed; None otherwise."""
-        contact = self._contacts.get(node_id)
-        return contact.session if contact is not None and contact.welcomed else None
+        liveness = self._liveness.get(node_id)
+        return liveness.session if liveness is not None and liveness.welcomed else None
 
     def is_current(self, node_id: str, session: int) -> bool:
         """True for the session that speaks for the worker; what other sessions say is to be ignored."""
-        contact = self._contacts.get(node_id)
-        return contact is not None and contact.session == session
+        liveness = self._liveness.get(node_id)
+        return liveness is not None and liveness.session == session
 
     def take_welcomed(self) -> list[SessionOpened]:
         """Sessions that were welcomed since the last call."""
@@ -158,19 +158,19 @@ class Membership:
                 actions += self._on_opened(now, event)
             case SessionClosed():
                 if self.is_current(event.node_id, event.session):
-                    contact = self._contacts[event.node_id]
-                    contact.session, contact.welcomed = None, False
+                    liveness = self._liveness[event.node_id]
+                    liveness.session, liveness.welcomed = None, False
                     actions += self._look(now, event.node_id)
             case HeartbeatReceived():
                 actions += self._on_heartbeat(now, event)
             case GoodbyeReceived():
                 if self.is_current(event.node_id, event.session):
-                    contact = self._contacts[event.node_id]
-                    contact.heard_at, contact.goodbye = now, event.reason or "it was stopped"
+                    liveness = self._liveness[event.node_id]
+                    liveness.heard_at, liveness.goodbye = now, event.reason or "it was stopped"
                     actions += self._look(now, event.node_id)
-            case ReplicasReported() | FiguresReported() | LaunchReported():
+            case ReplicasReported() | StatsReported() | LaunchReported():
                 if self.is_current(event.node_id, event.session):
-                    self._contacts[event.node_id].heard_at = now
+                    self._liveness[event.node_id].heard_at = now
             case DiscoveryReported():
                 if event.healthy != self._healthy:
                     self._healthy = event.healthy
@@ -211,7 +211,7 @@ class Membership:
 
     def _on_opened(self, now: Monotonic, event: SessionOpened) -> list[Action]:
         node_id = event.hello.node.id
-        older = self._contacts.get(node_id)
+        older = self._liveness.get(node_id)
         problem = hello_problem(now, older, event.hello, self._settings.suspect_s)
         if problem:
             return [CloseSession(event.session, problem)]
@@ -219,7 +219,7 @@ class Membership:
         if older is not None and older.session is not None:
             actions.append(CloseSession(older.session, f"worker {node_id} opened a newer session"))
         same_process = older is not None and older.incarnation == event.hello.node.incarnation
-        self._contacts[node_id] = Contact(
+        self._liveness[node_id] = LivenessRecord(
             opened=event,
             heard_at=now,
             granted_at=older.granted_at if older is not None else None,
@@ -234,15 +234,15 @@ class Membership:
     def _on_heartbeat(self, now: Monotonic, event: HeartbeatReceived) -> list[Action]:
         if not self.is_current(event.node_id, event.session):
             return []
-        contact = self._contacts[event.node_id]
-        is_first = contact.heartbeat_at is None
-        contact.heard_at = contact.heartbeat_at = now
-        contact.applied_generation = event.heartbeat.applied_generation
-        contact.metrics = event.heartbeat.metrics
+        liveness = self._liveness[event.node_id]
+        is_first = liveness.heartbeat_at is None
+        liveness.heard_at = liveness.heartbeat_at = now
+        liveness.applied_generation = event.heartbeat.applied_generation
+        liveness.metrics = event.heartbeat.metrics
         record = self._state.nodes.get(event.node_id)
         actions: list[Action] = []
-        if self._may_grant(contact, record):
-            contact.granted_at = now
+        if self._may_grant(liveness, record):
+            liveness.granted_at = now
             grant = session_pb2.LeaseGrant(heartbeat_sequence=event.heartbeat.sequence)
             actions.append(SendToNode(event.session, session_pb2.OpenResponse(lease_grant=grant)))
         is_settled = record is not None and record.state in ADMITTED and not record.is_suspect
@@ -250,32 +250,32 @@ class Membership:
             actions += self._look(now, event.node_id)
         return actions
 
-    def _may_grant(self, contact: Contact, record: Node | None) -> bool:
-        if not contact.welcomed or contact.is_expiring or contact.goodbye is not None:
+    def _may_grant(self, liveness: LivenessRecord, record: Node | None) -> bool:
+        if not liveness.welcomed or liveness.is_expiring or liveness.goodbye is not None:
             return False
-        return contact.is_record_of(record) and record is not None and record.state in REGISTERED
+        return liveness.is_record_of(record) and record is not None and record.state in REGISTERED
 
     def _on_ended(self, now: Monotonic, event: ProposalEnded) -> list[Action]:
         ended = self._proposals.end(now, event)
         if ended is None:
             return []
-        contact = self._contacts.get(ended.subject)
-        if contact is None:
+        liveness = self._liveness.get(ended.subject)
+        if liveness is None:
             return self._look(now, ended.subject)
-        was_registering, contact.is_registering = contact.is_registering, False
+        was_registering, liveness.is_registering = liveness.is_registering, False
         if ended.outcome in (Outcome.REFUSED, Outcome.STALE, Outcome.NOT_APPLIED):
-            contact.is_expiring = False
+            liveness.is_expiring = False
         if was_registering and ended.outcome is Outcome.APPLIED:
-            contact.registered = True
-        if was_registering and ended.outcome is Outcome.REFUSED and contact.session is not None:
-            session, contact.session = contact.session, None
+            liveness.registered = True
+        if was_registering and ended.outcome is Outcome.REFUSED and liveness.session is not None:
+            session, liveness.session = liveness.session, None
             return [CloseSession(session, ended.reason), *self._look(now, ended.subject)]
         return self._look(now, ended.subject)
 
     # Decisions
 
     def _look_at_all(self, now: Monotonic) -> list[Action]:
-        known = sorted({*self._contacts, *self._state.nodes})
+        known = sorted({*self._liveness, *self._state.nodes})
         return [action for node_id in known for action in self._look(now, node_id)]
 
     def _look(self, now: Monotonic, node_id: str) -> list[Action]:
@@ -283,44 +283,44 @@ class Membership:
         if not self._state.cluster_id:
             return []
         record = self._state.nodes.get(node_id)
-        contact = self._contacts.get(node_id)
-        if contact is not None and (record is None or record.state not in REGISTERED):
-            contact.is_expiring = False
-        actions = self._tend_session(contact, record)
-        command, due = self._wanted(now, record, contact)
+        liveness = self._liveness.get(node_id)
+        if liveness is not None and (record is None or record.state not in REGISTERED):
+            liveness.is_expiring = False
+        actions = self._tend_session(liveness, record)
+        command, due = self._wanted(now, record, liveness)
         if command is not None:
-            actions += self._propose(now, node_id, contact, command)
+            actions += self._propose(now, node_id, liveness, command)
             due = earliest(due, self._proposals.free_at(now, self._state.index, node_id))
         self._timers.set(node_id, due)
-        if record is None and contact is not None and contact.session is None:
-            del self._contacts[node_id]
+        if record is None and liveness is not None and liveness.session is None:
+            del self._liveness[node_id]
             self._proposals.forget(node_id)
         return actions
 
     def _propose(
-        self, now: Monotonic, node_id: str, contact: Contact | None, command: command_pb2.Command
+        self, now: Monotonic, node_id: str, liveness: LivenessRecord | None, command: command_pb2.Command
     ) -> list[Action]:
         if not self._proposals.is_free(now, self._state.index, node_id):
             return []
-        is_fault = contact is None or contact.goodbye is None
+        is_fault = liveness is None or liveness.goodbye is None
         held = self._index.shards_of(node_id)
         self._losses.fill(command, self._state, held, node_id, self.heard(now), is_fault=is_fault)
         proposed = self._proposals.propose(now, self._state.index, node_id, command)
-        if proposed and contact is not None:
-            contact.is_registering = command.HasField("register_node")
-            contact.is_expiring |= command.HasField("expire_node") or command.HasField("leave_node")
+        if proposed and liveness is not None:
+            liveness.is_registering = command.HasField("register_node")
+            liveness.is_expiring |= command.HasField("expire_node") or command.HasField("leave_node")
         return list(proposed)
 
-    def _tend_session(self, contact: Contact | None, record: Node | None) -> list[Action]:
+    def _tend_session(self, liveness: LivenessRecord | None, record: Node | None) -> list[Action]:
         """Welcomes a session whose worker is registered; ends one whose worker is not any more."""
-        if contact is None or contact.session is None:
+        if liveness is None or liveness.session is None:
             return []
-        session = contact.session
-        if not contact.welcomed:
-            if contact.must_register(record) or contact.is_expiring:
+        session = liveness.session
+        if not liveness.welcomed:
+            if liveness.must_register(record) or liveness.is_expiring:
                 return []
-            contact.welcomed = True
-            self._welcomed.append(contact.opened)
+            liveness.welcomed = True
+            self._welcomed.append(liveness.opened)
             welcome = session_pb2.Welcome(
                 leader_id=self._leader_id,
                 term=self._term,
@@ -329,27 +329,27 @@ class Membership:
                 cluster_id=self._state.cluster_id,
             )
             return [SendToNode(session, session_pb2.OpenResponse(welcome=welcome))]
-        reason, final = farewell(contact, record)
+        reason, final = farewell(liveness, record)
         if not reason:
             return []
-        contact.session, contact.welcomed = None, False
+        liveness.session, liveness.welcomed = None, False
         return [CloseSession(session, reason, final)]
 
-    def _wanted(self, now: Monotonic, record: Node | None, contact: Contact | None) -> Wanted:
-        if contact is not None and contact.session is not None and not contact.welcomed:
-            if contact.must_register(record):
-                return command_pb2.Command(register_node=command_pb2.RegisterNode(node=contact.node)), None
+    def _wanted(self, now: Monotonic, record: Node | None, liveness: LivenessRecord | None) -> Wanted:
+        if liveness is not None and liveness.session is not None and not liveness.welcomed:
+            if liveness.must_register(record):
+                return command_pb2.Command(register_node=command_pb2.RegisterNode(node=liveness.node)), None
         if record is None or record.state not in REGISTERED:
             return None, None
-        if contact is not None and contact.is_record_of(record):
-            if contact.goodbye is not None:
-                return self._farewell_command(record, contact.goodbye), None
-            if contact.is_expiring:
+        if liveness is not None and liveness.is_record_of(record):
+            if liveness.goodbye is not None:
+                return self._farewell_command(record, liveness.goodbye), None
+            if liveness.is_expiring:
                 return _expire(record, "its session lease ended"), None
-            if self._may_activate(now, record, contact):
+            if self._may_activate(now, record, liveness):
                 activate = command_pb2.ActivateNode(node_id=record.id, incarnation=record.incarnation)
                 return command_pb2.Command(activate_node=activate), None
-        return self._verdict(now, record, contact)
+        return self._verdict(now, record, liveness)
 
     def _farewell_command(self, record: Node, reason: str) -> command_pb2.Command:
         """A drained worker that holds nothing leaves for good; any other one is expired at once."""
@@ -358,33 +358,33 @@ class Membership:
             return command_pb2.Command(leave_node=leave)
         return _expire(record, f"stopped: {reason}")
 
-    def _may_activate(self, now: Monotonic, record: Node, contact: Contact) -> bool:
-        if not contact.welcomed or contact.heartbeat_at is None:
+    def _may_activate(self, now: Monotonic, record: Node, liveness: LivenessRecord) -> bool:
+        if not liveness.welcomed or liveness.heartbeat_at is None:
             return False
-        if now - contact.heartbeat_at >= self._settings.suspect_s:
+        if now - liveness.heartbeat_at >= self._settings.suspect_s:
             return False
         if record.state is NodeState.JOINING:
             return not self._needs_discovery or (self._healthy is not None and record.id in self._healthy)
         return record.is_suspect
 
-    def _verdicts(self, record: Node, contact: Contact | None) -> tuple[Monotonic, Monotonic]:
+    def _verdicts(self, record: Node, liveness: LivenessRecord | None) -> tuple[Monotonic, Monotonic]:
         """When the worker is to be suspected and when expired, if nothing more is heard of it."""
         settings = self._settings
         suspect_at = self._began + 2 * settings.suspect_s
         leased_at: float = self._began
-        if contact is not None:
-            if contact.is_record_of(record):
-                suspect_at = contact.heard_at + settings.suspect_s
-                leased_at = max(leased_at, contact.heard_at)
-            leased_at = max(leased_at, contact.granted_at or leased_at)
+        if liveness is not None:
+            if liveness.is_record_of(record):
+                suspect_at = liveness.heard_at + settings.suspect_s
+                leased_at = max(leased_at, liveness.heard_at)
+            leased_at = max(leased_at, liveness.granted_at or leased_at)
         expire_at = leased_at + settings.session_lease_s * settings.lease_margin
         suspect_at = max(suspect_at, self._no_verdict_before)
         return Monotonic(suspect_at), Monotonic(max(expire_at, suspect_at))
 
-    def _verdict(self, now: Monotonic, record: Node, contact: Contact | None) -> Wanted:
+    def _verdict(self, now: Monotonic, record: Node, liveness: LivenessRecord | None) -> Wanted:
         """Suspicion or the end of a worker that is not heard."""
-        suspect_at, expire_at = self._verdicts(record, contact)
-        silence = describe_silence(now, self._began, record, contact)
+        suspect_at, expire_at = self._verdicts(record, liveness)
+        silence = describe_silence(now, self._began, record, liveness)
         if now >= expire_at:
             return _expire(record, f"its session lease ended; {silence}"), None
         if record.state in ADMITTED and not record.is_suspect:

@@ -63,7 +63,7 @@ class Timers(Generic[Subject]):
         return self._heap[0][0] if self._heap else None
 
 
-class Gathered(Generic[Subject]):
+class Batcher(Generic[Subject]):
     """Subjects that are looked at together, `wait_s` after the first of them came at the latest."""
 
     def __init__(self, wait_s: float) -> None:

@@ -21,12 +21,12 @@ class SendLaunch(Dispatch):
     """How long the worker waits after receipt before it starts the run."""
 
     def to_proto(self) -> session_pb2.OpenResponse:
-        order = session_pb2.LaunchOrder(
+        order = session_pb2.LaunchDispatch(
             launch=launch_to_proto(self.launch),
             spec=job_spec_to_proto(self.spec),
             start_in_ms=self.start_in_ms,
         )
-        return session_pb2.OpenResponse(launch_order=order)
+        return session_pb2.OpenResponse(launch_dispatch=order)
 
 
 @dataclass(frozen=True, slots=True)

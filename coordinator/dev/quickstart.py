@@ -155,7 +155,7 @@ def is_replicated(client: ClusterClient, replicas: int) -> bool:
     """Return whether every shard is initialized and has its primary and in-sync replicas on active workers."""
     active, shards = active_workers(client), client.shards.list().shards
     return bool(shards) and all(
-        shard.formed and shard.primary in active and len(set(shard.in_sync) & active) >= min(replicas, len(active))
+        shard.initialized and shard.primary in active and len(set(shard.in_sync) & active) >= min(replicas, len(active))
         for shard in shards
     )
 

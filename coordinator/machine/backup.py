@@ -36,7 +36,7 @@ from coordinator.machine.feature import machine_parts
 from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.machine.state import State
 from coordinator.model import Shard
-from coordinator.model.errors import Damaged, InvalidRequest
+from coordinator.model.errors import CorruptData, InvalidRequest
 
 INDEX_LEAP = 10**12
 """Over six years of log entries at 5,000 per second. The index still fits a JSON number after 9,000 restores."""
@@ -94,29 +94,29 @@ def encode_backup(
 
 
 def decode_backup(data: bytes, name: str) -> Backup:
-    """Parse the output of `encode_backup`. Raises Damaged, with the file name `name`, for any other input."""
+    """Parse the output of `encode_backup`. Raises CorruptData, with the file name `name`, for any other input."""
     if data[: len(MAGIC)] != MAGIC:
-        raise Damaged(f"{name}: not a backup; use a file written by `clusterctl backup`")
+        raise CorruptData(f"{name}: not a backup; use a file written by `clusterctl backup`")
     if len(data) < _HEADER.size:
-        raise Damaged(f"{name}: truncated after {len(data)} bytes; use another backup")
+        raise CorruptData(f"{name}: truncated after {len(data)} bytes; use another backup")
     _, version, header_bytes, body_bytes, checksum = _HEADER.unpack_from(data)
     if version != _VERSION:
-        raise Damaged(f"{name}: version {version} of the format, this clusterctl reads {_VERSION}; use a newer one")
+        raise CorruptData(f"{name}: version {version} of the format, this clusterctl reads {_VERSION}; use a newer one")
     found, wanted = len(data) - _HEADER.size, header_bytes + body_bytes
     if found != wanted:
-        raise Damaged(f"{name}: found {found} bytes, expected {wanted}; use another backup")
+        raise CorruptData(f"{name}: found {found} bytes, expected {wanted}; use another backup")
     if zlib.crc32(memoryview(data)[_HEADER.size :]) != checksum:
-        raise Damaged(f"{name}: the checksum does not match; use another backup")
+        raise CorruptData(f"{name}: the checksum does not match; use another backup")
     body_at = _HEADER.size + header_bytes
     try:
         header = snapshot_pb2.BackupHeader.FromString(data[_HEADER.size : body_at])
         state = decode_snapshot(data[body_at:])
     except DecodeError as error:
-        raise Damaged(f"{name}: its header cannot be read: {error}; use another backup") from None
-    except Damaged as error:
-        raise Damaged(f"{name}: {error}") from None
+        raise CorruptData(f"{name}: its header cannot be read: {error}; use another backup") from None
+    except CorruptData as error:
+        raise CorruptData(f"{name}: {error}") from None
     if (header.index, header.cluster_id) != (state.index, state.cluster_id) or not state.cluster_id:
-        raise Damaged(f"{name}: the header does not match the state; use another backup")
+        raise CorruptData(f"{name}: the header does not match the state; use another backup")
     return Backup(header, state, hashlib.sha256(data).hexdigest()[:_DIGEST_DIGITS])
 
 

@@ -118,7 +118,7 @@ class Draft:
         (worker_agent/replication/handoff.py): all but the cutover leave it out.
         """
         move = self.move_on(shard.id)
-        is_kept = move is not None and move.phase is MovePhase.CEDING and not move.kind.is_reshape
+        is_kept = move is not None and move.phase is MovePhase.HANDOFF and not move.kind.is_split_or_merge
         return shard.epoch + (2 if is_kept else 1)
 
     def drop_shard(self, shard: Shard) -> None:

@@ -19,7 +19,7 @@ the leader takes out the primary that does not serve (control/replicas.py).
 
 What becomes of a shard's move from A to B when one of them is lost and another replica serves:
 
-    lost   COPYING                         CEDING                         REMOVING
+    lost   COPYING                         HANDOFF                         REMOVING
     B      ABORTED, A goes on              ABORTED, A goes on             ABORTED, A keeps its copy
     A      goes on as a REPAIR             DONE, B is primary             DONE, nothing is left to remove
 
@@ -89,7 +89,7 @@ def drop_replica(draft: Draft, command: command_pb2.DropReplica) -> None:
         raise precondition(f"worker {node_id} has the last copy of shard {shard.id} that can serve")
     if shard.quarantine and node_id == shard.primary:
         raise precondition(f"shard {shard.id} is in quarantine and gets no other primary: {shard.quarantine}")
-    rules = command_pb2.LossRules(heirs={shard.id: command.heir} if command.heir else {})
+    rules = command_pb2.LossRules(successors={shard.id: command.successor} if command.successor else {})
     _lose_in_sync(draft, shard, Loss(node_id, command.reason or "taken out", rules, is_data_lost=command.is_lost))
 
 
@@ -116,13 +116,13 @@ def _lose_joining(draft: Draft, shard: Shard, loss: Loss) -> None:
 
 def _lose_in_sync(draft: Draft, shard: Shard, loss: Loss) -> None:
     node_id = loss.node_id
-    others = [name for name in _others_that_serve(draft, shard, node_id) if name not in loss.rules.passed_over]
+    others = [name for name in _others_that_serve(draft, shard, node_id) if name not in loss.rules.excluded]
     move = draft.move_on(shard.id)
     if not others or (shard.quarantine and shard.primary == node_id):
         _leave_alone(draft, shard, move, loss)
         return
     primary = _heir(shard, others, move, loss) if shard.primary == node_id else shard.primary
-    is_leaving = move is not None and move.source == node_id and move.phase in (MovePhase.CEDING, MovePhase.REMOVING)
+    is_leaving = move is not None and move.source == node_id and move.phase in (MovePhase.HANDOFF, MovePhase.REMOVING)
     is_leaving = is_leaving and move is not None and move.kind is not MoveKind.TRANSFER
     shard = draft.put_shard(
         replace(
@@ -145,7 +145,7 @@ def _heir(shard: Shard, others: list[str], move: Move | None, loss: Loss) -> str
     staying = [name for name in others if name != leaving] or others
     if move is not None and move.target in others:
         return move.target
-    wished = loss.rules.heirs.get(shard.id, "")
+    wished = loss.rules.successors.get(shard.id, "")
     return wished if wished in staying else staying[0]
 
 
@@ -158,7 +158,7 @@ def _leave_alone(draft: Draft, shard: Shard, move: Move | None, loss: Loss) -> N
             end_move(draft, move, MovePhase.ABORTED, why)
         else:
             roll_back(draft, move, why)
-    elif move is not None and (move.phase is MovePhase.COPYING or move.kind.is_reshape):
+    elif move is not None and (move.phase is MovePhase.COPYING or move.kind.is_split_or_merge):
         roll_back(draft, move, f"the only good copy is on {node_id}, which is {loss.why}")
     if loss.is_process_gone:
         shard = draft.shard(shard.id)
@@ -170,7 +170,7 @@ def _leave_alone(draft: Draft, shard: Shard, move: Move | None, loss: Loss) -> N
 def _adjust_move(draft: Draft, move: Move, loss: Loss, shard: Shard) -> None:
     """What becomes of a shard's move when a worker has left its in-sync set by a fault; the table is above."""
     node_id, why = loss.node_id, loss.why
-    if move.kind.is_reshape:
+    if move.kind.is_split_or_merge:
         roll_back(draft, move, f"its replica {node_id} is {why}")
     elif move.target == node_id:
         role = "is primary" if move.source == shard.primary else f"{shard.primary} is primary"
@@ -185,6 +185,6 @@ def _adjust_move(draft: Draft, move: Move, loss: Loss, shard: Shard) -> None:
     elif move.phase is MovePhase.REMOVING and shard.primary == move.source:
         # The source had to take over as the last one that serves, so it must cede before it may go.
         if move.target in shard.in_sync:
-            draft.put_move(replace(move, phase=MovePhase.CEDING))
+            draft.put_move(replace(move, phase=MovePhase.HANDOFF))
         else:
             end_move(draft, move, MovePhase.ABORTED, f"its source took over from {node_id}, which is {why}")

@@ -55,11 +55,11 @@ def start_move(draft: Draft, command: command_pb2.StartMove) -> None:
     if not command.kind:
         raise Refused(RefusalReason.INVALID, f"the move of shard {shard.id} names no kind")
     kind = MoveKind(command.kind)
-    if kind.is_reshape:
+    if kind.is_split_or_merge:
         raise Refused(RefusalReason.INVALID, f"a {kind.name.lower()} is started by a command of its own")
     _check_move(draft, shard, kind, command.source, command.target)
     if kind is MoveKind.TRANSFER:
-        phase = MovePhase.CEDING
+        phase = MovePhase.HANDOFF
     elif kind is MoveKind.SURPLUS:
         phase = MovePhase.REMOVING
     else:
@@ -94,7 +94,7 @@ def _check_move(draft: Draft, shard: Shard, kind: MoveKind, source: str, target:
     """Refuses a move that does not fit its kind, the shard or the workers."""
     if not shard.in_sync:
         raise precondition(f"shard {shard.id} has never been assigned, so there is nothing to move")
-    if not shard.is_formed or shard.recovery is not None:
+    if not shard.is_initialized or shard.recovery is not None:
         raise precondition(f"shard {shard.id} is still being made by {', '.join(shard.in_sync)}; wait for that")
     # Who had a copy may have it again: else a restart would cost one for as long as the quarantine lasts.
     if shard.quarantine and not (kind is MoveKind.REPAIR and target in shard.absent):
@@ -156,7 +156,7 @@ def promote_replica(draft: Draft, command: command_pb2.PromoteReplica) -> None:
     if not move.source:
         end_move(draft, move, MovePhase.DONE, f"{move.target} holds the shard")
     elif move.source == shard.primary:
-        draft.put_move(replace(move, phase=MovePhase.CEDING))
+        draft.put_move(replace(move, phase=MovePhase.HANDOFF))
     else:
         draft.put_move(replace(move, phase=MovePhase.REMOVING))
 
@@ -166,8 +166,8 @@ def cut_over(draft: Draft, command: command_pb2.CutOver) -> None:
     move = draft.move(command.move_id)
     shard = draft.shard(move.shard_id)
     require_epoch(shard, command.expected_epoch)
-    if move.phase is not MovePhase.CEDING or move.kind.is_reshape:
-        what = f"a {move.kind.name.lower()}" if move.kind.is_reshape else move.phase.name.lower()
+    if move.phase is not MovePhase.HANDOFF or move.kind.is_split_or_merge:
+        what = f"a {move.kind.name.lower()}" if move.kind.is_split_or_merge else move.phase.name.lower()
         raise precondition(f"move {move.id} is {what}, not ceding")
     # The epoch that was kept for the target, which may serve in it since the source has ceded.
     shard = draft.put_shard(replace(shard, epoch=shard.epoch + 1, primary=move.target))
@@ -220,7 +220,7 @@ def roll_back(draft: Draft, move: Move, why: str) -> None:
 
     The epoch grows in any case, so that a primary that has ceded serves again.
     """
-    if move.kind.is_reshape:
+    if move.kind.is_split_or_merge:
         for shard_id in move.shard_ids:
             sealed = draft.shard(shard_id)
             draft.put_shard(replace(sealed, epoch=draft.next_epoch(sealed)))
@@ -271,16 +271,18 @@ def assign_shards(draft: Draft, command: command_pb2.AssignShards) -> None:
     draft.record("shard", "all", f"{len(command.assignments)} shards got their first workers")
 
 
-def form_shards(draft: Draft, command: command_pb2.FormShards) -> None:
+def initialize_shards(draft: Draft, command: command_pb2.InitializeShards) -> None:
     """Every replica of these shards has made its store: they are served, or need their parents no longer."""
-    formed = 0
+    initialized = 0
     for report in command.shards:
         shard = draft.shards.get(report.shard_id)
         if shard is None or shard.epoch != report.epoch or not shard.in_sync:
             continue
-        formed += not shard.is_formed
+        initialized += not shard.is_initialized
         # A recovered store may have seen the recovery's epoch before it was reopened, and would not serve in it.
         epoch = shard.epoch + (shard.recovery is not None)
-        draft.put_shard(replace(shard, epoch=epoch, is_formed=True, parents=(), recovery=None))
-    if formed:
-        draft.record("shard", "all", f"{formed} {'shard is' if formed == 1 else 'shards are'} formed and served")
+        draft.put_shard(replace(shard, epoch=epoch, is_initialized=True, parents=(), recovery=None))
+    if initialized:
+        draft.record(
+            "shard", "all", f"{initialized} {'shard is' if initialized == 1 else 'shards are'} formed and served"
+        )

@@ -1,7 +1,8 @@
 """Commands that restart a shard from a surviving copy and record where its history may have forked.
 
 A recovery has two steps. `RecoverShard` makes one worker the only replica and names the copies to build its store from.
-`FormShards` ends the recovery once that store exists. The shard serves nothing in between, so a worker that crashes can
+`InitializeShards` ends the recovery once that store exists. The shard serves nothing in between, so a worker that
+crashes can
 simply build the store again.
 """
 
@@ -22,7 +23,7 @@ def recover_shard(draft: Draft, command: command_pb2.RecoverShard) -> None:
     """Replace a shard's replica set with one worker that starts from the given copies, or empty without any."""
     shard = draft.shard(command.shard_id)
     require_epoch(shard, command.expected_epoch)
-    if not shard.is_formed:
+    if not shard.is_initialized:
         raise precondition(f"shard {shard.id} has never been initialized, so there is nothing to recover")
     if not draft.node(command.node_id).is_serving:
         raise precondition(f"worker {command.node_id} is not running; start it first")

@@ -36,7 +36,7 @@ def finish_restore(draft: Draft, command: command_pb2.FinishRestore) -> None:
         )
     move = draft.move_on(shard.id)
     # During a handoff the next epoch is reserved for the successor.
-    if not shard.is_formed or (move is not None and move.phase is MovePhase.CEDING):
+    if not shard.is_initialized or (move is not None and move.phase is MovePhase.HANDOFF):
         raise Refused(RefusalReason.STALE, f"shard {shard.id} is initializing or changing its primary; try again")
     # The new epoch fences replicas that still accept imports, so a delayed import cannot overwrite a client's write.
     draft.put_shard(replace(shard, restoring_from="", epoch=shard.epoch + 1))

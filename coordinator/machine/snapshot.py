@@ -1,7 +1,7 @@
 """The state as bytes and back. Equal states make equal bytes, on every master.
 
 `decode_snapshot(encode_snapshot(state))` is the same state, and encoding that gives the same bytes. A snapshot of an
-older format version still loads; one of a newer version is refused as `Damaged`, since guessing would lose data.
+older format version still loads; one of a newer version is refused as `CorruptData`, since guessing would lose data.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from coordinator.machine.feature import machine_parts
 from coordinator.machine.machine import require_supported
 from coordinator.machine.state import RememberedResult, State
 from coordinator.model import AdmittedMaster, WallMs
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import CorruptData
 
 FORMAT_VERSION = 1
 PIECE_ITEMS = 100
@@ -118,14 +118,14 @@ def _batched(items: Iterable[Item]) -> Iterator[Sequence[Item]]:
 def decode_snapshot(data: bytes) -> State:
     """Decode a `Snapshot` message.
 
-    Raises Damaged for invalid bytes or an unknown format, and UpgradeRequired for an unsupported cluster version.
+    Raises CorruptData for invalid bytes or an unknown format, and UpgradeRequired for an unsupported cluster version.
     """
     try:
         message = _read(data)
     except (DecodeError, IndexError) as error:
-        raise Damaged(f"the snapshot cannot be decoded: {error}") from None
+        raise CorruptData(f"the snapshot cannot be decoded: {error}") from None
     if not 1 <= message.format_version <= FORMAT_VERSION:
-        raise Damaged(
+        raise CorruptData(
             f"the snapshot has format version {message.format_version}, this software reads 1 to {FORMAT_VERSION}; "
             f"run the version that wrote it, or a newer one"
         )
@@ -133,7 +133,7 @@ def decode_snapshot(data: bytes) -> State:
     try:
         return _load_tables(_build(message), message)
     except ValueError as error:
-        raise Damaged(f"the snapshot holds a value that this software does not know: {error}") from None
+        raise CorruptData(f"the snapshot holds a value that this software does not know: {error}") from None
 
 
 def _read(data: bytes) -> snapshot_pb2.Snapshot:

@@ -2,8 +2,8 @@
 
 A shard that was never formed holds nothing and is cut at once. One that is formed goes through a move of its own kind:
 
-    SplitShard, MergeShards  -> CEDING: the primaries stop and have every replica apply everything (the seal)
-    Reshape                  -> DONE: the new shards take the old ones' place, in one command
+    SplitShard, MergeShards  -> HANDOFF: the primaries stop and have every replica apply everything (the seal)
+    FinishSplitMerge                  -> DONE: the new shards take the old ones' place, in one command
     AbortMove, or any fault  -> ABORTED: the epochs grow, and the primaries serve again
 
 The new shards name the old ones as their parents. Sealed stores are equal on every replica, so each makes the new ones
@@ -35,8 +35,8 @@ def split_shard(draft: Draft, command: command_pb2.SplitShard) -> None:
             RefusalReason.INVALID,
             f"shard {shard.id} cannot be cut at {at}; use more than {shard.lo} and less than {shard.hi}",
         )
-    if shard.is_formed:
-        move = Move(draft.next_move_id, shard.id, "", "", MoveKind.SPLIT, MovePhase.CEDING, at=at)
+    if shard.is_initialized:
+        move = Move(draft.next_move_id, shard.id, "", "", MoveKind.SPLIT, MovePhase.HANDOFF, at=at)
         _start(draft, move, command.reason)
     else:
         _cut(draft, shard, at, ())
@@ -59,20 +59,20 @@ def merge_shards(draft: Draft, command: command_pb2.MergeShards) -> None:
             f"shard {lower.id} is on {', '.join(lower.in_sync) or 'no worker'}, shard {upper.id} on "
             f"{', '.join(upper.in_sync) or 'no worker'}; only shards on the same workers can be joined"
         )
-    if lower.is_formed != upper.is_formed:
-        unformed = upper if lower.is_formed else lower
+    if lower.is_initialized != upper.is_initialized:
+        unformed = upper if lower.is_initialized else lower
         raise precondition(f"shard {unformed.id} is still being made; wait for that")
-    if lower.is_formed:
-        move = Move(draft.next_move_id, lower.id, "", "", MoveKind.MERGE, MovePhase.CEDING, other_shard_id=upper.id)
+    if lower.is_initialized:
+        move = Move(draft.next_move_id, lower.id, "", "", MoveKind.MERGE, MovePhase.HANDOFF, other_shard_id=upper.id)
         _start(draft, move, command.reason)
     else:
         _join(draft, lower, upper, ())
 
 
-def reshape(draft: Draft, command: command_pb2.Reshape) -> None:
+def finish_split_merge(draft: Draft, command: command_pb2.FinishSplitMerge) -> None:
     """The shards of a move are sealed: the new ones take their place."""
     move = draft.move(command.move_id)
-    if not move.kind.is_reshape:
+    if not move.kind.is_split_or_merge:
         raise precondition(f"move {move.id} is a {move.kind.name.lower()}; it changes no range")
     shards = [draft.shard(shard_id) for shard_id in move.shard_ids]
     if len(command.expected_epochs) != len(shards):

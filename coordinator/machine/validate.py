@@ -31,7 +31,7 @@ def validate_step(before: State, after: State) -> None:
         assert shard.epoch >= old.epoch, f"the epoch of shard {shard_id} went from {old.epoch} to {shard.epoch}"
         changed = (shard.primary, shard.in_sync, shard.joining) != (old.primary, old.in_sync, old.joining)
         assert not changed or shard.epoch > old.epoch, f"shard {shard_id} changed its replicas within {shard.epoch}"
-        assert shard.is_formed or not old.is_formed, f"shard {shard_id} is no longer formed"
+        assert shard.is_initialized or not old.is_initialized, f"shard {shard_id} is no longer formed"
     _check_children(before, after)
     for move_id in after.moves:
         assert move_id in before.moves or move_id >= before.next_move_id, f"move id {move_id} is used again"
@@ -46,8 +46,8 @@ def _check_children(before: State, after: State) -> None:
             continue
         old = [other for other in before.shards.values() if other.lo < shard.hi and shard.lo < other.hi]
         assert all(other.id not in after.shards for other in old), f"shard {shard.id} overlaps one that stays"
-        if not shard.is_formed:
-            assert not any(other.is_formed for other in old), f"shard {shard.id} forgets what {old} held"
+        if not shard.is_initialized:
+            assert not any(other.is_initialized for other in old), f"shard {shard.id} forgets what {old} held"
             continue
         assert set(shard.parents) == {other.id for other in old}, f"shard {shard.id} has the parents {shard.parents}"
         for other in old:
@@ -82,11 +82,11 @@ def _check_shard(state: State, shard: Shard) -> None:
     if shard.epoch == 0:
         assert names == (), f"shard {shard.id} has workers at epoch 0: {names}"
         assert shard.primary == "", f"shard {shard.id} has the primary {shard.primary} at epoch 0"
-        assert not shard.is_formed, f"shard {shard.id} is formed at epoch 0"
+        assert not shard.is_initialized, f"shard {shard.id} is formed at epoch 0"
         assert not shard.quarantine, f"shard {shard.id} is in quarantine at epoch 0"
     else:
         assert shard.primary in shard.in_sync, f"shard {shard.id}: {shard.primary} is not in sync: {shard.in_sync}"
-    assert shard.is_formed or not shard.parents, f"shard {shard.id} has parents and is not formed"
+    assert shard.is_initialized or not shard.parents, f"shard {shard.id} has parents and is not formed"
     assert all(parent < shard.id for parent in shard.parents), f"shard {shard.id} is older than {shard.parents}"
     lost = shard.lost_primaries
     assert len(set(lost)) == len(lost), f"shard {shard.id} has one loss twice: {lost}"
@@ -104,12 +104,12 @@ def _check_moves(state: State) -> None:
         shard = state.shards[move.shard_id]
         is_allowed = not shard.quarantine or move.kind is MoveKind.REPAIR
         assert is_allowed, f"move {move.id} is of shard {shard.id}, which is in quarantine"
-        if move.kind.is_reshape:
+        if move.kind.is_split_or_merge:
             _check_reshape(state, move)
         elif move.phase is MovePhase.COPYING:
             expected.add((move.shard_id, move.target))
             assert not move.source or move.source in shard.in_sync, f"move {move.id}: the source is not in sync"
-        elif move.phase is MovePhase.CEDING:
+        elif move.phase is MovePhase.HANDOFF:
             assert move.target in shard.in_sync, f"move {move.id}: the target is not in sync"
             assert move.source == shard.primary, f"move {move.id}: {move.source} cedes and is not primary"
         else:
@@ -122,10 +122,10 @@ def _check_moves(state: State) -> None:
 
 
 def _check_reshape(state: State, move: Move) -> None:
-    assert move.phase is MovePhase.CEDING, f"move {move.id} is a {move.kind} and {move.phase}"
+    assert move.phase is MovePhase.HANDOFF, f"move {move.id} is a {move.kind} and {move.phase}"
     assert (move.source, move.target) == ("", ""), f"move {move.id} goes from {move.source!r} to {move.target!r}"
     shards = [state.shards[shard_id] for shard_id in move.shard_ids]
-    assert all(shard.is_formed and not shard.parents for shard in shards), f"move {move.id} of {shards}"
+    assert all(shard.is_initialized and not shard.parents for shard in shards), f"move {move.id} of {shards}"
     assert all(shard.in_sync == shards[0].in_sync for shard in shards), f"move {move.id}: other replicas: {shards}"
     if move.kind is MoveKind.SPLIT:
         assert shards[0].lo < move.at < shards[0].hi, f"move {move.id} cuts at {move.at}"

@@ -20,7 +20,7 @@
     │   ├── OutcomeUnknown        the leader changed while the command was on its way
     │   └── TimedOut              no answer within the deadline
     ├── UpgradeRequired           the log or a snapshot needs newer software; the daemon must stop
-    └── Damaged                   data on disk cannot be trusted; the daemon must not go on
+    └── CorruptData                   data on disk cannot be trusted; the daemon must not go on
 
 Each class maps to exactly one gRPC status, given by `GRPC_STATUS` and, for `Refused`, by its reason (Maelstrom's
 division into definite and indefinite errors). The message is one line for people: what was wrong, the value, what to
@@ -199,7 +199,7 @@ class UpgradeRequired(CoordinatorError):
     """The log or a snapshot was written by a newer release that this software cannot follow."""
 
 
-class Damaged(CoordinatorError):
+class CorruptData(CoordinatorError):
     """Data on disk cannot be trusted: which file, where, and what to do."""
 
     GRPC_STATUS = "DATA_LOSS"

@@ -2,10 +2,10 @@
 
     kind                      phases
     REPAIR (no source)        COPYING -> DONE
-    DRAIN, ZONE, BALANCE      COPYING -> [CEDING, when the source is primary] -> REMOVING -> DONE
-    TRANSFER (role only)      CEDING -> DONE
+    DRAIN, ZONE, BALANCE      COPYING -> [HANDOFF, when the source is primary] -> REMOVING -> DONE
+    TRANSFER (role only)      HANDOFF -> DONE
     SURPLUS (no target)       REMOVING -> DONE
-    SPLIT, MERGE (neither)    CEDING -> DONE
+    SPLIT, MERGE (neither)    HANDOFF -> DONE
     any, before REMOVING      -> ABORTED: rolled back
     REMOVING, target lost     -> ABORTED: the source keeps its copy
 
@@ -33,7 +33,7 @@ class MoveKind(enum.Enum):
     MERGE = 8
 
     @property
-    def is_reshape(self) -> bool:
+    def is_split_or_merge(self) -> bool:
         """True for those that change ranges where they are, and no replica set."""
         return self in (MoveKind.SPLIT, MoveKind.MERGE)
 
@@ -42,7 +42,7 @@ class MovePhase(enum.Enum):
     """What a move waits for; the value is the number in types.proto."""
 
     COPYING = 1
-    CEDING = 2
+    HANDOFF = 2
     REMOVING = 3
     DONE = 4
     ABORTED = 5

@@ -74,7 +74,7 @@ class Shard:
     """Workers that fell out of `in_sync` by a fault; their place is kept until the shard is whole without them."""
     generation: int = 0
     moved_ms: WallMs = NEVER_MS
-    is_formed: bool = False
+    is_initialized: bool = False
     """True once every first replica has made its store: nothing is served before, a store that is missing after is a
     loss."""
     parents: tuple[int, ...] = ()
@@ -102,7 +102,7 @@ class Shard:
     @property
     def may_change(self) -> bool:
         """True when its replicas may be moved: it is initialized, and neither in recovery nor in quarantine."""
-        return self.is_formed and self.recovery is None and not self.quarantine
+        return self.is_initialized and self.recovery is None and not self.quarantine
 
     @property
     def key_share(self) -> float:

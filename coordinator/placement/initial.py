@@ -64,7 +64,7 @@ def _refine(
     """Simulate one round of moves. Return None if there is nothing to improve."""
     shards = {
         shard_id: replace(
-            state.shards[shard_id], epoch=1, primary=primary, in_sync=tuple(sorted(holders)), is_formed=True
+            state.shards[shard_id], epoch=1, primary=primary, in_sync=tuple(sorted(holders)), is_initialized=True
         )
         for shard_id, (primary, holders) in chosen.items()
     }

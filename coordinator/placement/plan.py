@@ -150,7 +150,7 @@ class _Running:
 def copy_sender(state: State, move: Move) -> str:
     """Return the worker that sends data for a running move, or "" if nothing is copied."""
     shard = state.shards.get(move.shard_id)
-    is_copied = move.kind not in (MoveKind.TRANSFER, MoveKind.SURPLUS) and not move.kind.is_reshape
+    is_copied = move.kind not in (MoveKind.TRANSFER, MoveKind.SURPLUS) and not move.kind.is_split_or_merge
     return (move.source or shard.primary) if shard is not None and is_copied else ""
 
 

@@ -118,7 +118,7 @@ class Projection:
     def _apply_running(self, shard: Shard, move: Move) -> None:
         """Apply the eventual effect of a running move."""
         self.busy.update(move.shard_ids)
-        if move.kind.is_reshape:
+        if move.kind.is_split_or_merge:
             return
         self._change(shard, move.source if move.kind is not MoveKind.TRANSFER else "", move.target, move.source)
 

@@ -76,7 +76,8 @@ class Factories:
 class RaftNode:
     """One master's replica of the state machine.
 
-    After `start`, watch `fatal`. If it fails (Damaged, ApplyFailed, DiskFailed), the node has already stopped and the
+    After `start`, watch `fatal`. If it fails (CorruptData, ApplyFailed, DiskFailed), the node has already stopped and
+    the
     daemon must exit with the exception's message.
     """
 
@@ -143,7 +144,7 @@ class RaftNode:
 
         Raises:
             ConfigError: The port is unavailable, or the directory belongs to a different set of masters.
-            Damaged: The stored data is corrupt.
+            CorruptData: The stored data is corrupt.
             DiskFailed: The directory cannot be read or written.
         """
         self._loop = asyncio.get_running_loop()

@@ -45,7 +45,7 @@ from coordinator.server.rpc.context import MasterContext
 from coordinator.server.rpc.forward import Forwarder, MasterChannels
 from coordinator.server.rpc.sessions import SessionHub, SessionServicer
 from coordinator.server.telemetry import health as health_view
-from coordinator.server.telemetry.event_log import Story
+from coordinator.server.telemetry.event_log import EventLog
 from coordinator.server.telemetry.metrics import MasterMetrics
 from coordinator.serving import MetricsContext, server_parts
 
@@ -95,12 +95,12 @@ class Master:
             clock=self._clock,
             started_ms=self._clock.wall_ms(),
             stopping=self._stopping,
-            certificate_ends_ms=self._credentials.expires_ms if self._credentials else NEVER_MS,
+            certificate_expires_ms=self._credentials.expires_ms if self._credentials else NEVER_MS,
             count_proposal=self._metrics.count_proposal,
         )
         self._discovery = make_discovery(config)
         self._channels = MasterChannels(config, self._credentials)
-        self._story = Story(self._raft, self._stopping)
+        self._event_log = EventLog(self._raft, self._stopping)
         self._driver = LeaderDriver(
             master=self._master,
             hub=self._hub,
@@ -160,7 +160,7 @@ class Master:
             driver=self._driver,
             forwarder=Forwarder(self._master, self._channels),
             channels=self._channels,
-            story=self._story,
+            event_log=self._event_log,
             discovery=self._discovery,
             planner=Planner(self._config.placement),
         )
@@ -188,7 +188,7 @@ class Master:
     async def stop(self) -> None:
         """Leaves cleanly, within STOP_TIMEOUT_S: hands the leadership on, ends sessions and streams, closes the log."""
         self._stopping.set()
-        self._story.wake()
+        self._event_log.wake()
         try:
             async with asyncio.timeout(STOP_TIMEOUT_S):
                 await self._health.enter_graceful_shutdown()

@@ -125,7 +125,7 @@ def test_a_master_whose_clock_is_wrong_never_leads(shifted: LocalCluster) -> Non
     found = {master.id: master for master in client.masters.list().masters}
     assert 9_500 < found["m3"].clock_offset_ms < 10_500
     assert (found["m3"].refuses_to_lead, found["m3"].clocks_known) == (True, 3)
-    assert not found["m1"].clock_is_off
+    assert not found["m1"].clock_is_skewed
     with pytest.raises(Refused, match="wall clock of master m3"):
         client.masters.transfer("m3")
     assert client.masters.transfer("").leader_id == ({"m1", "m2"} - {first}).pop()

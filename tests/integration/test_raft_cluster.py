@@ -21,7 +21,7 @@ from coordinator.model import ManualClock
 from coordinator.model.errors import (
     ConfigError,
     CoordinatorError,
-    Damaged,
+    CorruptData,
     InvalidRequest,
     NoLeader,
     NotLeader,
@@ -315,7 +315,7 @@ async def test_corrupt_snapshot_refuses_to_start(tmp_path: Path) -> None:
         content = bytearray(snapshot.read_bytes())
         content[-2] ^= 1
         snapshot.write_bytes(bytes(content))
-        with pytest.raises(Damaged, match="snapshot, offset 20: checksum mismatch"):
+        with pytest.raises(CorruptData, match="snapshot, offset 20: checksum mismatch"):
             await masters.make(leader.self_id).start()
 
 

@@ -34,7 +34,7 @@ def one_shard(config: ClusterConfig) -> ClusterConfig:
 
 def users_of_shards(cluster: LocalCluster) -> list[int]:
     """Users of each shard as their primaries told last; fewer than there are shards while some have not."""
-    return sorted(figure.users for figure in cluster.client().shards.list(with_figures=True).figures)
+    return sorted(figure.users for figure in cluster.client().shards.list(with_stats=True).stats)
 
 
 async def do(client: AsyncStateClient, operations: Iterable[Request]) -> None:

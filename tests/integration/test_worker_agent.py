@@ -32,18 +32,18 @@ from worker_agent.session.interface import End
 PRIMARY = session_pb2.REPLICA_ROLE_PRIMARY
 JOINING = session_pb2.REPLICA_ROLE_JOINING
 ACCEPTED = session_pb2.REPLICA_PROGRESS_ACCEPTED
-CEDED = session_pb2.REPLICA_PROGRESS_CEDED
+CEDED = session_pb2.REPLICA_PROGRESS_HANDED_OFF
 SERVING = session_pb2.REPLICA_PROGRESS_SERVING
 
 
 def entry(
-    shard_id: int, epoch: int, role: session_pb2.ReplicaRole.ValueType, cede_to: str = ""
+    shard_id: int, epoch: int, role: session_pb2.ReplicaRole.ValueType, handoff_to: str = ""
 ) -> session_pb2.ShardAssignment:
     """One line of an assignment."""
     shard = types_pb2.Shard(id=shard_id, lo=0, hi=0, epoch=epoch, primary="w2", in_sync=["w2"], joining=["w1"])
     if role == PRIMARY:
         shard = types_pb2.Shard(id=shard_id, lo=0, hi=0, epoch=epoch, primary="w1", in_sync=["w1"])
-    return session_pb2.ShardAssignment(shard=shard, role=role, cede_to=cede_to, formed=bool(cede_to))
+    return session_pb2.ShardAssignment(shard=shard, role=role, handoff_to=handoff_to, initialized=bool(handoff_to))
 
 
 def make_config(directory: Path, *masters: PlayedMaster) -> ClusterConfig:
@@ -183,7 +183,9 @@ async def test_assignments_are_written_applied_and_reported(tmp_path: Path, mast
         assert 'coordinator_worker_replicas{role="primary"} 1.0' in text
         assert 'coordinator_worker_jobs{rank="backup"} 1.0' in text
         assert "coordinator_worker_assignment_generation 7.0" in text
-        await session.say(assignment=session_pb2.Assignment(generation=8, shards=[entry(1, 3, PRIMARY, cede_to="w2")]))
+        await session.say(
+            assignment=session_pb2.Assignment(generation=8, shards=[entry(1, 3, PRIMARY, handoff_to="w2")])
+        )
         # It serves until it has prepared that.
         assert await reports_of(session, 2) == [(1, 3, SERVING), (1, 3, CEDED)]
 
@@ -279,7 +281,7 @@ async def test_a_launch_runs_and_is_reported_until_its_receipt(
             job_id="loop_01", scheduled_at_unix_ms=1_767_600_000_000, attempt=1, cause="cron/loop_01/9"
         )
         spec = types_pb2.CronJobSpec(id="loop_01", command=["/bin/sh", "-c", "echo real output; sleep 1"], timeout_s=30)
-        await session.say(launch_order=session_pb2.LaunchOrder(launch=launch, spec=spec))
+        await session.say(launch_dispatch=session_pb2.LaunchDispatch(launch=launch, spec=spec))
         report = await session.next("launch_report")
         assert report.state == types_pb2.LAUNCH_STATE_RUNNING
         while report.state == types_pb2.LAUNCH_STATE_RUNNING:
@@ -291,7 +293,7 @@ async def test_a_launch_runs_and_is_reported_until_its_receipt(
         session = await other_master.session()
         assert [launch.state for launch in session.hello.launches] == [types_pb2.LAUNCH_STATE_SUCCEEDED]
         await session.say(
-            launch_report_receipt=session_pb2.LaunchReportReceipt(
+            launch_report_ack=session_pb2.LaunchReportAck(
                 job_id="loop_01", scheduled_at_unix_ms=1_767_600_000_000, attempt=1, state=report.state
             )
         )

@@ -22,9 +22,9 @@ TOKEN = session_pb2.LaunchToken(job_id="tick", scheduled_at_unix_ms=1_767_268_80
 RUNS_ON = "import os, time; os.write(1, b'up %d\\n' % os.getpid()); time.sleep(60)"
 
 
-def order_of(source: str, token: session_pb2.LaunchToken = TOKEN) -> session_pb2.LaunchOrder:
+def order_of(source: str, token: session_pb2.LaunchToken = TOKEN) -> session_pb2.LaunchDispatch:
     """An order for a Python program."""
-    return session_pb2.LaunchOrder(
+    return session_pb2.LaunchDispatch(
         launch=types_pb2.Launch(
             job_id=token.job_id, scheduled_at_unix_ms=token.scheduled_at_unix_ms, attempt=token.attempt, worker="w1"
         ),
@@ -73,7 +73,7 @@ async def test_a_short_run_is_reported_once(
     async with running(tmp_path, master):
         session = await master.session()
         await session.next("heartbeat")
-        await session.say(launch_order=order_of(""))
+        await session.say(launch_dispatch=order_of(""))
         report = await session.next("launch_report")
         assert report.state == types_pb2.LAUNCH_STATE_SUCCEEDED
         assert 0 < report.started_unix_ms <= report.finished_unix_ms
@@ -84,7 +84,7 @@ async def test_a_stop_reaches_the_run_and_its_follower(tmp_path: Path, master: P
     async with running(tmp_path, master, stop_grace_s=0.5) as (agent, _):
         session = await master.session()
         await session.next("heartbeat")
-        await session.say(launch_order=order_of(RUNS_ON))
+        await session.say(launch_dispatch=order_of(RUNS_ON))
         assert (await session.next("launch_report")).state == types_pb2.LAUNCH_STATE_RUNNING
         process = await process_of(agent.grpc_address)
         await heartbeat_names(session, TOKEN)
@@ -97,10 +97,10 @@ async def test_a_stop_reaches_the_run_and_its_follower(tmp_path: Path, master: P
         assert await following == b"up %d\n" % process.pid
         assert not process.is_running()
         await heartbeat_names(session, TOKEN)
-        receipt = session_pb2.LaunchReportReceipt(
+        receipt = session_pb2.LaunchReportAck(
             job_id=TOKEN.job_id, scheduled_at_unix_ms=TOKEN.scheduled_at_unix_ms, attempt=1, state=report.state
         )
-        await session.say(launch_report_receipt=receipt)
+        await session.say(launch_report_ack=receipt)
         await heartbeat_names(session)
 
 
@@ -115,7 +115,7 @@ async def test_the_end_of_the_lease_ends_the_run(tmp_path: Path, master: PlayedM
     async with running(tmp_path, master, stop_grace_s=0.3) as (agent, _):
         session = await master.session()
         await session.next("heartbeat")
-        await session.say(launch_order=order_of(RUNS_ON))
+        await session.say(launch_dispatch=order_of(RUNS_ON))
         await session.next("launch_report")
         process = await process_of(agent.grpc_address)
         await master.stop()
@@ -125,7 +125,7 @@ async def test_the_end_of_the_lease_ends_the_run(tmp_path: Path, master: PlayedM
         assert list(again.hello.launches) == []
         await heartbeat_names(again)
         # It never starts again: an order of it is answered with that, and a stop without a success.
-        await again.say(launch_order=order_of(RUNS_ON))
+        await again.say(launch_dispatch=order_of(RUNS_ON))
         assert (await again.next("launch_report")).state == types_pb2.LAUNCH_STATE_LOST
         await again.say(launch_stop=session_pb2.LaunchStop(token=TOKEN, reason="given up"))
         report = await again.next("launch_report")
@@ -141,7 +141,7 @@ async def test_a_killed_agent_leaves_its_run_until_the_lease_ends(tmp_path: Path
     try:
         session = await master.session()
         await session.next("heartbeat")
-        await session.say(launch_order=order_of(RUNS_ON))
+        await session.say(launch_dispatch=order_of(RUNS_ON))
         await session.next("launch_report")
         process = await process_of(session.hello.node.grpc_address)
         helpers = psutil.Process(agent.pid).children()

@@ -38,9 +38,9 @@ commands = st.one_of(
         shard_ids,
         shard_ids,
     ),
-    st.builds(lambda shard: ("reshape", shard), shard_ids),
+    st.builds(lambda shard: ("finish_split_merge", shard), shard_ids),
     st.builds(lambda shard, name: ("drop_replica", (shard, name)), shard_ids, names),
-    st.builds(lambda shard: ("form_shards", shard), st.integers(1, 8)),
+    st.builds(lambda shard: ("initialize_shards", shard), st.integers(1, 8)),
     st.builds(
         lambda rate: (
             "change_settings",
@@ -85,14 +85,18 @@ def prepare(machine: MachineDriver, operation: str, argument: object) -> dict[st
         shard = state.shards.get(shard_id)
         epoch = shard.epoch if shard is not None else 0
         return {operation: command_pb2.DropReplica(shard_id=shard_id, expected_epoch=epoch, node_id=name)}
-    if operation == "form_shards" and isinstance(argument, int):
+    if operation == "initialize_shards" and isinstance(argument, int):
         shard = state.shards.get(argument)
-        formed = command_pb2.FormShards.Formed(shard_id=argument, epoch=shard.epoch if shard is not None else 0)
-        return {operation: command_pb2.FormShards(shards=[formed])}
-    if operation == "reshape" and isinstance(argument, int):
+        initialized = command_pb2.InitializeShards.Initialized(
+            shard_id=argument, epoch=shard.epoch if shard is not None else 0
+        )
+        return {operation: command_pb2.InitializeShards(shards=[initialized])}
+    if operation == "finish_split_merge" and isinstance(argument, int):
         move = state.moves.get(state.move_of_shard.get(argument, 0))
         epochs = [state.shards[shard_id].epoch for shard_id in move.shard_ids] if move is not None else []
-        return {operation: command_pb2.Reshape(move_id=move.id if move is not None else 0, expected_epochs=epochs)}
+        return {
+            operation: command_pb2.FinishSplitMerge(move_id=move.id if move is not None else 0, expected_epochs=epochs)
+        }
     if isinstance(argument, int):
         move_id = state.move_of_shard.get(argument, 0)
         if operation == "abort_move":

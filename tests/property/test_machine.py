@@ -31,7 +31,9 @@ attempts = st.sampled_from([PRESENT, PRESENT, 0, 1, 2])
 later = st.sampled_from([0, START_MS + 90_000])
 maybe_names = st.sampled_from(["", *NAMES])
 rules = st.builds(
-    lambda heirs, workers: command_pb2.LossRules(heirs=heirs, quarantine_workers=workers, quarantine_window_ms=20_000),
+    lambda successors, workers: command_pb2.LossRules(
+        successors=successors, quarantine_workers=workers, quarantine_window_ms=20_000
+    ),
     st.dictionaries(shard_ids, names, max_size=2),
     st.sampled_from([0, 2]),
 )
@@ -63,9 +65,9 @@ def commands() -> st.SearchStrategy[command_pb2.Command]:
         st.builds(lambda m: command_pb2.Command(cut_over=command_pb2.CutOver(move_id=m)), move_ids),
         st.builds(lambda m: command_pb2.Command(remove_replica=command_pb2.RemoveReplica(move_id=m)), move_ids),
         st.builds(lambda m: command_pb2.Command(abort_move=command_pb2.AbortMove(move_id=m)), move_ids),
-        st.builds(lambda m: command_pb2.Command(reshape=command_pb2.Reshape(move_id=m)), move_ids),
-        st.builds(lambda s: command_pb2.Command(form_shards=command_pb2.FormShards(shards=[
-            command_pb2.FormShards.Formed(shard_id=s)])), shard_ids),
+        st.builds(lambda m: command_pb2.Command(finish_split_merge=command_pb2.FinishSplitMerge(move_id=m)), move_ids),
+        st.builds(lambda s: command_pb2.Command(initialize_shards=command_pb2.InitializeShards(shards=[
+            command_pb2.InitializeShards.Initialized(shard_id=s)])), shard_ids),
         st.builds(lambda s, n: command_pb2.Command(drop_replica=command_pb2.DropReplica(
             shard_id=s, node_id=n)), shard_ids, names),
         st.builds(lambda s: command_pb2.Command(release_shard=command_pb2.ReleaseShard(shard_id=s)), shard_ids),
@@ -121,14 +123,14 @@ def with_epoch(state: State, command: command_pb2.Command) -> command_pb2.Comman
         body = getattr(command, operation)
         move = state.moves.get(body.move_id)
         body.expected_epoch = state.shards[move.shard_id].epoch if move else 0
-    elif operation == "reshape":
-        move = state.moves.get(command.reshape.move_id)
+    elif operation == "finish_split_merge":
+        move = state.moves.get(command.finish_split_merge.move_id)
         shards = [state.shards[shard_id] for shard_id in move.shard_ids] if move else []
-        command.reshape.expected_epochs[:] = [shard.epoch for shard in shards]
-    elif operation == "form_shards":
-        for formed in command.form_shards.shards:
-            shard = state.shards.get(formed.shard_id)
-            formed.epoch = shard.epoch if shard else 0
+        command.finish_split_merge.expected_epochs[:] = [shard.epoch for shard in shards]
+    elif operation == "initialize_shards":
+        for initialized in command.initialize_shards.shards:
+            shard = state.shards.get(initialized.shard_id)
+            initialized.epoch = shard.epoch if shard else 0
     elif operation in ("assign_launch", "start_launch", "finish_launch", "lose_launch", "cancel_launch"):
         _aim(state, getattr(command, operation))
     return command
@@ -158,8 +160,8 @@ def beginning() -> list[command_pb2.Command]:
         command_pb2.AssignShards.Assignment(shard_id=number, replicas=pair) for number, pair in enumerate(pairs, 1)
     ]
     entries.append(command_pb2.Command(assign_shards=command_pb2.AssignShards(assignments=assignments)))
-    formed = [command_pb2.FormShards.Formed(shard_id=number, epoch=1) for number in (1, 2, 3)]
-    entries.append(command_pb2.Command(form_shards=command_pb2.FormShards(shards=formed)))
+    initialized = [command_pb2.InitializeShards.Initialized(shard_id=number, epoch=1) for number in (1, 2, 3)]
+    entries.append(command_pb2.Command(initialize_shards=command_pb2.InitializeShards(shards=initialized)))
     return entries
 
 

@@ -18,7 +18,7 @@ import pytest
 
 from coordinator.machine.state import State
 from coordinator.model import WallMs
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import CorruptData
 from coordinator.raft.protocol.entry import is_command, payload_of, stamp, time_of
 from coordinator.raft.storage.files import ADVICE, SNAPSHOT_NAME
 from coordinator.raft.storage.journal import Entry, Journal
@@ -107,7 +107,7 @@ WHOLE = Found(apply_all(State(), [entry(index) for index in range(1, ENTRIES + 1
 
 
 def start(directory: Path) -> Found:
-    """Loads a directory as Consensus does. Raises Damaged."""
+    """Loads a directory as Consensus does. Raises CorruptData."""
     with closing(open_journal(directory)) as journal:
         with closing(SnapshotStore(directory, InlineExecutor(), MACHINE.encode, MACHINE.decode)) as store:
             snapshot = store.load()
@@ -116,7 +116,7 @@ def start(directory: Path) -> Found:
             journal.align(snapshot.before, snapshot.last)
             state, done = snapshot.state, snapshot.index
         elif journal[0][1] != 1:
-            raise Damaged(f"{journal.begin}: the log begins at entry {journal[0][1]}; {ADVICE}")
+            raise CorruptData(f"{journal.begin}: the log begins at entry {journal[0][1]}; {ADVICE}")
         state = apply_all(state, [one for one in journal[:] if one[1] > done])
         return Found(state, journal[-1], journal.getCurrentTerm(), journal.getVotedForNodeId())
 
@@ -181,7 +181,7 @@ def damage(directory: Path, rng: random.Random) -> str:
     return rng.choice(DAMAGES)(last if rng.random() < 0.5 else rng.choice(paths), rng)
 
 
-def check_message(error: Damaged, directory: Path) -> None:
+def check_message(error: CorruptData, directory: Path) -> None:
     """One line with file, offset and what to do."""
     message = str(error)
     assert "\n" not in message
@@ -198,7 +198,7 @@ def test_corruption_after_a_clean_stop_refuses_or_loses_nothing(stopped: Path, t
     what = damage(directory, random.Random(seed))
     try:
         found = start(directory)
-    except Damaged as error:
+    except CorruptData as error:
         check_message(error, directory)
     else:
         assert found == WHOLE, what
@@ -215,7 +215,7 @@ def test_corruption_after_a_kill_loses_the_unmarked_tail_at_most(killed: Path, t
     what = damage(directory, random.Random(seed))
     try:
         found = start(directory)
-    except Damaged as error:
+    except CorruptData as error:
         check_message(error, directory)
         return
     assert (found.term, found.voted_for) == (WHOLE.term, WHOLE.voted_for), what
@@ -235,7 +235,7 @@ def test_a_flipped_bit_of_the_log_is_found_wherever_it_is(killed: Path, tmp_path
         damaged = bytearray(content)
         damaged[place] ^= 1 << rng.randrange(8)
         path.write_bytes(bytes(damaged))
-        with pytest.raises(Damaged) as caught:
+        with pytest.raises(CorruptData) as caught:
             open_journal(directory)
         check_message(caught.value, directory)
 
@@ -247,7 +247,7 @@ def test_truncation_of_a_log_that_was_stopped_cleanly_is_found(stopped: Path, tm
     content = path.read_bytes()
     for size in range(0, len(content), 5):
         path.write_bytes(content[:size])
-        with pytest.raises(Damaged, match="it was durable up to entry 200"):
+        with pytest.raises(CorruptData, match="it was durable up to entry 200"):
             open_journal(directory)
         assert path.read_bytes() == content[:size], "what is refused is left as it is"
 
@@ -258,7 +258,7 @@ def test_a_segment_that_is_missing_is_found(killed: Path, tmp_path: Path) -> Non
     for name in names:
         directory = shutil.copytree(killed, tmp_path / name)
         (directory / name).unlink()
-        with pytest.raises(Damaged) as caught:
+        with pytest.raises(CorruptData) as caught:
             start(directory)
         check_message(caught.value, directory)
 
@@ -302,5 +302,5 @@ def test_an_empty_segment_with_a_wrong_number_is_found(tmp_path: Path) -> None:
     header = bytearray(path.read_bytes()[:16])
     header[-1] ^= 4
     path.write_bytes(bytes(header))
-    with pytest.raises(Damaged, match="first index 5 in the header"):
+    with pytest.raises(CorruptData, match="first index 5 in the header"):
         open_journal(tmp_path)

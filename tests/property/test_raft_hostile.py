@@ -1,4 +1,4 @@
-"""What a hostile or broken peer sends: only ProtocolViolation or Damaged comes out, and what was applied stays.
+"""What a hostile or broken peer sends: only ProtocolViolation or CorruptData comes out, and what was applied stays.
 
 The bytes go through FrameSplitter, parse and to_message into the Consensus of a real master, as link.py hands them on:
 random ones, frames of random fields, and valid frames with bytes changed. A peer that has said a right hello is trusted
@@ -25,7 +25,7 @@ from coordinator.api.v1 import command_pb2, peer_pb2
 from coordinator.machine.machine import apply_bytes
 from coordinator.machine.state import State
 from coordinator.model import WallMs
-from coordinator.model.errors import Damaged, UpgradeRequired
+from coordinator.model.errors import CorruptData, UpgradeRequired
 from coordinator.raft.protocol.entry import stamp
 from coordinator.raft.transport.frames import (
     FRAME_BYTES_MAX,
@@ -178,11 +178,11 @@ def test_a_master_survives_any_frames(directories: Iterator[Path], bodies: list[
                     net.links[target]._onMessageReceived(net.links[target].nodes[sender], message)
                 for _ in range(3):
                     net.turn()
-            except (ProtocolViolation, Damaged):
+            except (ProtocolViolation, CorruptData):
                 break
         else:
             # Long enough for elections in whatever term the master believes in now.
-            with contextlib.suppress(ProtocolViolation, Damaged):
+            with contextlib.suppress(ProtocolViolation, CorruptData):
                 for _ in range(150):
                     net.turn()
         assert applied(net.masters[target].state)[: len(before)] == before

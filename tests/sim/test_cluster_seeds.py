@@ -157,11 +157,13 @@ def _promote_by_own_word(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _cut_unsealed(monkeypatch: pytest.MonkeyPatch) -> None:
-    def reshape(self: MoveControl, move: Move, is_late: bool) -> command_pb2.Command:
+    def finish_split_merge(self: MoveControl, move: Move, is_late: bool) -> command_pb2.Command:
         epochs = [self._state.shards[shard_id].epoch for shard_id in move.shard_ids]
-        return command_pb2.Command(reshape=command_pb2.Reshape(move_id=move.id, expected_epochs=epochs))
+        return command_pb2.Command(
+            finish_split_merge=command_pb2.FinishSplitMerge(move_id=move.id, expected_epochs=epochs)
+        )
 
-    monkeypatch.setattr(MoveControl, "_reshape", reshape)
+    monkeypatch.setattr(MoveControl, "_reshape", finish_split_merge)
 
 
 WITHOUT = {

@@ -52,7 +52,7 @@ KINDS = {
     "B to A: acknowledge",
     "A to leader: report SERVING",
     "A to leader: report SERVING with B",
-    "commit ceding",
+    "commit handoff",
     "A to R: append",
     "R to A: acknowledge",
     "A to B: ceded",
@@ -68,8 +68,8 @@ KINDS = {
 COMMITS = {
     Shape.BACKUP: ["commit copying", "commit removing", "commit done"],
     Shape.REPAIR: ["commit copying", "commit done"],
-    Shape.TRANSFER: ["commit ceding", "commit done"],
-    Shape.DRAIN: ["commit copying", "commit ceding", "commit done"],
+    Shape.TRANSFER: ["commit handoff", "commit done"],
+    Shape.DRAIN: ["commit copying", "commit handoff", "commit done"],
 }
 """Of the other moves."""
 

@@ -21,7 +21,7 @@ from coordinator.control.interface import (
     Step,
     Tokens,
 )
-from coordinator.control.timers import Gathered
+from coordinator.control.timers import Batcher
 from coordinator.cron.actions import SendLaunch, StopLaunch
 from coordinator.cron.codec import job_spec_to_proto
 from coordinator.cron.machine.tables import LAUNCH_TIMES, LAUNCHES
@@ -55,7 +55,7 @@ class CronHarness:
         self.control: CronControl | None = None
         self.orders: list[SendLaunch] = []
         self.stops: list[StopLaunch] = []
-        self.receipts: list[session_pb2.LaunchReportReceipt] = []
+        self.receipts: list[session_pb2.LaunchReportAck] = []
         self.proposed: list[command_pb2.Command] = []
         self.held: deque[Propose] = deque()
         self.hold = False
@@ -121,7 +121,7 @@ class CronHarness:
         )
         now, wall = self.clock.monotonic(), self.clock.wall_ms()
         self.control = CronControl(self.state, settings, Tokens(), now, wall)
-        self.control._reported = Gathered(self.report_gather_s)
+        self.control._reported = Batcher(self.report_gather_s)
         self.advance(0)
 
     def feed(self, event: Event) -> None:
@@ -176,7 +176,7 @@ class CronHarness:
             case StopLaunch():
                 self.stops.append(action)
             case SendToNode(_, message):
-                self.receipts.append(message.launch_report_receipt)
+                self.receipts.append(message.launch_report_ack)
             case _:
                 raise AssertionError(f"not a cron action: {action}")
 

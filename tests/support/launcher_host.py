@@ -27,9 +27,9 @@ while True: time.sleep(1)
 """The child is in a session of its own, and the first process does not end when it is asked."""
 
 
-def order() -> session_pb2.LaunchOrder:
+def order() -> session_pb2.LaunchDispatch:
     """The order for it."""
-    return session_pb2.LaunchOrder(
+    return session_pb2.LaunchDispatch(
         launch=types_pb2.Launch(job_id=KEY.job_id, scheduled_at_unix_ms=KEY.scheduled_at_ms, attempt=KEY.attempt),
         spec=types_pb2.CronJobSpec(id=KEY.job_id, command=[sys.executable, "-S", "-c", TREE], timeout_s=600.0),
     )

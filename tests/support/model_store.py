@@ -16,7 +16,7 @@ from typing import Self
 import immutables
 
 from coordinator.api.v1 import replication_pb2
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import CorruptData
 from tests.support.chunk_rows import Row, pack_rows, unpack_rows
 from worker_agent.storage.codec import (
     CURSOR_END,
@@ -110,7 +110,7 @@ class ModelStore:
         self._settings = settings
         self._state = self._durable = state or ModelState(shard_id, lo, hi)
         self.is_full = False
-        self.damage: Damaged | None = None
+        self.damage: CorruptData | None = None
 
     def disk(self, *, has_power: bool = True) -> ModelState:
         """What another store that opens the files now would find; without power only what was synced."""

@@ -14,7 +14,7 @@ from coordinator.api.v1 import replication_pb2, state_pb2
 from coordinator.client.channels import server_options
 from coordinator.config.settings import StateSettings
 from coordinator.model import HASH_SPACE, key_hash
-from coordinator.model.errors import CoordinatorError, Damaged, NotPrimary
+from coordinator.model.errors import CoordinatorError, CorruptData, NotPrimary
 from coordinator.runtime.grpc_errors import ErrorInterceptor
 from worker_agent.state.interface import Elsewhere, HostedShard, Place
 from worker_agent.state.operations import NOTHING_KNOWN, Started
@@ -104,7 +104,7 @@ class PlayedShard:
         self.age_s: float | None = 0.0
         self.is_held = False
         self.barriers = 0
-        self.damages: list[Damaged] = []
+        self.damages: list[CorruptData] = []
         self._has_barrier = asyncio.Event()
         self.barrier_gate = asyncio.Event()
         self.barrier_gate.set()
@@ -120,7 +120,7 @@ class PlayedShard:
     def reader(self) -> Reader | None:
         return self.rows
 
-    def note_damage(self, error: Damaged) -> bool:
+    def note_damage(self, error: CorruptData) -> bool:
         self.damages.append(error)
         if self.in_sync_count > 1:
             self.is_serving = self.is_primary = False

@@ -10,7 +10,7 @@ from dataclasses import replace
 from coordinator.api.v1 import command_pb2
 from coordinator.machine.state import State, Transition
 from coordinator.model import WallMs
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import CorruptData
 from coordinator.raft import Machine
 
 POISON = "raise"
@@ -50,7 +50,7 @@ def _decode(data: bytes) -> State:
         head, _, lines = data.decode().partition("\n")
         index, time_ms = (int(word) for word in head.split())
     except ValueError:
-        raise Damaged("no state of the test machine") from None
+        raise CorruptData("no state of the test machine") from None
     return State(cluster_id=lines, index=index, time_ms=WallMs(time_ms))
 
 

@@ -221,8 +221,8 @@ class Cluster:
                 view.primary,
                 view.in_sync,
                 view.joining,
-                view.is_formed,
-                view.cede_to,
+                view.is_initialized,
+                view.handoff_to,
                 view.is_sealed,
                 view.parents,
                 view.move_id,
@@ -231,7 +231,7 @@ class Cluster:
 
     def form(self, primary: str, *others: str) -> Node:
         """A new shard that serves."""
-        self.assign(self.view(1, primary, *others, is_formed=False))
+        self.assign(self.view(1, primary, *others, is_initialized=False))
         self.settle()
         self.assign(self.view(1, primary, *others))
         self.pass_time(TIMES.replica_lease_s * TIMES.lease_margin + 0.1)

@@ -80,9 +80,9 @@ class PlayedWorker:
                 self._generation = response.assignment.generation
                 reports = [_report(entry) for entry in response.assignment.shards]
                 self._say(session_pb2.OpenRequest(replica_reports=session_pb2.ReplicaReports(reports=reports)))
-            case "launch_order":
+            case "launch_dispatch":
                 self.orders_ns.append(time.time_ns())
-                self._report_run(response.launch_order.launch)
+                self._report_run(response.launch_dispatch.launch)
             case _:
                 pass
 
@@ -105,8 +105,8 @@ def _report(entry: session_pb2.ShardAssignment) -> session_pb2.ReplicaReport:
     report = session_pb2.ReplicaReport(shard_id=entry.shard.id, epoch=entry.shard.epoch)
     report.progress = session_pb2.REPLICA_PROGRESS_ACCEPTED
     if entry.role == session_pb2.REPLICA_ROLE_PRIMARY:
-        has_ceded = bool(entry.cede_to)
-        report.progress = session_pb2.REPLICA_PROGRESS_CEDED if has_ceded else session_pb2.REPLICA_PROGRESS_SERVING
+        has_ceded = bool(entry.handoff_to)
+        report.progress = session_pb2.REPLICA_PROGRESS_HANDED_OFF if has_ceded else session_pb2.REPLICA_PROGRESS_SERVING
         report.caught_up.extend(entry.shard.joining)
     return report
 

@@ -105,7 +105,7 @@ class PauseWatch:
                 phase = moves[move_id].phase if move_id in moves else types_pb2.MOVE_PHASE_DONE
                 if phase == types_pb2.MOVE_PHASE_COPYING:
                     watched.copying_s = asked_s
-                elif phase != types_pb2.MOVE_PHASE_CEDING:
+                elif phase != types_pb2.MOVE_PHASE_HANDOFF:
                     self._moving.pop(move_id).is_over.set()
             for move in moves.values():
                 is_whole = move.phase == types_pb2.MOVE_PHASE_COPYING and primaries.get(move.shard_id) == move.source

@@ -85,7 +85,7 @@ def _ours(emit: Emit, workers: int, shards: int, params: Params) -> None:
         shards=state.shards.update(
             {
                 shard_id: replace(
-                    state.shards[shard_id], epoch=1, primary=names[0], in_sync=tuple(sorted(names)), is_formed=True
+                    state.shards[shard_id], epoch=1, primary=names[0], in_sync=tuple(sorted(names)), is_initialized=True
                 )
                 for shard_id, names in first
             }

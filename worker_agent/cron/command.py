@@ -26,7 +26,7 @@ SHARED_VARIABLES = ("PATH", "TZ", "LANG", "LANGUAGE", "LD_LIBRARY_PATH", "PYTHON
 
 
 AttemptMessage: TypeAlias = (
-    types_pb2.Launch | session_pb2.LaunchReport | session_pb2.LaunchReportReceipt | session_pb2.LaunchToken
+    types_pb2.Launch | session_pb2.LaunchReport | session_pb2.LaunchReportAck | session_pb2.LaunchToken
 )
 """The messages that identify one attempt of a launch."""
 
@@ -80,7 +80,7 @@ def _options(spec: types_pb2.CronJobSpec) -> list[str]:
     return [part for option in options for part in option]
 
 
-def build_environment(dispatch: session_pb2.LaunchOrder, worker_id: str) -> dict[str, str]:
+def build_environment(dispatch: session_pb2.LaunchDispatch, worker_id: str) -> dict[str, str]:
     """Merge the inherited variables, the job's variables and the LAUNCH_* variables, in that order.
 
     Raises ValueError if a variable named in `secret_variables` is not set.

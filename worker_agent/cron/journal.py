@@ -39,7 +39,7 @@ from typing import BinaryIO, assert_never
 from google.protobuf.message import DecodeError
 
 from coordinator.api.v1 import session_pb2
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import CorruptData
 from coordinator.runtime.files import PRIVATE_FILE_MODE, write_durably
 
 FILE_NAME = "launches.jsonl"
@@ -94,7 +94,7 @@ class LaunchJournal:
     """The journal file and its in-memory index. Thread-safe; `write` and its callers block on disk I/O."""
 
     def __init__(self, directory: Path) -> None:
-        """Load or create the journal. Raises Damaged if it is corrupt and OSError if it is unreadable."""
+        """Load or create the journal. Raises CorruptData if it is corrupt and OSError if it is unreadable."""
         directory.mkdir(parents=True, exist_ok=True)
         self._path = directory / FILE_NAME
         self._io_lock = threading.Lock()
@@ -232,7 +232,7 @@ class LaunchJournal:
                     self._entries[change.token]  # A record without a preceding Begin is corruption.
                 self._apply(change)
             except (ValueError, KeyError, TypeError, DecodeError, binascii.Error):
-                raise Damaged(
+                raise CorruptData(
                     f"{self._path}, line {number}, cannot be read; the disk may be failing. Move the file away"
                     " only if it is acceptable that recent launches may run twice"
                 ) from None

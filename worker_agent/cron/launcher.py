@@ -64,7 +64,7 @@ _log = logging.getLogger(__name__)
 class Run:
     """An accepted dispatch. It holds a slot, and gets a process when it is due."""
 
-    dispatch: session_pb2.LaunchOrder
+    dispatch: session_pb2.LaunchDispatch
     key: LaunchKey
     output: RunOutput
     program: ProgramCheck
@@ -194,7 +194,7 @@ class Launcher:
         self._stopping = False
 
     async def start(self) -> None:
-        """Load the journal and kill processes left by a previous agent. Raises Damaged or OSError.
+        """Load the journal and kill processes left by a previous agent. Raises CorruptData or OSError.
 
         Must finish before the first Hello, so that `pending_reports` includes the previous agent's results.
         """
@@ -230,7 +230,7 @@ class Launcher:
         """Decline all future dispatches with this reason."""
         self._decline_reason = reason
 
-    async def launch(self, dispatch: session_pb2.LaunchOrder) -> None:
+    async def launch(self, dispatch: session_pb2.LaunchDispatch) -> None:
         """Accept or decline a dispatch without waiting for the run. A known token is only reported again."""
         key = key_of(dispatch.launch)
         if self._stopping or self._require_results().is_refusing(key.token):
@@ -266,7 +266,7 @@ class Launcher:
         self._tasks[key.token] = asyncio.create_task(self._run_and_release(run), name=f"launch {key.token}")
 
     def _check_admission(
-        self, dispatch: session_pb2.LaunchOrder
+        self, dispatch: session_pb2.LaunchDispatch
     ) -> tuple[session_pb2.LaunchDecline.ValueType, str] | None:
         """Return the kind of decline and its reason, or None to accept the dispatch."""
         if self._decline_reason:
@@ -341,7 +341,7 @@ class Launcher:
         ran = entry is not None and entry.run != NEVER_RAN
         return ran or key.attempt in self.outputs.attempts(*key[:2])
 
-    async def on_ack(self, ack: session_pb2.LaunchReportReceipt) -> None:
+    async def on_ack(self, ack: session_pb2.LaunchReportAck) -> None:
         """Handle the leader's ack of a report. A refusal is logged once per run."""
         token, is_final = token_of(ack), ack.state != types_pb2.LAUNCH_STATE_RUNNING
         if ack.refusal and self._refused.get(token) != ack.refusal:

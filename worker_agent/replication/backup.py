@@ -91,8 +91,8 @@ class Backup:
     def report(self, now: Monotonic, view: ShardView) -> ReportReplica:
         """What the leader is to hear."""
         # Who has ceded follows its successor, mostly before the masters know of it.
-        has_ceded = view.role is ReplicaRole.PRIMARY and bool(view.cede_to) and self._core.seen > view.epoch
-        progress, successor = (Progress.CEDED, (view.cede_to,)) if has_ceded else (Progress.ACCEPTED, ())
+        has_ceded = view.role is ReplicaRole.PRIMARY and bool(view.handoff_to) and self._core.seen > view.epoch
+        progress, successor = (Progress.CEDED, (view.handoff_to,)) if has_ceded else (Progress.ACCEPTED, ())
         return ReportReplica(view.epoch, progress, successor, reason=self._core.block_reason)
 
     def validate(self) -> None:

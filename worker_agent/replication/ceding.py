@@ -72,7 +72,7 @@ class Preparation:
 
 def last_word(core: Core, streams: Streams, view: ShardView, last: int) -> replication_pb2.Ceded:
     """What a successor is told, once nothing more will happen here; `last` is the log's end. Without leases."""
-    ceded = replication_pb2.Ceded(last_sequence=last, last_epoch=core.disk.last_epoch, successor=view.cede_to)
+    ceded = replication_pb2.Ceded(last_sequence=last, last_epoch=core.disk.last_epoch, successor=view.handoff_to)
     if core.disk.position.applied == last and streams.holders() >= {*view.in_sync} - {core.node_id}:
         ceded.holders.extend(view.in_sync)
     return ceded

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 from coordinator.api.v1 import replication_pb2
 from coordinator.model import Monotonic
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import CorruptData
 from coordinator.model.shard import Fork
 from worker_agent.replication.handoff import Cession
 from worker_agent.replication.interface import (
@@ -294,7 +294,7 @@ class Core:
     @property
     def next_epoch(self) -> int:
         """The epoch of the worker that this primary is to hand over to; 0 while there is none."""
-        return self.view.epoch + 1 if self.view is not None and self.view.cede_to else 0
+        return self.view.epoch + 1 if self.view is not None and self.view.handoff_to else 0
 
     @property
     def may_be_given_up(self) -> bool:
@@ -348,7 +348,7 @@ class Core:
     def lack_reason(self, view: ShardView) -> str:
         """Says that the store should have rows and has none; empty when that is not so."""
         position = self.disk.position
-        if view.role is ReplicaRole.JOINING or not view.is_formed:
+        if view.role is ReplicaRole.JOINING or not view.is_initialized:
             return ""
         if not position.is_complete:
             return "the store has not all rows although the replica is in sync"
@@ -379,7 +379,7 @@ class Core:
         """
         operation, error = failed.operation, failed.error
         is_for_another = isinstance(operation, ReadLog) and operation.node_id != self.node_id
-        return isinstance(error, StoreFull | OSError | KeyError) or (is_for_another and isinstance(error, Damaged))
+        return isinstance(error, StoreFull | OSError | KeyError) or (is_for_another and isinstance(error, CorruptData))
 
     def try_store(self, now: Monotonic, *, has_writes: bool) -> None:
         """Looks from time to time whether a store that failed takes writes again, where no write would show it."""

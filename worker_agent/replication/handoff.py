@@ -2,7 +2,8 @@
 
 DESIGN.md has the masters decide on a cutover between the old primary's last write and the new one's first. That put a
 commit, an assignment, a file and two syncs into the pause that clients see. So they decide before it: a shard with a
-`cede_to` keeps the next epoch for that worker. The old primary stops, and its last word in epoch E makes the other one
+`handoff_to` keeps the next epoch for that worker. The old primary stops, and its last word in epoch E makes the other
+one
 primary in E + 1; the masters' cutover puts on record, in the same epoch, what has happened already.
 
 Nothing else ever gets E + 1: every other change of such a shard leaves that epoch out (`Draft.next_epoch`). Whoever
@@ -45,7 +46,7 @@ class Cession:
         """What the masters' cutover will make of the successor's view, which may be older than the word."""
         return replace(
             view, epoch=self.epoch + 1, role=ReplicaRole.PRIMARY, primary=self.successor, in_sync=self.holders,
-            joining=(), cede_to="",
+            joining=(), handoff_to="",
         )  # fmt: skip
 
 

@@ -52,10 +52,10 @@ class ShardView:
     in_sync: tuple[str, ...]
     """All of them, this worker among them where it is one; sorted."""
     joining: tuple[str, ...]
-    is_formed: bool = True
+    is_initialized: bool = True
     """False until all first replicas have said that they made their stores: nothing is served before. From then on a
     store that is not there is a loss, never a beginning."""
-    cede_to: str = ""
+    handoff_to: str = ""
     """The worker that the primary shall cede to; the next epoch is kept for that one."""
     is_sealed: bool = False
     """For a primary: it shall stop, and have every replica apply everything, before it is cut or joined."""

@@ -2,7 +2,7 @@
 
     WAITING     not formed yet, or an earlier process has used this epoch      Assigned
     RECOVERING  waits out own promises; brings all needed disks to its log     done -> SERVING (-> CEDING)
-    SERVING     reads and writes                             is_sealed, or cede_to (ceding.py) -> CEDING
+    SERVING     reads and writes                             is_sealed, or handoff_to (ceding.py) -> CEDING
     CEDING      stopped; finishes what is in flight, tells its target          done -> CEDED
     CEDED       never serves again in this epoch
 
@@ -96,7 +96,7 @@ class Primary:
         """Takes the assignment over: a set that changed, or a wish to cede."""
         self.view = view
         self.streams.follow_view(now, view)
-        if self.state is State.WAITING and view.is_formed and not self._is_barred:
+        if self.state is State.WAITING and view.is_initialized and not self._is_barred:
             self.state = State.RECOVERING
 
     # What others may ask
@@ -109,12 +109,12 @@ class Primary:
     @property
     def primary_id(self) -> str:
         """Who answers: this worker, until it has said that it ceded."""
-        return self.view.cede_to if self._word is not None or self.state is State.CEDED else self._core.node_id
+        return self.view.handoff_to if self._word is not None or self.state is State.CEDED else self._core.node_id
 
     @property
     def rests(self) -> bool:
         """True while an acknowledgement gives it nothing to do, which is most of the time."""
-        return not (self._barriers or self.view.cede_to) and self.streams.rest
+        return not (self._barriers or self.view.handoff_to) and self.streams.rest
 
     def may_read(self, now: Monotonic) -> bool:
         """True when what is applied now is what a read may show."""
@@ -134,7 +134,7 @@ class Primary:
         said = {State.SERVING: Progress.SERVING, State.CEDED: Progress.CEDED}
         caught_up = tuple(node_id for node_id in self.streams.told() if node_id not in lagging)
         if self._has_handed_over:
-            caught_up = (self.view.cede_to,)
+            caught_up = (self.view.handoff_to,)
         reasons = [*lagging.values(), *([self._core.block_reason] if self._core.block_reason else [])]
         progress = said.get(self.state, Progress.ACCEPTED)
         return ReportReplica(view.epoch, progress, caught_up, tuple(lagging), "; ".join(reasons))
@@ -180,7 +180,7 @@ class Primary:
         return None
 
     def _not_primary(self) -> NotPrimary:
-        core, target = self._core, self.view.cede_to
+        core, target = self._core, self.view.handoff_to
         if self.state in (State.CEDING, State.CEDED):
             goes = f"cedes shard {core.shard_id} to {target}" if target else f"has stopped shard {core.shard_id}"
             return NotPrimary(f"worker {core.node_id} {goes}; ask again", target, shard_id=core.shard_id)
@@ -330,11 +330,11 @@ class Primary:
     # Ceding
 
     def _stop_if_asked(self, now: Monotonic) -> None:
-        if self.state is not State.SERVING or not (self.view.cede_to or self.view.is_sealed):
+        if self.state is not State.SERVING or not (self.view.handoff_to or self.view.is_sealed):
             return
         if not self._core.has_seen_durably:
             return  # Nobody may hear of it before: until then there is no reason to keep anybody waiting.
-        if not self.view.is_sealed and not self._preparation.is_over(now, self.view.cede_to):
+        if not self.view.is_sealed and not self._preparation.is_over(now, self.view.handoff_to):
             return
         self.state = State.CEDING
         self.streams.is_serving = False
@@ -353,7 +353,7 @@ class Primary:
             if not is_quiet and not (now >= self._cede_deadline and not self.view.is_sealed):
                 return
             self._drop_unsent(self._sent_until(), self._not_primary())
-            self._doubt(f"shard {self._core.shard_id} was ceded to {self.view.cede_to}")
+            self._doubt(f"shard {self._core.shard_id} was ceded to {self.view.handoff_to}")
         if self.view.is_sealed:
             if all(each.applied == self._tail.last and each.has_acknowledged for each in streams.needed):
                 self.state = State.CEDED
@@ -361,7 +361,7 @@ class Primary:
                 streams.is_hurried = True
                 streams.beat(now, streams.needed)
             return
-        target = streams.followers.get(self.view.cede_to)
+        target = streams.followers.get(self.view.handoff_to)
         if self._word is None:
             self._word = self.last_word()
             # The last commit point goes ahead: the others apply the rest while the masters decide.
@@ -391,7 +391,7 @@ class Primary:
                 moments.append(Monotonic(max(streams.beat_at(follower), now)))
         if self.state is State.RECOVERING and now < self._core.promised_until:
             moments.append(self._core.promised_until)
-        if self.state is State.SERVING and self.view.cede_to:
+        if self.state is State.SERVING and self.view.handoff_to:
             moments.append(self._preparation.look_at(now))
         if self.state is State.CEDING:
             moments.append(self._word_deadline if self._word is not None else self._cede_deadline)

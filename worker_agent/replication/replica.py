@@ -31,7 +31,7 @@ from dataclasses import replace
 
 from coordinator.api.v1 import replication_pb2
 from coordinator.model import Monotonic
-from coordinator.model.errors import CoordinatorError, Damaged, NotPrimary, OutcomeUnknown
+from coordinator.model.errors import CoordinatorError, CorruptData, NotPrimary, OutcomeUnknown
 from worker_agent.replication.backup import Backup
 from worker_agent.replication.core import LONG_AGO, Core, Protections
 from worker_agent.replication.follower import CopyFigure
@@ -226,7 +226,7 @@ class Replica:
             self._lost_reason = ""
             core.disk.load(event.position)
             core.seen = core.used_epoch = max(core.seen, event.position.epoch_seen)
-            core.is_unconfirmed = core.is_restarted = view.is_formed and not view.parents
+            core.is_unconfirmed = core.is_restarted = view.is_initialized and not view.parents
             is_first = True
         core.is_restarted &= view.role is not ReplicaRole.JOINING
         if core.fork is not None and core.fork.is_recorded_in(view.forks):
@@ -362,11 +362,13 @@ class Replica:
         if event.position is None or not core.can_trust_store(event):
             self._lose(f"the store cannot be trusted ({event.error})")
             return
-        if isinstance(event.operation, ReadLog) and isinstance(event.error, KeyError | Damaged):
+        if isinstance(event.operation, ReadLog) and isinstance(event.error, KeyError | CorruptData):
             # The log begins later by now, or has a damaged record. What is served does not come from there.
             core.disk.read_failed()
             if isinstance(role, Primary):
-                role.streams.on_unreadable(now, event.operation.node_id, is_damaged=isinstance(event.error, Damaged))
+                role.streams.on_unreadable(
+                    now, event.operation.node_id, is_damaged=isinstance(event.error, CorruptData)
+                )
             return
         core.disk.failed(event.position)
         core.block(now, event.operation, str(event.error))

@@ -22,7 +22,7 @@ from google.protobuf.message import DecodeError
 
 from coordinator.api.v1 import session_pb2
 from coordinator.machine.codec import fork_from_proto, recovery_from_proto
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import CorruptData
 from worker_agent.replication.interface import ReplicaRole, ShardView
 
 MAGIC = b"WASSIGN1"
@@ -111,7 +111,7 @@ class AssignmentTracker:
         replica assumes that a previous process may have used any epoch already in its store.
         """
         # During a handoff the primary passes the next epoch on directly (replication/handoff.py).
-        epochs = {entry.shard.id: entry.shard.epoch + bool(entry.cede_to) for entry in assignment.shards}
+        epochs = {entry.shard.id: entry.shard.epoch + bool(entry.handoff_to) for entry in assignment.shards}
         if self._writing is not None:
             staying = {entry.shard.id for entry in self._writing.assignment.shards}
             epochs = {shard_id: epoch for shard_id, epoch in epochs.items() if shard_id in staying}
@@ -191,8 +191,8 @@ class AssignmentTracker:
                 primary=shard.primary,
                 in_sync=tuple(shard.in_sync),
                 joining=tuple(shard.joining),
-                is_formed=entry.formed,
-                cede_to=entry.cede_to,
+                is_initialized=entry.initialized,
+                handoff_to=entry.handoff_to,
                 is_sealed=entry.seal,
                 parents=tuple(entry.parents),
                 move_id=entry.move_id,
@@ -214,21 +214,21 @@ def encode(stored: Stored) -> bytes:
 
 
 def decode(content: bytes, name: str) -> Stored:
-    """Parse the assignment file. Raises Damaged, with `name` as the file name, if it is corrupt."""
+    """Parse the assignment file. Raises CorruptData, with `name` as the file name, if it is corrupt."""
     advice = f"{name} is corrupt; move the file away to start the worker without its stored assignment"
     if len(content) < _HEADER.size:
-        raise Damaged(f"{advice} ({len(content)} bytes, shorter than the header)")
+        raise CorruptData(f"{advice} ({len(content)} bytes, shorter than the header)")
     magic, cluster_id_bytes, assignment_bytes, checksum = _HEADER.unpack_from(content)
     body = content[_HEADER.size :]
     if magic != MAGIC:
-        raise Damaged(f"{advice} (it begins with {magic!r} instead of {MAGIC!r})")
+        raise CorruptData(f"{advice} (it begins with {magic!r} instead of {MAGIC!r})")
     if len(body) != cluster_id_bytes + assignment_bytes:
-        raise Damaged(f"{advice} ({len(body)} bytes, expected {cluster_id_bytes + assignment_bytes})")
+        raise CorruptData(f"{advice} ({len(body)} bytes, expected {cluster_id_bytes + assignment_bytes})")
     if zlib.crc32(body) != checksum:
-        raise Damaged(f"{advice} (its checksum is wrong)")
+        raise CorruptData(f"{advice} (its checksum is wrong)")
     try:
         cluster_id = body[:cluster_id_bytes].decode("utf-8")
         assignment = session_pb2.Assignment.FromString(body[cluster_id_bytes:])
     except (UnicodeDecodeError, DecodeError) as error:
-        raise Damaged(f"{advice} ({error})") from None
+        raise CorruptData(f"{advice} ({error})") from None
     return Stored(cluster_id, assignment)

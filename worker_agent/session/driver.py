@@ -43,7 +43,7 @@ class LaunchRunner(Protocol):
         """Number of additional dispatches that would be accepted now."""
         ...
 
-    async def launch(self, dispatch: session_pb2.LaunchOrder) -> None:
+    async def launch(self, dispatch: session_pb2.LaunchDispatch) -> None:
         """Accept or decline a dispatch. Idempotent per token."""
         ...
 
@@ -67,7 +67,7 @@ class LaunchRunner(Protocol):
         """Return every accepted dispatch whose result is not yet acknowledged."""
         ...
 
-    async def on_ack(self, ack: session_pb2.LaunchReportReceipt) -> None:
+    async def on_ack(self, ack: session_pb2.LaunchReportAck) -> None:
         """Handle the leader's ack of a report."""
         ...
 
@@ -182,7 +182,7 @@ class SessionDriver:
         reports, self._reports = tuple(self._reports.values()), {}
         self._feed(interface.ReportsReady(replicas=reports))
 
-    def report_figures(self, figures: session_pb2.ShardFigures) -> None:
+    def report_figures(self, figures: session_pb2.ShardStatsReport) -> None:
         """Send shard statistics if a session is open."""
         self._feed(interface.ReportsReady(figures=figures))
 
@@ -333,7 +333,7 @@ class SessionDriver:
             self._lease_until = self._session.lease_until
             self._launcher.set_lease_end(self._lease_until)
 
-    async def _launch(self, dispatch: session_pb2.LaunchOrder, lease_number: int) -> None:
+    async def _launch(self, dispatch: session_pb2.LaunchDispatch, lease_number: int) -> None:
         if lease_number == self._lease_number:
             await self._launcher.launch(dispatch)
 
@@ -387,5 +387,5 @@ class SessionDriver:
         self._logged_phase = phase
 
 
-def _cause(dispatch: session_pb2.LaunchOrder) -> dict[str, str]:
+def _cause(dispatch: session_pb2.LaunchDispatch) -> dict[str, str]:
     return {"cause": dispatch.launch.cause}

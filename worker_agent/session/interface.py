@@ -91,7 +91,7 @@ class ReportsReady:
 
     replicas: tuple[session_pb2.ReplicaReport, ...] = ()
     launches: tuple[session_pb2.LaunchReport, ...] = ()
-    figures: session_pb2.ShardFigures | None = None
+    figures: session_pb2.ShardStatsReport | None = None
 
     def requests(self) -> Iterator[session_pb2.OpenRequest]:
         """Yield the messages that carry these reports."""
@@ -100,7 +100,7 @@ class ReportsReady:
         for launch in self.launches:
             yield session_pb2.OpenRequest(launch_report=launch)
         if self.figures is not None:
-            yield session_pb2.OpenRequest(shard_figures=self.figures)
+            yield session_pb2.OpenRequest(shard_stats=self.figures)
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +170,7 @@ class Apply:
 class Launch:
     """Run a committed launch."""
 
-    dispatch: session_pb2.LaunchOrder
+    dispatch: session_pb2.LaunchDispatch
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,7 +191,7 @@ class AbortRuns:
 class Ack:
     """The leader acknowledged a launch report; stop resending it."""
 
-    ack: session_pb2.LaunchReportReceipt
+    ack: session_pb2.LaunchReportAck
 
 
 @dataclass(frozen=True, slots=True)

@@ -152,7 +152,7 @@ class WorkerSession:
         self._sequence_at_last_message = 0
         self._resend_at = NO_LEASE
         self._lease, self._delay = SessionLease(), DelayEstimator()
-        self._held_dispatches: list[session_pb2.LaunchOrder] = []
+        self._held_dispatches: list[session_pb2.LaunchDispatch] = []
         self._last_problem = ""
         self._actions: list[Action] = []
 
@@ -327,8 +327,8 @@ class WorkerSession:
         self._sequence_at_last_message = self._sequence
         if kind == "farewell":
             self._on_farewell(now, response.farewell)
-        elif kind == "launch_report_receipt":
-            self._actions.append(Ack(response.launch_report_receipt))
+        elif kind == "launch_report_ack":
+            self._actions.append(Ack(response.launch_report_ack))
         elif self._phase is Phase.OPEN and kind == "launch_stop":
             self._actions.append(StopLaunch(response.launch_stop))
         elif self._phase is Phase.OPEN and kind == "copy_decisions":
@@ -344,11 +344,11 @@ class WorkerSession:
             self._on_grant(now, response.lease_grant.heartbeat_sequence)
         elif self._phase is Phase.OPEN and kind == "assignment":
             self._on_assignment(response.assignment)
-        elif self._phase is Phase.OPEN and kind == "launch_order":
+        elif self._phase is Phase.OPEN and kind == "launch_dispatch":
             if self.has_lease(now):
-                self._actions.append(Launch(response.launch_order))
+                self._actions.append(Launch(response.launch_dispatch))
             else:
-                self._held_dispatches.append(response.launch_order)
+                self._held_dispatches.append(response.launch_dispatch)
         elif kind is not None:
             # An unknown message from a newer master has kind None and is ignored.
             self._fail(now, f"master {self._address} sent {kind} while the session was {self._phase.value}")

@@ -34,6 +34,6 @@ class DelayEstimator:
             self._offset_s_min, self._previous_offset_s_min = math.inf, self._offset_s_min
         offset_s = now - response.leader_clock_us / 1e6
         self._offset_s_min = min(self._offset_s_min, offset_s)
-        if response.launch_order.start_in_ms:
+        if response.launch_dispatch.start_in_ms:
             delay_ms = int((offset_s - min(self._offset_s_min, self._previous_offset_s_min)) * 1_000)
-            response.launch_order.start_in_ms = max(0, response.launch_order.start_in_ms - delay_ms)
+            response.launch_dispatch.start_in_ms = max(0, response.launch_dispatch.start_in_ms - delay_ms)

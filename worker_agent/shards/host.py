@@ -153,7 +153,7 @@ class Shards:
         if self._replication is not None:
             self._replication.follow(self._wanted_peers(wanted.values()))
         ours = [view for view in wanted.values() if view.role is ReplicaRole.PRIMARY]
-        for heir in {node_id for view in ours for node_id in (*view.joining, view.cede_to)}:
+        for heir in {node_id for view in ours for node_id in (*view.joining, view.handoff_to)}:
             if address := self._addresses.get(heir):
                 self._on_heir(address)
         for shard_id, view in wanted.items():
@@ -355,12 +355,12 @@ class Shards:
         ended_at = self._context.scrub_tally.round_ended_at
         return self._clock.monotonic() - (self._started_at if ended_at is None else ended_at)
 
-    async def figures(self) -> session_pb2.ShardFigures:
+    async def figures(self) -> session_pb2.ShardStatsReport:
         """Return the sizes of the shards that this worker is primary of, and its copies that follow no primary."""
         figures = [await shard.figures() for shard in self.shards if shard.is_primary]
         copies = await self._retained.scan() if self._sweeping is not None and self._sweeping.done() else []
         copies += filter(None, (shard.idle_copy() for shard in self.shards))
-        return session_pb2.ShardFigures(shards=[figure for figure in figures if figure is not None], copies=copies)
+        return session_pb2.ShardStatsReport(shards=[figure for figure in figures if figure is not None], copies=copies)
 
     # Life
 

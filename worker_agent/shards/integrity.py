@@ -20,7 +20,7 @@ from typing import TypeVar
 
 from coordinator.api.v1 import session_pb2
 from coordinator.model import Monotonic
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import CorruptData
 from worker_agent.storage.files import ADVICE
 from worker_agent.storage.queue import StoreQueue
 from worker_agent.storage.scan import SCRUB_BYTES, SCRUB_ROWS, is_past_rows
@@ -75,7 +75,7 @@ class StoreCare:
         tally: ScrubTally,
         queue: Callable[[], StoreQueue | None],
         is_last_copy: Callable[[], bool],
-        give_up: Callable[[Damaged], None],
+        give_up: Callable[[CorruptData], None],
     ) -> None:
         """`queue` is that of the store while one is used; `give_up` ends the replica."""
         self._shard_id = shard_id
@@ -95,7 +95,7 @@ class StoreCare:
         self._is_news = False
         """Damage was found since the present round of the scrub began, maybe in what that has passed already."""
 
-    def note(self, error: Damaged) -> bool:
+    def note(self, error: CorruptData) -> bool:
         """Damage was found. True when the replica is given up for it, False for a last copy, which stays."""
         self._tally.note_broken(self._shard_id)
         if self._is_last_copy():
@@ -113,7 +113,7 @@ class StoreCare:
     def look_again(self) -> None:
         """The replicas of the shard are others now: a copy that only stayed because it was the last one may go."""
         if self.damage and not self._is_last_copy():
-            self.note(Damaged(self.damage))
+            self.note(CorruptData(self.damage))
 
     def begin_anew(self) -> None:
         """The files are gone; a copy will be made."""
@@ -128,23 +128,23 @@ class StoreCare:
             return await queue.call(function)
         except OSError as error:
             _log.warning("shard %d cannot be read now: %s", self._shard_id, error)
-        except Damaged as error:
+        except CorruptData as error:
             if queue is self._queue():
                 self.note(error)
         return None
 
-    async def figure(self) -> tuple[session_pb2.ShardFigure | None, int | None]:
+    async def figure(self) -> tuple[session_pb2.ShardStats | None, int | None]:
         """How much is in it, with its rows; of a store that cannot be asked only what is damaged."""
         found = await self.ask(lambda store: store.stats())
         if found is None:
             damage = self.damage
-            return session_pb2.ShardFigure(shard_id=self._shard_id, damage=damage) if damage else None, None
-        figure = session_pb2.ShardFigure(
+            return session_pb2.ShardStats(shard_id=self._shard_id, corruption=damage) if damage else None, None
+        figure = session_pb2.ShardStats(
             shard_id=self._shard_id,
             users=found.users,
             bytes=found.bytes,
             median_hash=found.median_hash,
-            damage=self.damage,
+            corruption=self.damage,
         )
         return figure, found.rows
 
@@ -177,7 +177,7 @@ class StoreCare:
         while (queue := self._queue()) is not None and failures < FAILURES_MAX:
             try:
                 found = await queue.call(partial(ShardStore.scrub_batch, cursor=cursor))
-            except Damaged as error:
+            except CorruptData as error:
                 if queue is self._queue():
                     self.note(error)
                 return str(error).removesuffix(f"; {ADVICE}")

@@ -18,7 +18,7 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
-from coordinator.model.errors import CoordinatorError, Damaged
+from coordinator.model.errors import CoordinatorError, CorruptData
 from coordinator.runtime.backoff import backoff_s
 from worker_agent.replication.interface import ReplicaRole, ShardView
 from worker_agent.storage.retention import REPLACED, move_store
@@ -48,7 +48,7 @@ class FoundStore:
 def find_store(
     path: Path, view: ShardView, parents: Sequence[Path], settings: StoreSettings, *, is_anew: bool = False
 ) -> FoundStore | None:
-    """The store, or None where there is none and none may be made. Raises Damaged, CoordinatorError, OSError.
+    """The store, or None where there is none and none may be made. Raises CorruptData, CoordinatorError, OSError.
 
     With `is_anew` what is there is not used, but retained until the masters allow its deletion.
     """
@@ -61,7 +61,7 @@ def find_store(
     if path.exists():
         try:
             return FoundStore(open_store(*place, settings), is_new=False)
-        except Damaged as error:
+        except CorruptData as error:
             if not may_begin:
                 raise
             _log.warning("shard %d is copied anew: %s", view.shard_id, error)
@@ -69,7 +69,7 @@ def find_store(
     if not may_begin and parents and all(parent.exists() for parent in parents):
         _build_store(path, view, parents, settings)
         return FoundStore(open_store(*place, settings), is_new=True)
-    if may_begin or not view.is_formed:
+    if may_begin or not view.is_initialized:
         base_sequence = 0 if may_begin else view.base_sequence
         store = create_store(*place, settings, base_sequence=base_sequence, is_complete=not may_begin)
         return FoundStore(store, is_new=True)
@@ -89,7 +89,7 @@ def _recover_store(path: Path, view: ShardView, sources: Sequence[Path], setting
     store = open_store(path, view.shard_id, view.lo, view.hi, settings)
     if not store.position().is_complete:
         store.close()
-        raise Damaged(f"{path} is an unfinished copy")
+        raise CorruptData(f"{path} is an unfinished copy")
     return FoundStore(store, is_new=False)
 
 
@@ -101,7 +101,7 @@ def _build_store(path: Path, view: ShardView, sources: Sequence[Path], settings:
         else:
             merge_stores(sources, place, settings)
     except ValueError as error:  # A source is incomplete, or has another key range.
-        raise Damaged(str(error)) from None
+        raise CorruptData(str(error)) from None
 
 
 def open_again_s(attempt: int) -> float:
@@ -125,7 +125,8 @@ class Opening:
         is_wanted: Callable[[], bool],
         has_data: Callable[[], bool],
     ) -> FoundStore | None:
-        """What `find` brings the first time that it does not fail; None also once no store is wanted. Raises Damaged.
+        """What `find` brings the first time that it does not fail; None also once no store is wanted. Raises
+        CorruptData.
 
         Where no replica has data yet it is not tried for ever: the others begin without this one.
         `turns` are held during an attempt, and not between two: others may have the room that this one lacks.
@@ -137,13 +138,13 @@ class Opening:
                         await held.enter_async_context(turn)
                     found = await asyncio.get_running_loop().run_in_executor(pool, find)
                 break
-            except Damaged:
+            except CorruptData:
                 self.problem = ""
                 raise
             except (OSError, CoordinatorError) as error:
                 again_s = open_again_s(number)
                 if number >= FIRST_ATTEMPTS_MAX and not has_data():
-                    raise Damaged(f"its first store cannot be made: {error}") from None
+                    raise CorruptData(f"its first store cannot be made: {error}") from None
                 if number >= QUIET_ATTEMPTS:
                     self.problem = f"it cannot be opened ({error}); mend that, and it opens by itself"
                 _log.warning("shard %d cannot be opened, next try in %g s: %s", self._shard_id, again_s, error)

@@ -18,7 +18,7 @@ from pathlib import Path
 from coordinator.api.v1 import replication_pb2, session_pb2, types_pb2
 from coordinator.machine.codec import fork_to_proto
 from coordinator.model import Monotonic
-from coordinator.model.errors import CoordinatorError, Damaged, NotPrimary, OutcomeUnknown
+from coordinator.model.errors import CoordinatorError, CorruptData, NotPrimary, OutcomeUnknown
 from worker_agent.replication import interface
 from worker_agent.replication.interface import Progress, ReplicaRole, ReportReplica, ShardView, StoreDone, StoreFailed
 from worker_agent.replication.replica import Replica
@@ -89,9 +89,9 @@ class Shard:
 
         try:
             found = await self._opening.run(
-                find, context.openings_pool, turns, lambda: not self._is_closed, lambda: self.view.is_formed
+                find, context.openings_pool, turns, lambda: not self._is_closed, lambda: self.view.is_initialized
             )
-        except Damaged as error:
+        except CorruptData as error:
             self._lose(str(error))
             return
         if found is None:
@@ -255,7 +255,7 @@ class Shard:
     def _on_store(self, event: StoreDone | StoreFailed) -> None:
         if isinstance(event, StoreFailed):
             _log.warning("shard %d: %s", self.view.shard_id, event.error)
-            if isinstance(event.error, Damaged) and self.care.note(event.error):
+            if isinstance(event.error, CorruptData) and self.care.note(event.error):
                 return
         elif event.chunk is not None:
             self._context.copy_rate.give_back(CHUNK_BYTES - len(event.chunk.rows))
@@ -267,10 +267,10 @@ class Shard:
     def _is_last_copy(self) -> bool:
         return self.view.in_sync == (self._context.node_id,)
 
-    def _give_up_damaged(self, error: Damaged) -> None:
+    def _give_up_damaged(self, error: CorruptData) -> None:
         self.feed(StoreFailed(interface.SeeEpoch(0), error, None))
 
-    def note_damage(self, error: Damaged) -> bool:
+    def note_damage(self, error: CorruptData) -> bool:
         return self.care.note(error)
 
     def _read_chunk(self, action: interface.ReadChunk, place: int) -> None:
@@ -281,7 +281,7 @@ class Shard:
             self.care.make_sure(lambda: self._read_chunk(action, place))
         elif not action.cursor and self.care.unfit:
             # Its receiver would forget an older copy for the first rows, which may have what is damaged here.
-            self.feed(StoreFailed(action, Damaged(self.care.unfit), self._queue.store.position()))
+            self.feed(StoreFailed(action, CorruptData(self.care.unfit), self._queue.store.position()))
         elif delay_s:
             self._loop.call_later(delay_s, self._read_chunk, action, place)
         else:
@@ -410,7 +410,7 @@ class Shard:
         queue, age_s = self._used_queue(), self.stale_age_s()
         if (
             queue is None
-            or not self.view.is_formed
+            or not self.view.is_initialized
             or (age_s is not None and age_s < 2 * self._context.times.replica_lease_s)
         ):
             return None
@@ -418,7 +418,7 @@ class Shard:
         copy.node_id, copy.path, copy.is_open = self._context.node_id, self._path.name, True
         return copy
 
-    async def figures(self) -> session_pb2.ShardFigure | None:
+    async def figures(self) -> session_pb2.ShardStats | None:
         """How much is in it; None while it has no store."""
         figure, rows = await self.care.figure()
         if figure is not None and rows is not None:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from coordinator.api.v1 import replication_pb2, state_pb2
 from coordinator.model import HASH_SPACE, check_key, key_hash
-from coordinator.model.errors import Damaged, InvalidRequest, NotPrimary, RefusalReason, Refused
+from coordinator.model.errors import CorruptData, InvalidRequest, NotPrimary, RefusalReason, Refused
 from worker_agent.state import writes
 from worker_agent.state.interface import HostedShard
 from worker_agent.storage.interface import Reader
@@ -34,7 +34,7 @@ def list_users(request: state_pb2.ListUsersRequest, reader: Reader, hi: int) -> 
 
 
 def export_users(snapshot: Reader, from_hash: int, hi: int) -> Iterator[state_pb2.ExportUsersResponse]:
-    """Yield the users from `from_hash` on in batches, for a shard whose range ends before `hi`. Raises Damaged."""
+    """Yield the users from `from_hash` on in batches, for a shard whose range ends before `hi`. Raises CorruptData."""
     batch: list[state_pb2.UserItems] = []
     items = size_bytes = 0
     after = ""
@@ -61,7 +61,7 @@ def _user_pages(snapshot: Reader, user: str) -> Iterator[state_pb2.UserItems]:
             break
         request.from_key = page.next_key
     if found != (expected := snapshot.size(user).keys):
-        raise Damaged(f"the store is corrupt: user {user!r} has {found} keys, expected {expected}")
+        raise CorruptData(f"the store is corrupt: user {user!r} has {found} keys, expected {expected}")
 
 
 def import_payloads(request: state_pb2.ImportUsersRequest, shard: HostedShard) -> list[bytes]:

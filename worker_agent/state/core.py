@@ -29,7 +29,7 @@ from coordinator.config.settings import StateSettings
 from coordinator.model import key_hash
 from coordinator.model.errors import (
     CoordinatorError,
-    Damaged,
+    CorruptData,
     Expired,
     IndefiniteError,
     NotPrimary,
@@ -429,7 +429,7 @@ def _noting_damage(shard: HostedShard) -> Iterator[None]:
     """Raises Again where the replica is given up because of what the block reads."""
     try:
         yield
-    except Damaged as error:
+    except CorruptData as error:
         if shard.note_damage(error):
             raise Again(_stopped(shard)) from error
         raise

@@ -13,7 +13,7 @@ from collections.abc import Awaitable
 from dataclasses import dataclass
 from typing import Protocol
 
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import CorruptData
 from worker_agent.storage.interface import Reader
 
 
@@ -114,7 +114,7 @@ class HostedShard(Protocol):
         """
         ...
 
-    def note_damage(self, error: Damaged) -> bool:
+    def note_damage(self, error: CorruptData) -> bool:
         """A read has found what is on disk damaged. True when this replica is given up for it: another one answers
         soon. False for the last copy, which goes on with what is sound."""
         ...

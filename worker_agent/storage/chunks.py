@@ -113,7 +113,7 @@ class _ChunkBoundary:
 
 
 def read_chunk(connection: sqlite3.Connection, path: Path, cursor: bytes, bytes_max: int) -> CopyChunk:
-    """Read the rows after `cursor`: at least one, if any remain. Raises Damaged, or ValueError for a bad cursor."""
+    """Read the rows after `cursor`: at least one, if any remain. Raises CorruptData, or ValueError for a bad cursor."""
     first_table, *start = read_cursor(cursor)
     count, next_cursor, end = 0, CURSOR_END, _ChunkBoundary(bytes_max)
     with attached(connection) as make_image:

@@ -126,7 +126,7 @@ def write_meta(connection: sqlite3.Connection, meta: Meta) -> None:
 
 
 def read_meta(connection: sqlite3.Connection, path: Path) -> Meta:
-    """Read and verify the metadata row. Raises Damaged."""
+    """Read and verify the metadata row. Raises CorruptData."""
     row = connection.execute(f"SELECT {_META_COLUMNS}, crc FROM meta").fetchone()
     if row is None or crc32(repr(row[:-1]).encode()) != row[-1]:
         raise corruption_error(path, "table meta does not match its checksum")
@@ -138,7 +138,7 @@ def read_meta(connection: sqlite3.Connection, path: Path) -> Meta:
 
 @contextmanager
 def translate_errors(path: Path) -> Iterator[None]:
-    """Translate SQLite and decoding errors to Damaged, StoreFull or OSError. Programming errors pass through."""
+    """Translate SQLite and decoding errors to CorruptData, StoreFull or OSError. Programming errors pass through."""
     try:
         yield
     except sqlite3.Error as error:

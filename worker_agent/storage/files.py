@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import BinaryIO
 from zlib import crc32
 
-from coordinator.model.errors import Damaged, DefiniteError
+from coordinator.model.errors import CorruptData, DefiniteError
 from coordinator.runtime.files import sync_directory
 from coordinator.runtime.lock import lock_file
 
@@ -51,9 +51,9 @@ class StoreInUse(DefiniteError):
     GRPC_STATUS = "FAILED_PRECONDITION"
 
 
-def corruption_error(path: Path, problem: str) -> Damaged:
+def corruption_error(path: Path, problem: str) -> CorruptData:
     """Build the error for a corrupt store."""
-    return Damaged(f"{path}: {problem}; {ADVICE}")
+    return CorruptData(f"{path}: {problem}; {ADVICE}")
 
 
 def sidecar_path(path: Path, suffix: str) -> Path:

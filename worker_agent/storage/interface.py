@@ -134,7 +134,7 @@ class Reader(Protocol):
         ...
 
     def check_readable(self, user: str, keys: Iterable[str]) -> None:
-        """Raise Damaged if the page for any key is unreadable, since a write to that key could not be applied."""
+        """Raise CorruptData if the page for any key is unreadable, since a write to that key could not be applied."""
         ...
 
     def applied(self) -> int:
@@ -160,7 +160,7 @@ class StoreStats:
 class Store(Protocol):
     """One shard's persistent state. Any call may block. Changes are durable on return unless stated otherwise.
 
-    Methods raise Damaged for corruption, StoreFull if the disk is full, and OSError for other I/O failures.
+    Methods raise CorruptData for corruption, StoreFull if the disk is full, and OSError for other I/O failures.
     """
 
     def position(self) -> StorePosition: ...
@@ -210,7 +210,7 @@ class Store(Protocol):
         """Return size statistics. Cheap enough to call every few seconds."""
 
     def scrub(self, cursor: bytes) -> bytes:
-        """Verify the next batch of stored data and return the next cursor. Raises Damaged.
+        """Verify the next batch of stored data and return the next cursor. Raises CorruptData.
 
         A pass starts and ends with an empty cursor.
         """

@@ -22,7 +22,7 @@ _ADD = "INSERT INTO log(sequence, epoch, time_ms, payload, crc) VALUES (?, ?, ?,
 
 
 def log_bounds(connection: sqlite3.Connection, path: Path, applied: int) -> tuple[int, int, int]:
-    """Return `(first sequence, last sequence, applied payload bytes)`. Raises Damaged if records are missing."""
+    """Return `(first sequence, last sequence, applied payload bytes)`. Raises CorruptData if records are missing."""
     first, last, count = connection.execute("SELECT min(sequence), max(sequence), count(*) FROM log").fetchone()
     if not count:
         return applied + 1, applied, 0
@@ -37,7 +37,7 @@ def log_bounds(connection: sqlite3.Connection, path: Path, applied: int) -> tupl
 def log_records(
     connection: sqlite3.Connection, path: Path, first: int, last: int = SEQUENCE_MAX
 ) -> Iterator[LogRecord]:
-    """Yield the existing records from `first` to `last`, inclusive. Raises Damaged for a bad checksum or a gap."""
+    """Yield the existing records from `first` to `last`, inclusive. Raises CorruptData for a bad checksum or a gap."""
     previous = 0
     for sequence, epoch, time_ms, payload, crc in connection.execute(_READ, (first, last)):
         record = LogRecord(sequence, epoch, WallMs(time_ms), payload)

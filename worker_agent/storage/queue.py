@@ -28,7 +28,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar, assert_never, cast
 
-from coordinator.model.errors import CoordinatorError, Damaged
+from coordinator.model.errors import CoordinatorError, CorruptData
 from worker_agent.replication import interface
 from worker_agent.replication.interface import StoreDone, StoreFailed
 from worker_agent.storage.database import SyncFailed
@@ -206,7 +206,7 @@ class StoreQueue:
                 if self._is_readable:
                     self._reopen_at = self._loop.time() + REOPEN_DELAY_S
                     break
-                if isinstance(error, Damaged) or not isinstance(error, OSError | CoordinatorError):
+                if isinstance(error, CorruptData) or not isinstance(error, OSError | CoordinatorError):
                     failed = replace(failed, error=error, position=None)
                     break
             await asyncio.sleep(REOPEN_DELAY_S)

@@ -140,7 +140,7 @@ class StoreReader:
             return int(version)
 
     def check_readable(self, user: str, keys: Iterable[str]) -> None:
-        """Raise Damaged if the page for any key is unreadable, since a write to that key could not be applied."""
+        """Raise CorruptData if the page for any key is unreadable, since a write to that key could not be applied."""
         name = user.encode()
         stored_hash = user_hash(name)
         with translate_errors(self._path):

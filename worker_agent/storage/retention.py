@@ -17,7 +17,7 @@ from pathlib import Path
 
 from coordinator.api.v1.types_pb2 import ShardCopy
 from coordinator.model import HASH_SPACE
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import CorruptData
 from coordinator.runtime.files import sync_directory
 from worker_agent.storage.database import connect_reader, translate_errors
 from worker_agent.storage.files import publish, set_aside, sidecar_path
@@ -44,7 +44,7 @@ def inspect_store(path: Path) -> ShardCopy:
     """Describe a closed store. A corrupt one counts as incomplete, with the whole key space as its range."""
     try:
         store = ShardStore(path)
-    except Damaged:
+    except CorruptData:
         return ShardCopy(shard_id=int(path.stem))
     try:
         return describe_store(store)

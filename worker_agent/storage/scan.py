@@ -51,7 +51,7 @@ def scrub(connection: sqlite3.Connection, path: Path, cursor: bytes) -> tuple[by
     """Verify the batch after `cursor` in one read transaction. Returns `(next cursor, bytes verified)`.
 
     A pass checks the shard totals, the entries against their users' totals, the requests, and then the log. It ends
-    with an empty cursor. `connection` must be new, or its page cache could hide corruption. Raises Damaged, or
+    with an empty cursor. `connection` must be new, or its page cache could hide corruption. Raises CorruptData, or
     ValueError for a malformed cursor.
     """
     table, stored_hash, user, key = read_cursor(cursor)

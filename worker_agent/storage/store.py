@@ -99,7 +99,8 @@ def create_store(
 def open_store(path: Path, shard_id: int, lo: int, hi: int, settings: StoreSettings = DEFAULT_SETTINGS) -> ShardStore:
     """Open a store and verify that it has the expected shard id and range.
 
-    Raises FileNotFoundError, StoreInUse, Damaged (also for the wrong shard), StoreFull (SQLite needs 32 KiB for its WAL
+    Raises FileNotFoundError, StoreInUse, CorruptData (also for the wrong shard), StoreFull (SQLite needs 32 KiB for its
+    WAL
     index) or OSError.
     """
     store = ShardStore(path, settings)
@@ -127,7 +128,7 @@ class ShardStore:
     """
 
     def __init__(self, path: Path, settings: StoreSettings = DEFAULT_SETTINGS) -> None:
-        """Open an existing store of any shard. Raises FileNotFoundError, StoreInUse, Damaged or OSError."""
+        """Open an existing store of any shard. Raises FileNotFoundError, StoreInUse, CorruptData or OSError."""
         if not path.exists():
             raise FileNotFoundError(f"{path} does not exist")
         self.path = path
@@ -252,7 +253,7 @@ class ShardStore:
                 return read_chunk(connection, self.path, cursor, bytes_max)
 
     def scrub(self, cursor: bytes) -> bytes:
-        """Verify one batch and return the next cursor, which is empty at the end of a pass. Raises Damaged."""
+        """Verify one batch and return the next cursor, which is empty at the end of a pass. Raises CorruptData."""
         return self.scrub_batch(cursor)[0]
 
     def scrub_batch(self, cursor: bytes) -> tuple[bytes, int]:

@@ -135,9 +135,9 @@ class Master(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     CLOCK_OFFSET_MS_FIELD_NUMBER: _builtins.int
     CLOCKS_KNOWN_FIELD_NUMBER: _builtins.int
-    CLOCK_IS_OFF_FIELD_NUMBER: _builtins.int
+    CLOCK_IS_SKEWED_FIELD_NUMBER: _builtins.int
     REFUSES_TO_LEAD_FIELD_NUMBER: _builtins.int
-    CERTIFICATE_ENDS_UNIX_MS_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_EXPIRES_UNIX_MS_FIELD_NUMBER: _builtins.int
     SETTINGS_DIGEST_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_MAX_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -176,11 +176,11 @@ class Master(_message.Message):
     """
     clocks_known: _builtins.int
     """Masters' clocks that it compared, its own among them."""
-    clock_is_off: _builtins.bool
+    clock_is_skewed: _builtins.bool
     """True when its clock certainly differs by more than raft.clock_offset_warn_s."""
     refuses_to_lead: _builtins.bool
     """True when it certainly differs by more than raft.clock_offset_max_s, so this master refuses to lead."""
-    certificate_ends_unix_ms: _builtins.int
+    certificate_expires_unix_ms: _builtins.int
     """When its certificate ends; 0 with plain text."""
     settings_digest: _builtins.str
     """Digest of the settings that it started with and that all masters must share, the cron jobs of the file among them."""
@@ -211,15 +211,15 @@ class Master(_message.Message):
         cluster_id: _builtins.str = ...,
         clock_offset_ms: _builtins.int = ...,
         clocks_known: _builtins.int = ...,
-        clock_is_off: _builtins.bool = ...,
+        clock_is_skewed: _builtins.bool = ...,
         refuses_to_lead: _builtins.bool = ...,
-        certificate_ends_unix_ms: _builtins.int = ...,
+        certificate_expires_unix_ms: _builtins.int = ...,
         settings_digest: _builtins.str = ...,
         cluster_version_max: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "certificate_ends_unix_ms", b"certificate_ends_unix_ms", "clock_is_off", b"clock_is_off", "clock_offset_ms", b"clock_offset_ms", "clocks_known", b"clocks_known", "cluster_id", b"cluster_id", "cluster_version_max", b"cluster_version_max", "commit_index", b"commit_index", "connected_peers", b"connected_peers", "grpc_address", b"grpc_address", "http_address", b"http_address", "id", b"id", "leader_id", b"leader_id", "log_bytes", b"log_bytes", "log_entries", b"log_entries", "peer_address", b"peer_address", "problem", b"problem", "refuses_to_lead", b"refuses_to_lead", "role", b"role", "settings_digest", b"settings_digest", "started_unix_ms", b"started_unix_ms", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_is_skewed", b"clock_is_skewed", "clock_offset_ms", b"clock_offset_ms", "clocks_known", b"clocks_known", "cluster_id", b"cluster_id", "cluster_version_max", b"cluster_version_max", "commit_index", b"commit_index", "connected_peers", b"connected_peers", "grpc_address", b"grpc_address", "http_address", b"http_address", "id", b"id", "leader_id", b"leader_id", "log_bytes", b"log_bytes", "log_entries", b"log_entries", "peer_address", b"peer_address", "problem", b"problem", "refuses_to_lead", b"refuses_to_lead", "role", b"role", "settings_digest", b"settings_digest", "started_unix_ms", b"started_unix_ms", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -761,12 +761,12 @@ class ListShardsRequest(_message.Message):
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     SHARD_IDS_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
-    WITH_FIGURES_FIELD_NUMBER: _builtins.int
+    WITH_STATS_FIELD_NUMBER: _builtins.int
     consistency: Global___Consistency.ValueType
     """How fresh the answer must be."""
     node_id: _builtins.str
     """Only shards that this worker holds or receives; empty for all."""
-    with_figures: _builtins.bool
+    with_stats: _builtins.bool
     """True to be told how much is in them too, as far as the leader has heard."""
     @_builtins.property
     def shard_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -778,11 +778,11 @@ class ListShardsRequest(_message.Message):
         consistency: Global___Consistency.ValueType = ...,
         shard_ids: _abc.Iterable[_builtins.int] | None = ...,
         node_id: _builtins.str = ...,
-        with_figures: _builtins.bool = ...,
+        with_stats: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "node_id", b"node_id", "shard_ids", b"shard_ids", "with_figures", b"with_figures"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "node_id", b"node_id", "shard_ids", b"shard_ids", "with_stats", b"with_stats"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -796,7 +796,7 @@ class ListShardsResponse(_message.Message):
 
     SHARDS_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
-    FIGURES_FIELD_NUMBER: _builtins.int
+    STATS_FIELD_NUMBER: _builtins.int
     HEALTH_FIELD_NUMBER: _builtins.int
     generation: _builtins.int
     """Raft index that the answer shows."""
@@ -805,7 +805,7 @@ class ListShardsResponse(_message.Message):
         """Sorted by range."""
 
     @_builtins.property
-    def figures(self) -> _containers.RepeatedCompositeFieldContainer[_session_pb2.ShardFigure]:
+    def stats(self) -> _containers.RepeatedCompositeFieldContainer[_session_pb2.ShardStats]:
         """How much is in those of the shards whose primary has said so, when that was asked for."""
 
     @_builtins.property
@@ -817,12 +817,12 @@ class ListShardsResponse(_message.Message):
         *,
         shards: _abc.Iterable[_types_pb2.Shard] | None = ...,
         generation: _builtins.int = ...,
-        figures: _abc.Iterable[_session_pb2.ShardFigure] | None = ...,
+        stats: _abc.Iterable[_session_pb2.ShardStats] | None = ...,
         health: _abc.Iterable[Global___ShardHealth] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["figures", b"figures", "generation", b"generation", "health", b"health", "shards", b"shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "health", b"health", "shards", b"shards", "stats", b"stats"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -89,10 +89,10 @@ class Command(_message.Message):
     ABORT_MOVE_FIELD_NUMBER: _builtins.int
     SPLIT_SHARD_FIELD_NUMBER: _builtins.int
     MERGE_SHARDS_FIELD_NUMBER: _builtins.int
-    FORM_SHARDS_FIELD_NUMBER: _builtins.int
+    INITIALIZE_SHARDS_FIELD_NUMBER: _builtins.int
     DROP_REPLICA_FIELD_NUMBER: _builtins.int
     RELEASE_SHARD_FIELD_NUMBER: _builtins.int
-    RESHAPE_FIELD_NUMBER: _builtins.int
+    FINISH_SPLIT_MERGE_FIELD_NUMBER: _builtins.int
     RECOVER_SHARD_FIELD_NUMBER: _builtins.int
     RECORD_FORKS_FIELD_NUMBER: _builtins.int
     FINISH_RESTORE_FIELD_NUMBER: _builtins.int
@@ -201,7 +201,7 @@ class Command(_message.Message):
         """Join two neighbours with the same replicas."""
 
     @_builtins.property
-    def form_shards(self) -> Global___FormShards:
+    def initialize_shards(self) -> Global___InitializeShards:
         """Every replica of these shards has made its store."""
 
     @_builtins.property
@@ -213,7 +213,7 @@ class Command(_message.Message):
         """End the quarantine of a shard."""
 
     @_builtins.property
-    def reshape(self) -> Global___Reshape:
+    def finish_split_merge(self) -> Global___FinishSplitMerge:
         """The shards of a split or a merge are sealed: replace them."""
 
     @_builtins.property
@@ -310,10 +310,10 @@ class Command(_message.Message):
         abort_move: Global___AbortMove | None = ...,
         split_shard: Global___SplitShard | None = ...,
         merge_shards: Global___MergeShards | None = ...,
-        form_shards: Global___FormShards | None = ...,
+        initialize_shards: Global___InitializeShards | None = ...,
         drop_replica: Global___DropReplica | None = ...,
         release_shard: Global___ReleaseShard | None = ...,
-        reshape: Global___Reshape | None = ...,
+        finish_split_merge: Global___FinishSplitMerge | None = ...,
         recover_shard: Global___RecoverShard | None = ...,
         record_forks: Global___RecordForks | None = ...,
         finish_restore: Global___FinishRestore | None = ...,
@@ -332,11 +332,11 @@ class Command(_message.Message):
         admit_master: Global___AdmitMaster | None = ...,
         set_cluster_version: Global___SetClusterVersion | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["abort_move", b"abort_move", "activate_node", b"activate_node", "admit_master", b"admit_master", "apply_job", b"apply_job", "assign_jobs", b"assign_jobs", "assign_launch", b"assign_launch", "assign_shards", b"assign_shards", "barrier", b"barrier", "batch", b"batch", "bootstrap_cluster", b"bootstrap_cluster", "cancel_launch", b"cancel_launch", "change_settings", b"change_settings", "commit_launch", b"commit_launch", "cut_over", b"cut_over", "decline_launch", b"decline_launch", "delete_job", b"delete_job", "drain_node", b"drain_node", "drop_replica", b"drop_replica", "expire_node", b"expire_node", "finish_launch", b"finish_launch", "finish_restore", b"finish_restore", "form_shards", b"form_shards", "leave_node", b"leave_node", "lose_launch", b"lose_launch", "merge_shards", b"merge_shards", "operation", b"operation", "promote_replica", b"promote_replica", "record_forks", b"record_forks", "record_no_launch", b"record_no_launch", "recover_shard", b"recover_shard", "register_node", b"register_node", "release_shard", b"release_shard", "remove_node", b"remove_node", "remove_replica", b"remove_replica", "reshape", b"reshape", "set_cluster_version", b"set_cluster_version", "set_job_paused", b"set_job_paused", "set_node_weight", b"set_node_weight", "split_shard", b"split_shard", "start_launch", b"start_launch", "start_move", b"start_move", "suspect_node", b"suspect_node", "undrain_node", b"undrain_node"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["abort_move", b"abort_move", "activate_node", b"activate_node", "admit_master", b"admit_master", "apply_job", b"apply_job", "assign_jobs", b"assign_jobs", "assign_launch", b"assign_launch", "assign_shards", b"assign_shards", "barrier", b"barrier", "batch", b"batch", "bootstrap_cluster", b"bootstrap_cluster", "cancel_launch", b"cancel_launch", "change_settings", b"change_settings", "commit_launch", b"commit_launch", "cut_over", b"cut_over", "decline_launch", b"decline_launch", "delete_job", b"delete_job", "drain_node", b"drain_node", "drop_replica", b"drop_replica", "expire_node", b"expire_node", "finish_launch", b"finish_launch", "finish_restore", b"finish_restore", "finish_split_merge", b"finish_split_merge", "initialize_shards", b"initialize_shards", "leave_node", b"leave_node", "lose_launch", b"lose_launch", "merge_shards", b"merge_shards", "operation", b"operation", "promote_replica", b"promote_replica", "record_forks", b"record_forks", "record_no_launch", b"record_no_launch", "recover_shard", b"recover_shard", "register_node", b"register_node", "release_shard", b"release_shard", "remove_node", b"remove_node", "remove_replica", b"remove_replica", "set_cluster_version", b"set_cluster_version", "set_job_paused", b"set_job_paused", "set_node_weight", b"set_node_weight", "split_shard", b"split_shard", "start_launch", b"start_launch", "start_move", b"start_move", "suspect_node", b"suspect_node", "undrain_node", b"undrain_node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_move", b"abort_move", "activate_node", b"activate_node", "admit_master", b"admit_master", "apply_job", b"apply_job", "assign_jobs", b"assign_jobs", "assign_launch", b"assign_launch", "assign_shards", b"assign_shards", "barrier", b"barrier", "batch", b"batch", "bootstrap_cluster", b"bootstrap_cluster", "cancel_launch", b"cancel_launch", "cause", b"cause", "change_settings", b"change_settings", "commit_launch", b"commit_launch", "cut_over", b"cut_over", "decline_launch", b"decline_launch", "delete_job", b"delete_job", "drain_node", b"drain_node", "drop_replica", b"drop_replica", "expire_node", b"expire_node", "finish_launch", b"finish_launch", "finish_restore", b"finish_restore", "form_shards", b"form_shards", "leave_node", b"leave_node", "lose_launch", b"lose_launch", "merge_shards", b"merge_shards", "operation", b"operation", "promote_replica", b"promote_replica", "record_forks", b"record_forks", "record_no_launch", b"record_no_launch", "recover_shard", b"recover_shard", "register_node", b"register_node", "release_shard", b"release_shard", "remove_node", b"remove_node", "remove_replica", b"remove_replica", "request_id", b"request_id", "reshape", b"reshape", "set_cluster_version", b"set_cluster_version", "set_job_paused", b"set_job_paused", "set_node_weight", b"set_node_weight", "split_shard", b"split_shard", "start_launch", b"start_launch", "start_move", b"start_move", "suspect_node", b"suspect_node", "undrain_node", b"undrain_node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_move", b"abort_move", "activate_node", b"activate_node", "admit_master", b"admit_master", "apply_job", b"apply_job", "assign_jobs", b"assign_jobs", "assign_launch", b"assign_launch", "assign_shards", b"assign_shards", "barrier", b"barrier", "batch", b"batch", "bootstrap_cluster", b"bootstrap_cluster", "cancel_launch", b"cancel_launch", "cause", b"cause", "change_settings", b"change_settings", "commit_launch", b"commit_launch", "cut_over", b"cut_over", "decline_launch", b"decline_launch", "delete_job", b"delete_job", "drain_node", b"drain_node", "drop_replica", b"drop_replica", "expire_node", b"expire_node", "finish_launch", b"finish_launch", "finish_restore", b"finish_restore", "finish_split_merge", b"finish_split_merge", "initialize_shards", b"initialize_shards", "leave_node", b"leave_node", "lose_launch", b"lose_launch", "merge_shards", b"merge_shards", "operation", b"operation", "promote_replica", b"promote_replica", "record_forks", b"record_forks", "record_no_launch", b"record_no_launch", "recover_shard", b"recover_shard", "register_node", b"register_node", "release_shard", b"release_shard", "remove_node", b"remove_node", "remove_replica", b"remove_replica", "request_id", b"request_id", "set_cluster_version", b"set_cluster_version", "set_job_paused", b"set_job_paused", "set_node_weight", b"set_node_weight", "split_shard", b"split_shard", "start_launch", b"start_launch", "start_move", b"start_move", "suspect_node", b"suspect_node", "undrain_node", b"undrain_node"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["bootstrap_cluster", "change_settings", "barrier", "batch", "register_node", "activate_node", "suspect_node", "expire_node", "drain_node", "undrain_node", "set_node_weight", "leave_node", "remove_node", "assign_shards", "start_move", "promote_replica", "cut_over", "remove_replica", "abort_move", "split_shard", "merge_shards", "form_shards", "drop_replica", "release_shard", "reshape", "recover_shard", "record_forks", "finish_restore", "apply_job", "delete_job", "set_job_paused", "assign_jobs", "commit_launch", "record_no_launch", "start_launch", "finish_launch", "lose_launch", "assign_launch", "cancel_launch", "decline_launch", "admit_master", "set_cluster_version"]  # noqa: Y015
+    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["bootstrap_cluster", "change_settings", "barrier", "batch", "register_node", "activate_node", "suspect_node", "expire_node", "drain_node", "undrain_node", "set_node_weight", "leave_node", "remove_node", "assign_shards", "start_move", "promote_replica", "cut_over", "remove_replica", "abort_move", "split_shard", "merge_shards", "initialize_shards", "drop_replica", "release_shard", "finish_split_merge", "recover_shard", "record_forks", "finish_restore", "apply_job", "delete_job", "set_job_paused", "assign_jobs", "commit_launch", "record_no_launch", "start_launch", "finish_launch", "lose_launch", "assign_launch", "cancel_launch", "decline_launch", "admit_master", "set_cluster_version"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_operation) -> _WhichOneofReturnType_operation | None: ...
 
@@ -570,7 +570,7 @@ class LossRules(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
-    class HeirsEntry(_message.Message):
+    class SuccessorsEntry(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
         KEY_FIELD_NUMBER: _builtins.int
@@ -589,10 +589,10 @@ class LossRules(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    HEIRS_FIELD_NUMBER: _builtins.int
+    SUCCESSORS_FIELD_NUMBER: _builtins.int
     QUARANTINE_WORKERS_FIELD_NUMBER: _builtins.int
     QUARANTINE_WINDOW_MS_FIELD_NUMBER: _builtins.int
-    PASSED_OVER_FIELD_NUMBER: _builtins.int
+    EXCLUDED_FIELD_NUMBER: _builtins.int
     quarantine_workers: _builtins.int
     """A shard is quarantined that alone explains why workers were lost within the window, so many different ones at least; 0 for
     never, and for a loss that says nothing of any shard.
@@ -600,13 +600,13 @@ class LossRules(_message.Message):
     quarantine_window_ms: _builtins.int
     """The window, in milliseconds."""
     @_builtins.property
-    def heirs(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
+    def successors(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
         """By shard: who of the in-sync replicas shall be primary, because its log reaches furthest as far as the leader knows. Only
         a wish: who cannot serve is passed over.
         """
 
     @_builtins.property
-    def passed_over(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+    def excluded(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Workers that take nothing over, though they are not suspected: the leader has not heard them lately, or not that they have
         their copies. The one that is taken out stays in sync where nobody else serves.
         """
@@ -614,14 +614,14 @@ class LossRules(_message.Message):
     def __init__(
         self,
         *,
-        heirs: _abc.Mapping[_builtins.int, _builtins.str] | None = ...,
+        successors: _abc.Mapping[_builtins.int, _builtins.str] | None = ...,
         quarantine_workers: _builtins.int = ...,
         quarantine_window_ms: _builtins.int = ...,
-        passed_over: _abc.Iterable[_builtins.str] | None = ...,
+        excluded: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["heirs", b"heirs", "passed_over", b"passed_over", "quarantine_window_ms", b"quarantine_window_ms", "quarantine_workers", b"quarantine_workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["excluded", b"excluded", "quarantine_window_ms", b"quarantine_window_ms", "quarantine_workers", b"quarantine_workers", "successors", b"successors"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1138,7 +1138,7 @@ class MergeShards(_message.Message):
 Global___MergeShards: _TypeAlias = MergeShards  # noqa: Y015
 
 @_typing.final
-class Reshape(_message.Message):
+class FinishSplitMerge(_message.Message):
     """The primaries of a SPLIT or MERGE have sealed their shards: the new ones take their place."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1163,10 +1163,10 @@ class Reshape(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Reshape: _TypeAlias = Reshape  # noqa: Y015
+Global___FinishSplitMerge: _TypeAlias = FinishSplitMerge  # noqa: Y015
 
 @_typing.final
-class FormShards(_message.Message):
+class InitializeShards(_message.Message):
     """Every in-sync replica of these shards has made its store at this epoch: from now on they are served, or forget their
     parents. Shards that are gone or at another epoch are passed over.
     """
@@ -1174,7 +1174,7 @@ class FormShards(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
-    class Formed(_message.Message):
+    class Initialized(_message.Message):
         """One shard."""
 
         DESCRIPTOR: _descriptor.Descriptor
@@ -1199,13 +1199,13 @@ class FormShards(_message.Message):
 
     SHARDS_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___FormShards.Formed]:
+    def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___InitializeShards.Initialized]:
         """The shards."""
 
     def __init__(
         self,
         *,
-        shards: _abc.Iterable[Global___FormShards.Formed] | None = ...,
+        shards: _abc.Iterable[Global___InitializeShards.Initialized] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -1213,7 +1213,7 @@ class FormShards(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___FormShards: _TypeAlias = FormShards  # noqa: Y015
+Global___InitializeShards: _TypeAlias = InitializeShards  # noqa: Y015
 
 @_typing.final
 class DropReplica(_message.Message):
@@ -1225,7 +1225,7 @@ class DropReplica(_message.Message):
     EXPECTED_EPOCH_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
-    HEIR_FIELD_NUMBER: _builtins.int
+    SUCCESSOR_FIELD_NUMBER: _builtins.int
     IS_LOST_FIELD_NUMBER: _builtins.int
     shard_id: _builtins.int
     """The shard."""
@@ -1235,7 +1235,7 @@ class DropReplica(_message.Message):
     """The worker."""
     reason: _builtins.str
     """Why, for people."""
-    heir: _builtins.str
+    successor: _builtins.str
     """Who shall be primary when it was the primary; only a wish."""
     is_lost: _builtins.bool
     """True if the replica's data is missing or corrupt, so that it does not become eligible."""
@@ -1246,12 +1246,12 @@ class DropReplica(_message.Message):
         expected_epoch: _builtins.int = ...,
         node_id: _builtins.str = ...,
         reason: _builtins.str = ...,
-        heir: _builtins.str = ...,
+        successor: _builtins.str = ...,
         is_lost: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected_epoch", b"expected_epoch", "heir", b"heir", "is_lost", b"is_lost", "node_id", b"node_id", "reason", b"reason", "shard_id", b"shard_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected_epoch", b"expected_epoch", "is_lost", b"is_lost", "node_id", b"node_id", "reason", b"reason", "shard_id", b"shard_id", "successor", b"successor"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -60,7 +60,7 @@ class _ReplicaProgressEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Repli
     """It has taken note of the assignment and works on it."""
     REPLICA_PROGRESS_SERVING: _ReplicaProgress.ValueType  # 2
     """It is primary and serves."""
-    REPLICA_PROGRESS_CEDED: _ReplicaProgress.ValueType  # 3
+    REPLICA_PROGRESS_HANDED_OFF: _ReplicaProgress.ValueType  # 3
     """It no longer answers as primary and waits for the next epoch."""
     REPLICA_PROGRESS_LOST: _ReplicaProgress.ValueType  # 4
     """It has no data, or none that can be trusted, although it is in sync: it has to be taken out and copied anew."""
@@ -74,7 +74,7 @@ REPLICA_PROGRESS_ACCEPTED: ReplicaProgress.ValueType  # 1
 """It has taken note of the assignment and works on it."""
 REPLICA_PROGRESS_SERVING: ReplicaProgress.ValueType  # 2
 """It is primary and serves."""
-REPLICA_PROGRESS_CEDED: ReplicaProgress.ValueType  # 3
+REPLICA_PROGRESS_HANDED_OFF: ReplicaProgress.ValueType  # 3
 """It no longer answers as primary and waits for the next epoch."""
 REPLICA_PROGRESS_LOST: ReplicaProgress.ValueType  # 4
 """It has no data, or none that can be trusted, although it is in sync: it has to be taken out and copied anew."""
@@ -115,7 +115,7 @@ class OpenRequest(_message.Message):
     REPLICA_REPORTS_FIELD_NUMBER: _builtins.int
     LAUNCH_REPORT_FIELD_NUMBER: _builtins.int
     GOODBYE_FIELD_NUMBER: _builtins.int
-    SHARD_FIGURES_FIELD_NUMBER: _builtins.int
+    SHARD_STATS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def hello(self) -> Global___Hello:
         """The worker introduces itself."""
@@ -137,7 +137,7 @@ class OpenRequest(_message.Message):
         """The worker stops."""
 
     @_builtins.property
-    def shard_figures(self) -> Global___ShardFigures:
+    def shard_stats(self) -> Global___ShardStatsReport:
         """How much is in the shards that the worker is primary of, every few seconds."""
 
     def __init__(
@@ -148,13 +148,13 @@ class OpenRequest(_message.Message):
         replica_reports: Global___ReplicaReports | None = ...,
         launch_report: Global___LaunchReport | None = ...,
         goodbye: Global___Goodbye | None = ...,
-        shard_figures: Global___ShardFigures | None = ...,
+        shard_stats: Global___ShardStatsReport | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["goodbye", b"goodbye", "heartbeat", b"heartbeat", "hello", b"hello", "launch_report", b"launch_report", "message", b"message", "replica_reports", b"replica_reports", "shard_figures", b"shard_figures"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["goodbye", b"goodbye", "heartbeat", b"heartbeat", "hello", b"hello", "launch_report", b"launch_report", "message", b"message", "replica_reports", b"replica_reports", "shard_stats", b"shard_stats"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["goodbye", b"goodbye", "heartbeat", b"heartbeat", "hello", b"hello", "launch_report", b"launch_report", "message", b"message", "replica_reports", b"replica_reports", "shard_figures", b"shard_figures"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["goodbye", b"goodbye", "heartbeat", b"heartbeat", "hello", b"hello", "launch_report", b"launch_report", "message", b"message", "replica_reports", b"replica_reports", "shard_stats", b"shard_stats"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["hello", "heartbeat", "replica_reports", "launch_report", "goodbye", "shard_figures"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["hello", "heartbeat", "replica_reports", "launch_report", "goodbye", "shard_stats"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
@@ -170,8 +170,8 @@ class OpenResponse(_message.Message):
     REDIRECT_FIELD_NUMBER: _builtins.int
     LEASE_GRANT_FIELD_NUMBER: _builtins.int
     ASSIGNMENT_FIELD_NUMBER: _builtins.int
-    LAUNCH_ORDER_FIELD_NUMBER: _builtins.int
-    LAUNCH_REPORT_RECEIPT_FIELD_NUMBER: _builtins.int
+    LAUNCH_DISPATCH_FIELD_NUMBER: _builtins.int
+    LAUNCH_REPORT_ACK_FIELD_NUMBER: _builtins.int
     FAREWELL_FIELD_NUMBER: _builtins.int
     LAUNCH_STOP_FIELD_NUMBER: _builtins.int
     COPY_DECISIONS_FIELD_NUMBER: _builtins.int
@@ -197,11 +197,11 @@ class OpenResponse(_message.Message):
         """Everything that the worker shall hold, whole."""
 
     @_builtins.property
-    def launch_order(self) -> Global___LaunchOrder:
+    def launch_dispatch(self) -> Global___LaunchDispatch:
         """Run this."""
 
     @_builtins.property
-    def launch_report_receipt(self) -> Global___LaunchReportReceipt:
+    def launch_report_ack(self) -> Global___LaunchReportAck:
         """A launch report is committed, or will never be."""
 
     @_builtins.property
@@ -223,18 +223,18 @@ class OpenResponse(_message.Message):
         redirect: Global___Redirect | None = ...,
         lease_grant: Global___LeaseGrant | None = ...,
         assignment: Global___Assignment | None = ...,
-        launch_order: Global___LaunchOrder | None = ...,
-        launch_report_receipt: Global___LaunchReportReceipt | None = ...,
+        launch_dispatch: Global___LaunchDispatch | None = ...,
+        launch_report_ack: Global___LaunchReportAck | None = ...,
         farewell: Global___Farewell | None = ...,
         launch_stop: Global___LaunchStop | None = ...,
         copy_decisions: Global___CopyDecisions | None = ...,
         leader_clock_us: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["assignment", b"assignment", "copy_decisions", b"copy_decisions", "farewell", b"farewell", "launch_order", b"launch_order", "launch_report_receipt", b"launch_report_receipt", "launch_stop", b"launch_stop", "lease_grant", b"lease_grant", "message", b"message", "redirect", b"redirect", "welcome", b"welcome"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["assignment", b"assignment", "copy_decisions", b"copy_decisions", "farewell", b"farewell", "launch_dispatch", b"launch_dispatch", "launch_report_ack", b"launch_report_ack", "launch_stop", b"launch_stop", "lease_grant", b"lease_grant", "message", b"message", "redirect", b"redirect", "welcome", b"welcome"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignment", b"assignment", "copy_decisions", b"copy_decisions", "farewell", b"farewell", "launch_order", b"launch_order", "launch_report_receipt", b"launch_report_receipt", "launch_stop", b"launch_stop", "leader_clock_us", b"leader_clock_us", "lease_grant", b"lease_grant", "message", b"message", "redirect", b"redirect", "welcome", b"welcome"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignment", b"assignment", "copy_decisions", b"copy_decisions", "farewell", b"farewell", "launch_dispatch", b"launch_dispatch", "launch_report_ack", b"launch_report_ack", "launch_stop", b"launch_stop", "leader_clock_us", b"leader_clock_us", "lease_grant", b"lease_grant", "message", b"message", "redirect", b"redirect", "welcome", b"welcome"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["welcome", "redirect", "lease_grant", "assignment", "launch_order", "launch_report_receipt", "farewell", "launch_stop", "copy_decisions"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["welcome", "redirect", "lease_grant", "assignment", "launch_dispatch", "launch_report_ack", "farewell", "launch_stop", "copy_decisions"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
@@ -443,7 +443,7 @@ class NodeMetrics(_message.Message):
     DISK_READ_BYTES_PER_S_FIELD_NUMBER: _builtins.int
     DISK_WRITE_BYTES_PER_S_FIELD_NUMBER: _builtins.int
     UNWRITABLE_SHARDS_FIELD_NUMBER: _builtins.int
-    CERTIFICATE_ENDS_UNIX_MS_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_EXPIRES_UNIX_MS_FIELD_NUMBER: _builtins.int
     WRITE_MS_FIELD_NUMBER: _builtins.int
     cpu_percent: _builtins.float
     """Processor use of the whole machine since the last figures, 0 to 100."""
@@ -467,7 +467,7 @@ class NodeMetrics(_message.Message):
     """Bytes written per second to all disks."""
     unwritable_shards: _builtins.int
     """Shards whose stores take no writes at the moment, because the disk is full or hangs; they go on answering reads."""
-    certificate_ends_unix_ms: _builtins.int
+    certificate_expires_unix_ms: _builtins.int
     """When its certificate ends; 0 with plain text."""
     write_ms: _builtins.float
     """How long writes of users' state took lately on average, from when the worker took them until they were applied, in
@@ -487,12 +487,12 @@ class NodeMetrics(_message.Message):
         disk_read_bytes_per_s: _builtins.float = ...,
         disk_write_bytes_per_s: _builtins.float = ...,
         unwritable_shards: _builtins.int = ...,
-        certificate_ends_unix_ms: _builtins.int = ...,
+        certificate_expires_unix_ms: _builtins.int = ...,
         write_ms: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_ends_unix_ms", b"certificate_ends_unix_ms", "cpu_percent", b"cpu_percent", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "resident_memory_bytes", b"resident_memory_bytes", "running_launches", b"running_launches", "unwritable_shards", b"unwritable_shards", "write_ms", b"write_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_expires_unix_ms", b"certificate_expires_unix_ms", "cpu_percent", b"cpu_percent", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "resident_memory_bytes", b"resident_memory_bytes", "running_launches", b"running_launches", "unwritable_shards", b"unwritable_shards", "write_ms", b"write_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -528,14 +528,14 @@ class ShardAssignment(_message.Message):
 
     SHARD_FIELD_NUMBER: _builtins.int
     ROLE_FIELD_NUMBER: _builtins.int
-    CEDE_TO_FIELD_NUMBER: _builtins.int
+    HANDOFF_TO_FIELD_NUMBER: _builtins.int
     MOVE_ID_FIELD_NUMBER: _builtins.int
     SEAL_FIELD_NUMBER: _builtins.int
     PARENTS_FIELD_NUMBER: _builtins.int
-    FORMED_FIELD_NUMBER: _builtins.int
+    INITIALIZED_FIELD_NUMBER: _builtins.int
     role: Global___ReplicaRole.ValueType
     """The receiving worker's role."""
-    cede_to: _builtins.str
+    handoff_to: _builtins.str
     """The worker to which the primary shall cede; empty when it shall not. The epoch after the shard's is kept for that one."""
     move_id: _builtins.int
     """The move that this belongs to, 0 for none."""
@@ -543,7 +543,7 @@ class ShardAssignment(_message.Message):
     """For a primary: it shall stop and have every replica apply everything, because the shard is to be cut or joined. It says
     CEDED once that is so.
     """
-    formed: _builtins.bool
+    initialized: _builtins.bool
     """True once every first replica has said that its store is made; nothing is served before. A replica says ACCEPTED when its
     store is made; so do those of a shard with parents.
     """
@@ -560,15 +560,15 @@ class ShardAssignment(_message.Message):
         *,
         shard: _types_pb2.Shard | None = ...,
         role: Global___ReplicaRole.ValueType = ...,
-        cede_to: _builtins.str = ...,
+        handoff_to: _builtins.str = ...,
         move_id: _builtins.int = ...,
         seal: _builtins.bool = ...,
         parents: _abc.Iterable[_builtins.int] | None = ...,
-        formed: _builtins.bool = ...,
+        initialized: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["shard", b"shard"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cede_to", b"cede_to", "formed", b"formed", "move_id", b"move_id", "parents", b"parents", "role", b"role", "seal", b"seal", "shard", b"shard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["handoff_to", b"handoff_to", "initialized", b"initialized", "move_id", b"move_id", "parents", b"parents", "role", b"role", "seal", b"seal", "shard", b"shard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -738,7 +738,7 @@ class ReplicaReport(_message.Message):
 Global___ReplicaReport: _TypeAlias = ReplicaReport  # noqa: Y015
 
 @_typing.final
-class ShardFigure(_message.Message):
+class ShardStats(_message.Message):
     """How much is in one shard."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -751,7 +751,7 @@ class ShardFigure(_message.Message):
     COPIED_ROWS_FIELD_NUMBER: _builtins.int
     COPIED_BYTES_FIELD_NUMBER: _builtins.int
     COPY_ROWS_FIELD_NUMBER: _builtins.int
-    DAMAGE_FIELD_NUMBER: _builtins.int
+    CORRUPTION_FIELD_NUMBER: _builtins.int
     shard_id: _builtins.int
     """The shard."""
     users: _builtins.int
@@ -768,7 +768,7 @@ class ShardFigure(_message.Message):
     """Bytes of them."""
     copy_rows: _builtins.int
     """Rows of the whole copy, about."""
-    damage: _builtins.str
+    corruption: _builtins.str
     """What is known to be damaged in it, in a sentence; empty for nothing. Only of a last copy, which stays in service without
     what is damaged: any other one is given up as LOST.
     """
@@ -783,18 +783,18 @@ class ShardFigure(_message.Message):
         copied_rows: _builtins.int = ...,
         copied_bytes: _builtins.int = ...,
         copy_rows: _builtins.int = ...,
-        damage: _builtins.str = ...,
+        corruption: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "copied_bytes", b"copied_bytes", "copied_rows", b"copied_rows", "copy_rows", b"copy_rows", "damage", b"damage", "last_sequence", b"last_sequence", "median_hash", b"median_hash", "shard_id", b"shard_id", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "copied_bytes", b"copied_bytes", "copied_rows", b"copied_rows", "copy_rows", b"copy_rows", "corruption", b"corruption", "last_sequence", b"last_sequence", "median_hash", b"median_hash", "shard_id", b"shard_id", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ShardFigure: _TypeAlias = ShardFigure  # noqa: Y015
+Global___ShardStats: _TypeAlias = ShardStats  # noqa: Y015
 
 @_typing.final
-class ShardFigures(_message.Message):
+class ShardStatsReport(_message.Message):
     """How much is in the shards that the worker is primary of."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -802,7 +802,7 @@ class ShardFigures(_message.Message):
     SHARDS_FIELD_NUMBER: _builtins.int
     COPIES_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardFigure]:
+    def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardStats]:
         """The shards."""
 
     @_builtins.property
@@ -812,7 +812,7 @@ class ShardFigures(_message.Message):
     def __init__(
         self,
         *,
-        shards: _abc.Iterable[Global___ShardFigure] | None = ...,
+        shards: _abc.Iterable[Global___ShardStats] | None = ...,
         copies: _abc.Iterable[_types_pb2.ShardCopy] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
@@ -821,7 +821,7 @@ class ShardFigures(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ShardFigures: _TypeAlias = ShardFigures  # noqa: Y015
+Global___ShardStatsReport: _TypeAlias = ShardStatsReport  # noqa: Y015
 
 @_typing.final
 class ReplicaReports(_message.Message):
@@ -848,7 +848,7 @@ class ReplicaReports(_message.Message):
 Global___ReplicaReports: _TypeAlias = ReplicaReports  # noqa: Y015
 
 @_typing.final
-class LaunchOrder(_message.Message):
+class LaunchDispatch(_message.Message):
     """Run this."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -879,7 +879,7 @@ class LaunchOrder(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___LaunchOrder: _TypeAlias = LaunchOrder  # noqa: Y015
+Global___LaunchDispatch: _TypeAlias = LaunchDispatch  # noqa: Y015
 
 @_typing.final
 class LaunchStop(_message.Message):
@@ -970,7 +970,7 @@ class LaunchReport(_message.Message):
 Global___LaunchReport: _TypeAlias = LaunchReport  # noqa: Y015
 
 @_typing.final
-class LaunchReportReceipt(_message.Message):
+class LaunchReportAck(_message.Message):
     """A launch report is committed, or will never be."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1005,7 +1005,7 @@ class LaunchReportReceipt(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___LaunchReportReceipt: _TypeAlias = LaunchReportReceipt  # noqa: Y015
+Global___LaunchReportAck: _TypeAlias = LaunchReportAck  # noqa: Y015
 
 @_typing.final
 class Goodbye(_message.Message):

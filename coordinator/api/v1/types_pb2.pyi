@@ -117,7 +117,7 @@ class _MovePhaseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MovePhase.V
     """Not said; never stored."""
     MOVE_PHASE_COPYING: _MovePhase.ValueType  # 1
     """The target is joining and copies; waits for its report that it has caught up."""
-    MOVE_PHASE_CEDING: _MovePhase.ValueType  # 2
+    MOVE_PHASE_HANDOFF: _MovePhase.ValueType  # 2
     """The target is in sync; waits for the old primary to cede. For a cut or a join: waits for the primaries to be sealed."""
     MOVE_PHASE_REMOVING: _MovePhase.ValueType  # 3
     """The source is no longer primary; waits for its removal."""
@@ -133,7 +133,7 @@ MOVE_PHASE_UNSPECIFIED: MovePhase.ValueType  # 0
 """Not said; never stored."""
 MOVE_PHASE_COPYING: MovePhase.ValueType  # 1
 """The target is joining and copies; waits for its report that it has caught up."""
-MOVE_PHASE_CEDING: MovePhase.ValueType  # 2
+MOVE_PHASE_HANDOFF: MovePhase.ValueType  # 2
 """The target is in sync; waits for the old primary to cede. For a cut or a join: waits for the primaries to be sealed."""
 MOVE_PHASE_REMOVING: MovePhase.ValueType  # 3
 """The source is no longer primary; waits for its removal."""
@@ -429,7 +429,7 @@ class Shard(_message.Message):
     ABSENT_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     MOVED_UNIX_MS_FIELD_NUMBER: _builtins.int
-    FORMED_FIELD_NUMBER: _builtins.int
+    INITIALIZED_FIELD_NUMBER: _builtins.int
     PARENTS_FIELD_NUMBER: _builtins.int
     RESTORING_FROM_FIELD_NUMBER: _builtins.int
     BASE_SEQUENCE_FIELD_NUMBER: _builtins.int
@@ -452,7 +452,7 @@ class Shard(_message.Message):
     """Raft index of the last change."""
     moved_unix_ms: _builtins.int
     """When a planned move of this shard last ended; the dwell time counts from it."""
-    formed: _builtins.bool
+    initialized: _builtins.bool
     """True once every first replica has said that its store is made; nothing is served before, and a store that is missing
     afterwards is a loss.
     """
@@ -507,7 +507,7 @@ class Shard(_message.Message):
         absent: _abc.Iterable[_builtins.str] | None = ...,
         generation: _builtins.int = ...,
         moved_unix_ms: _builtins.int = ...,
-        formed: _builtins.bool = ...,
+        initialized: _builtins.bool = ...,
         parents: _abc.Iterable[_builtins.int] | None = ...,
         restoring_from: _builtins.str = ...,
         base_sequence: _builtins.int = ...,
@@ -519,7 +519,7 @@ class Shard(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["recovery", b"recovery"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "base_sequence", b"base_sequence", "eligible", b"eligible", "epoch", b"epoch", "forks", b"forks", "formed", b"formed", "generation", b"generation", "hi", b"hi", "id", b"id", "in_sync", b"in_sync", "joining", b"joining", "lo", b"lo", "lost_primaries", b"lost_primaries", "moved_unix_ms", b"moved_unix_ms", "parents", b"parents", "primary", b"primary", "quarantine", b"quarantine", "recovery", b"recovery", "restoring_from", b"restoring_from"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "base_sequence", b"base_sequence", "eligible", b"eligible", "epoch", b"epoch", "forks", b"forks", "generation", b"generation", "hi", b"hi", "id", b"id", "in_sync", b"in_sync", "initialized", b"initialized", "joining", b"joining", "lo", b"lo", "lost_primaries", b"lost_primaries", "moved_unix_ms", b"moved_unix_ms", "parents", b"parents", "primary", b"primary", "quarantine", b"quarantine", "recovery", b"recovery", "restoring_from", b"restoring_from"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

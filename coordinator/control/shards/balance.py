@@ -27,7 +27,7 @@ from coordinator.config.settings import PlacementSettings
 from coordinator.control.interface import Action, Applied, Event, ProposalEnded, Step, Tokens
 from coordinator.control.proposals import Outcome, Proposals
 from coordinator.control.shards.stalls import Stalls
-from coordinator.control.shards.throttle import LOOK_S, Pace
+from coordinator.control.shards.throttle import LOOK_S, MoveThrottle
 from coordinator.control.timers import earliest
 from coordinator.machine.state import MoveChanged, NodeChanged, SettingsChanged, ShardChanged, State
 from coordinator.model import Monotonic, MovePhase, WallMs
@@ -61,14 +61,14 @@ class BalanceControl:
         planner: Planner | None = None,
         crowded: Callable[[], frozenset[str]] = frozenset,
         stalls: Stalls | None = None,
-        pace: Pace | None = None,
+        throttle: MoveThrottle | None = None,
     ) -> None:
         self._state = state
         self._settings = settings
         self._planner = planner or Planner(settings)
         self._crowded = crowded
         self._stalls = stalls if stalls is not None else Stalls()
-        self._pace = pace if pace is not None else Pace(settings)
+        self._throttle = throttle if throttle is not None else MoveThrottle(settings)
         self._firsts = Proposals("assign", tokens)
         self._starts = Proposals("balance", tokens)
         self._unassigned = {shard.id for shard in state.shards.values() if shard.epoch == 0}
@@ -233,7 +233,7 @@ class BalanceControl:
 
     def _start_moves(self, now: Monotonic, moves: Sequence[PlannedMove]) -> Iterator[Action]:
         """Proposes the moves that the budgets admit and users can bear; the next ones wait for one of them to end."""
-        turn = self._pace.turn(now, self._state)
+        turn = self._throttle.turn(now, self._state)
         moves = within_budgets(moves, self._state, self._settings, turn.may_start)
         self._waiting = tuple(move for move in moves if not move.within_budget)[:WAITING_MAX]
         self._waiting_due = Monotonic(now + LOOK_S) if turn.has_held_back else None

@@ -20,11 +20,11 @@ from coordinator.control.interface import (
     Action,
     Applied,
     Event,
-    FiguresReported,
     ProposalEnded,
     ReplicasReported,
     SendToNode,
     SessionOpened,
+    StatsReported,
     Step,
     Tokens,
 )
@@ -77,7 +77,7 @@ class CopyControl:
                 for report in event.reports:
                     if report.HasField("fork"):
                         self._note_fork(fork_from_proto(report.fork))
-            case FiguresReported():
+            case StatsReported():
                 self._copies[event.node_id] = event.copies
                 self._discarded = [copy for copy in self._discarded if copy in self._copies.get(copy.node_id, ())]
                 if event.copies:
@@ -150,7 +150,7 @@ class CopyControl:
 
     # Deletion
 
-    def _review(self, now: Monotonic, event: FiguresReported) -> Iterator[Action]:
+    def _review(self, now: Monotonic, event: StatsReported) -> Iterator[Action]:
         heard, decisions = self._heard(now), session_pb2.CopyDecisions()
         for copy in event.copies:
             if copy.is_open:
@@ -181,18 +181,18 @@ class CopyControl:
         reports = [self._reports.of(name, shard) for name in shard.in_sync]
         return (
             heard.issuperset(shard.in_sync)
-            and self._reports.has_said(shard.primary, shard, SERVING)
+            and self._reports.has_reported(shard.primary, shard, SERVING)
             and all(each and each.has_store and not each.is_unconfirmed and not each.lagging for each in reports)
         )
 
     # Recovery
 
-    def _elect_eligible(self, now: Monotonic, event: FiguresReported) -> Iterator[Action]:
+    def _elect_eligible(self, now: Monotonic, event: StatsReported) -> Iterator[Action]:
         for copy in event.copies:
             shard = self._state.shards.get(copy.shard_id)
             if shard is None or shard.quarantine or not self._is_eligible(shard, copy):
                 continue
-            remaining = [name for name in shard.in_sync if not self._reports.has_said(name, shard, LOST)]
+            remaining = [name for name in shard.in_sync if not self._reports.has_reported(name, shard, LOST)]
             if any(self._state.nodes[name].state is not NodeState.DOWN for name in remaining):
                 continue
             # An in-sync replica that is merely down is the better choice: readers may have seen writes on it that
@@ -212,10 +212,10 @@ class CopyControl:
         return is_latest and copy.node_id in shard.eligible and not _has_diverged(shard, copy)
 
     def _is_lost(self, shard: Shard) -> bool:
-        return bool(shard.in_sync) and all(self._reports.has_said(name, shard, LOST) for name in shard.in_sync)
+        return bool(shard.in_sync) and all(self._reports.has_reported(name, shard, LOST) for name in shard.in_sync)
 
     def _unavailable_reason(self, shard: Shard) -> str:
-        if not shard.is_formed:
+        if not shard.is_initialized:
             return "it is not initialized yet"
         if not self._state.nodes[shard.primary].is_serving:
             return f"its primary {shard.primary} is not running"

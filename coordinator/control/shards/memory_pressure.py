@@ -23,7 +23,7 @@ from coordinator.control.interface import Action, Applied, Event, ProposalEnded,
 from coordinator.control.proposals import Proposals
 from coordinator.control.shards.reports import Reports
 from coordinator.control.shards.stalls import Stalls
-from coordinator.control.shards.stats import Figures
+from coordinator.control.shards.stats import StatsTracker
 from coordinator.machine.state import State
 from coordinator.model import Monotonic, MoveKind, Node, Shard, WallMs
 
@@ -35,14 +35,14 @@ ROOM_PERCENT = 10.0
 MetricsOf = Callable[[str], session_pb2.NodeMetrics | None]
 
 
-class ReliefControl:
+class MemoryPressureControl:
     """The controller of one leader for the workers' memory."""
 
     def __init__(
         self,
         state: State,
         settings: PlacementSettings,
-        figures: Figures,
+        figures: StatsTracker,
         metrics_of: MetricsOf,
         reports: Reports,
         tokens: Tokens,
@@ -117,7 +117,7 @@ class ReliefControl:
                     expected_epoch=shard.epoch,
                     node_id=shard.primary,
                     reason="unable to write to its disk",
-                    heir=others[0],
+                    successor=others[0],
                 )
                 command = command_pb2.Command(drop_replica=drop)
                 actions += self._proposals.propose(now, state.index, f"shard {shard.id}", command)

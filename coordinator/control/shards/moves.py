@@ -6,10 +6,11 @@ the epoch that the shard has now. The machine compares that epoch again when the
     phase     waits for                                                    command          at the deadline
     COPYING   the primary says that the target has caught up               PromoteReplica   AbortMove (copy_deadline_s)
               the primary says that the target gets no further             AbortMove
-    CEDING    the target serves, or says why it cannot                     CutOver          AbortMove
+    HANDOFF    the target serves, or says why it cannot                     CutOver          AbortMove
     (handoff_deadline_s)
               the source has ceded, and nobody took over                   CutOver
-     (SPLIT, MERGE: the primaries have sealed)                             Reshape          AbortMove (the same)
+     (SPLIT, MERGE: the primaries have sealed)                             FinishSplitMerge          AbortMove (the
+     same)
     REMOVING  the primary serves (SURPLUS: none)                           RemoveReplica    RemoveReplica (the same)
 
 - It is the primary's word that promotes the target, never the target's own: the primary needs the target's disk for
@@ -45,7 +46,7 @@ from coordinator.control.interface import (
     Tokens,
 )
 from coordinator.control.proposals import Proposals
-from coordinator.control.shards.reports import CEDED, LOST, SERVING, Reports, Said
+from coordinator.control.shards.reports import HANDED_OFF, LOST, SERVING, ReplicaStatus, Reports
 from coordinator.control.shards.stalls import Stalls
 from coordinator.control.timers import Timers, earliest
 from coordinator.machine.state import MoveChanged, NodeChanged, ShardChanged, State
@@ -194,25 +195,25 @@ class MoveControl:
                 if said is not None and (why := self._stall(move, shard, said)):
                     return _abort(move, f"the copy was given up: {why}")
                 return self._abort_copy(now, move, shard, is_late)
-            case MovePhase.CEDING if move.kind.is_reshape:
+            case MovePhase.HANDOFF if move.kind.is_split_or_merge:
                 return self._reshape(move, is_late)
-            case MovePhase.CEDING:
-                heir = self._reports.of_heir(move.target, shard)
-                is_over = heir is not None and heir.progress == SERVING
+            case MovePhase.HANDOFF:
+                successor = self._reports.of_successor(move.target, shard)
+                is_over = successor is not None and successor.progress == SERVING
                 # Who took over and cannot serve is helped once it is on record: then the one that it waits for may go.
-                is_stuck = heir is not None and (bool(heir.lagging) or heir.progress == LOST)
+                is_stuck = successor is not None and (bool(successor.lagging) or successor.progress == LOST)
                 if is_over or is_stuck or move.source != shard.primary or self._has_ceded(move, shard, is_late):
                     cut_over = command_pb2.CutOver(move_id=move.id, expected_epoch=shard.epoch, removes_source=is_over)
                     return command_pb2.Command(cut_over=cut_over)
                 if is_late:
                     return _abort(move, f"{move.source} did not cede within {self._settings.handoff_deadline_s:g} s")
                 return None
-            case MovePhase.REMOVING if self._reports.has_said(shard.primary, shard, LOST):
+            case MovePhase.REMOVING if self._reports.has_reported(shard.primary, shard, LOST):
                 return None  # The source may have the last good copy; whoever can stand in takes the role first.
             case MovePhase.REMOVING if self._reports.is_unconfirmed(shard.primary, shard.id):
                 return None  # Likewise, until a second log has shown that the primary's is no old one (replicas.py).
             case MovePhase.REMOVING:
-                is_served = self._reports.has_said(shard.primary, shard, SERVING)
+                is_served = self._reports.has_reported(shard.primary, shard, SERVING)
                 if move.kind is MoveKind.SURPLUS or is_served or is_late:
                     remove = command_pb2.RemoveReplica(move_id=move.id, expected_epoch=shard.epoch)
                     return command_pb2.Command(remove_replica=remove)
@@ -225,21 +226,23 @@ class MoveControl:
     def _has_ceded(self, move: Move, shard: Shard, is_late: bool) -> bool:
         """True when the source waits for a decision: its target is not about to say that it serves."""
         said = self._reports.of(move.source, shard)
-        return said is not None and said.progress == CEDED and (is_late or move.target not in said.caught_up)
+        return said is not None and said.progress == HANDED_OFF and (is_late or move.target not in said.caught_up)
 
     def _reshape(self, move: Move, is_late: bool) -> command_pb2.Command | None:
         """Replaces the shards of a split or a merge once every one of their primaries has sealed its own."""
         shards = [self._state.shards[shard_id] for shard_id in move.shard_ids]
-        open_still = [shard for shard in shards if not self._reports.has_said(shard.primary, shard, CEDED)]
+        open_still = [shard for shard in shards if not self._reports.has_reported(shard.primary, shard, HANDED_OFF)]
         if not open_still:
-            reshape = command_pb2.Reshape(move_id=move.id, expected_epochs=[shard.epoch for shard in shards])
-            return command_pb2.Command(reshape=reshape)
+            finish_split_merge = command_pb2.FinishSplitMerge(
+                move_id=move.id, expected_epochs=[shard.epoch for shard in shards]
+            )
+            return command_pb2.Command(finish_split_merge=finish_split_merge)
         if not is_late:
             return None
         names = ", ".join(sorted({shard.primary for shard in open_still}))
         return _abort(move, f"{names} did not seal within {self._settings.handoff_deadline_s:g} s")
 
-    def _stall(self, move: Move, shard: Shard, said: Said) -> str:
+    def _stall(self, move: Move, shard: Shard, said: ReplicaStatus) -> str:
         """Why the copy comes to nothing, by its primary's word; empty when it goes on."""
         others = [name for name in shard.in_sync if name != shard.primary and self._state.nodes[name].is_serving]
         if said.progress == LOST and not others:

@@ -1,6 +1,6 @@
 """Replicas as their workers report them: forms shards that are new, takes out replicas that fail.
 
-    a shard that is not formed, or has parents   every in-sync replica has made its store          FormShards
+    a shard that is not formed, or has parents   every in-sync replica has made its store          InitializeShards
     any shard                                    its primary names an in-sync replica as lagging   DropReplica
     any shard                                    an in-sync replica says that it is lost           DropReplica
     any shard whose primary does not serve       another in-sync replica is heard and has it       DropReplica
@@ -34,13 +34,14 @@ from coordinator.model import Monotonic, Shard, WallMs
 GATHER_S = 0.02
 """Reports that come together are formed together."""
 FORM_PAUSE_S = 0.2
-"""Least time between two FormShards: making 256 stores takes a worker seconds; a command for each would be waste."""
-FORMED_PER_COMMAND = 5_000
+"""Least time between two InitializeShards: making 256 stores takes a worker seconds; a command for each would be
+waste."""
+INITIALIZED_PER_COMMAND = 5_000
 """At 15 bytes each 75 kB, far below the limit of a command."""
 HEARD_PAUSE_S = 0.2
 """Until it is looked again whether somebody is heard who could take over."""
 FORM = "form"
-"""Subject of the FormShards on its way; drops have the shard's id."""
+"""Subject of the InitializeShards on its way; drops have the shard's id."""
 
 
 class ReplicaControl:
@@ -66,7 +67,7 @@ class ReplicaControl:
         """Shards that wait for a second replica, with the one that is there."""
         self._proposals = Proposals("replicas", tokens)
         self._forming = {shard.id for shard in state.shards.values() if _is_forming(shard)}
-        self._formed_max = max(1, min(FORMED_PER_COMMAND, command_bytes_max // 64))
+        self._formed_max = max(1, min(INITIALIZED_PER_COMMAND, command_bytes_max // 64))
         self._ready: dict[int, int] = {}
         """Epochs of the shards that may be formed, by id."""
         self._form_due: Monotonic | None = None
@@ -191,8 +192,10 @@ class ReplicaControl:
         self._formed_at = now
         self._form_due = Monotonic(now + FORM_PAUSE_S)
         first = sorted(self._ready.items())[: self._formed_max]
-        formed = [command_pb2.FormShards.Formed(shard_id=shard_id, epoch=epoch) for shard_id, epoch in first]
-        command = command_pb2.Command(form_shards=command_pb2.FormShards(shards=formed))
+        initialized = [
+            command_pb2.InitializeShards.Initialized(shard_id=shard_id, epoch=epoch) for shard_id, epoch in first
+        ]
+        command = command_pb2.Command(initialize_shards=command_pb2.InitializeShards(shards=initialized))
         yield from self._proposals.propose(now, self._state.index, FORM, command)
 
     def _look(self, now: Monotonic, shard_id: int, heard: frozenset[str]) -> Iterator[Action]:
@@ -212,7 +215,7 @@ class ReplicaControl:
                 self._look_at = earliest(self._look_at, Monotonic(now + HEARD_PAUSE_S))
             others = able
         is_sure = len(able) > 1 or any(not self._reports.is_unconfirmed(name, shard.id) for name in able)
-        if not is_sure and not self._reports.has_said(node_id, shard, LOST):
+        if not is_sure and not self._reports.has_reported(node_id, shard, LOST):
             if self._hold(now, shard, others):
                 return
             if node_id in heard and self._surpasses_primary(node_id, shard):
@@ -224,8 +227,8 @@ class ReplicaControl:
             expected_epoch=shard.epoch,
             node_id=node_id,
             reason=reason,
-            is_lost=self._reports.has_said(node_id, shard, LOST),
-            heir=self._reports.best_heir(self._state, shard, node_id, able),
+            is_lost=self._reports.has_reported(node_id, shard, LOST),
+            successor=self._reports.best_successor(self._state, shard, node_id, able),
         )
         command = command_pb2.Command(drop_replica=drop)
         yield from self._proposals.propose(now, self._state.index, str(shard.id), command)
@@ -275,4 +278,4 @@ class ReplicaControl:
 
 def _is_forming(shard: Shard) -> bool:
     """True while the shard's replicas still have to say that they made their stores."""
-    return bool(shard.in_sync) and (not shard.is_formed or bool(shard.parents) or shard.recovery is not None)
+    return bool(shard.in_sync) and (not shard.is_initialized or bool(shard.parents) or shard.recovery is not None)

@@ -18,12 +18,12 @@ from coordinator.model import Shard
 
 ACCEPTED = session_pb2.REPLICA_PROGRESS_ACCEPTED
 SERVING = session_pb2.REPLICA_PROGRESS_SERVING
-CEDED = session_pb2.REPLICA_PROGRESS_CEDED
+HANDED_OFF = session_pb2.REPLICA_PROGRESS_HANDED_OFF
 LOST = session_pb2.REPLICA_PROGRESS_LOST
 
 
 @dataclass(frozen=True, slots=True)
-class Said:
+class ReplicaStatus:
     """A worker's latest report on one shard. Fields as in `ReplicaReport` of session.proto."""
 
     epoch: int
@@ -37,14 +37,14 @@ class Said:
     @property
     def has_store(self) -> bool:
         """True when the worker has a store of the shard."""
-        return self.progress in (ACCEPTED, SERVING, CEDED)
+        return self.progress in (ACCEPTED, SERVING, HANDED_OFF)
 
 
 class Reports:
     """The book of one leader. Whoever owns it shows it every event before anybody asks."""
 
     def __init__(self) -> None:
-        self._said: dict[str, dict[int, Said]] = {}
+        self._said: dict[str, dict[int, ReplicaStatus]] = {}
 
     def take(self, event: Event) -> None:
         """Takes an event in; a report must be of the session that speaks for its worker."""
@@ -69,17 +69,17 @@ class Reports:
             case _:
                 pass
 
-    def of(self, node_id: str, shard: Shard) -> Said | None:
+    def of(self, node_id: str, shard: Shard) -> ReplicaStatus | None:
         """What the worker says of the shard's present epoch; None when it has said nothing of it yet."""
         said = self._said.get(node_id, {}).get(shard.id)
         return said if said is not None and said.epoch == shard.epoch else None
 
-    def has_said(self, node_id: str, shard: Shard, progress: session_pb2.ReplicaProgress.ValueType) -> bool:
+    def has_reported(self, node_id: str, shard: Shard, progress: session_pb2.ReplicaProgress.ValueType) -> bool:
         """True when that is the worker's latest word on the shard's present epoch."""
         said = self.of(node_id, shard)
         return said is not None and said.progress == progress
 
-    def of_heir(self, node_id: str, shard: Shard) -> Said | None:
+    def of_successor(self, node_id: str, shard: Shard) -> ReplicaStatus | None:
         """What the worker says of the epoch that is kept for it; None unless the old primary has handed over to it."""
         said = self._said.get(node_id, {}).get(shard.id)
         return said if said is not None and said.epoch == shard.epoch + 1 else None
@@ -99,7 +99,7 @@ class Reports:
         said = self._said.get(node_id, {}).get(shard_id)
         return said.last_sequence if said is not None else 0
 
-    def best_heir(self, state: State, shard: Shard, leaving: str, able: Collection[str]) -> str:
+    def best_successor(self, state: State, shard: Shard, leaving: str, able: Collection[str]) -> str:
         """Who should be primary after `leaving`: of the replicas that serve the one whose log reaches furthest.
 
         Those that are `able` come first.
@@ -113,13 +113,13 @@ class Reports:
         return best if best != names[0] else ""
 
 
-class LossWishes:
+class FailoverHints:
     """What the commands that take a worker out say of those who follow: `LossRules` of command.proto."""
 
-    def __init__(self, reports: Reports, settings: MoveSettings, heirs_max: int) -> None:
+    def __init__(self, reports: Reports, settings: MoveSettings, successors_max: int) -> None:
         self._reports = reports
         self._settings = settings
-        self._heirs_max = heirs_max
+        self._successors_max = successors_max
 
     def fill(
         self,
@@ -140,24 +140,24 @@ class LossWishes:
         if operation not in ("register_node", "suspect_node", "expire_node"):
             return
         rules: command_pb2.LossRules = getattr(command, operation).loss
-        passed_over: set[str] = set()
+        excluded: set[str] = set()
         for shard_id in sorted(held):
             shard = state.shards[shard_id]
             able = {name for name in shard.in_sync if name in heard and self._reports.has_store(name, shard_id)}
             able = {name for name in able if not self._reports.is_unconfirmed(name, shard_id)}
-            passed_over |= {*shard.in_sync} - able
-            if shard.primary == node_id and len(rules.heirs) < self._heirs_max:
-                heir = self._reports.best_heir(state, shard, node_id, able)
-                if heir:
-                    rules.heirs[shard_id] = heir
-        rules.passed_over.extend(sorted(passed_over - {node_id}))
+            excluded |= {*shard.in_sync} - able
+            if shard.primary == node_id and len(rules.successors) < self._successors_max:
+                successor = self._reports.best_successor(state, shard, node_id, able)
+                if successor:
+                    rules.successors[shard_id] = successor
+        rules.excluded.extend(sorted(excluded - {node_id}))
         if is_fault:  # Whoever says goodbye was not brought down by a shard.
             rules.quarantine_workers = self._settings.quarantine_workers
             rules.quarantine_window_ms = round(self._settings.quarantine_window_s * 1_000)
 
 
-def _said(report: session_pb2.ReplicaReport) -> Said:
-    return Said(
+def _said(report: session_pb2.ReplicaReport) -> ReplicaStatus:
+    return ReplicaStatus(
         epoch=report.epoch,
         progress=report.progress,
         caught_up=tuple(report.caught_up),

@@ -8,7 +8,7 @@
   half of it; and a pair must stay small for long.
 - The number of shards never falls below that which the cluster was cut into.
 - At most `splits_merges_max` at once: each stops a shard for as long as its data takes to copy, so none of more than
-  RESHAPE_BYTES_MAX is begun here. One that was rolled back is left alone for a while, longer each time.
+  SPLIT_MERGE_BYTES_MAX is begun here. One that was rolled back is left alone for a while, longer each time.
 - A pause of rebalancing, a quarantine, a missing replica or any move of the shard lets it be.
 """
 
@@ -18,15 +18,15 @@ from collections.abc import Iterator
 
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.config.settings import PlacementSettings
-from coordinator.control.interface import Action, Applied, Event, FiguresReported, ProposalEnded, Step, Tokens
+from coordinator.control.interface import Action, Applied, Event, ProposalEnded, StatsReported, Step, Tokens
 from coordinator.control.proposals import Proposals
-from coordinator.control.shards.stats import Figures
+from coordinator.control.shards.stats import StatsTracker
 from coordinator.control.timers import earliest
 from coordinator.machine.state import MoveChanged, RowChanged, ShardChanged, State
 from coordinator.model import Monotonic, MoveKind, MovePhase, Shard, WallMs
 from coordinator.runtime.backoff import backoff_s
 
-RESHAPE_BYTES_MAX = 256 << 20
+SPLIT_MERGE_BYTES_MAX = 256 << 20
 """What is cut or joined by itself. At 100 MB/s its users wait for three seconds; more is for an operator to decide, who
 knows a quiet hour (`clusterctl shards split` and `merge`)."""
 REST_S = 60.0
@@ -37,14 +37,14 @@ CHECK_S = 5.0
 ALIGN_REASON = "to be joined with shard"
 
 
-class ReshapeControl:
+class SplitMergeControl:
     """The controller of one leader for the sizes of shards."""
 
-    def __init__(self, state: State, settings: PlacementSettings, figures: Figures, tokens: Tokens) -> None:
+    def __init__(self, state: State, settings: PlacementSettings, figures: StatsTracker, tokens: Tokens) -> None:
         self._state = state
         self._settings = settings
         self._figures = figures
-        self._proposals = Proposals("reshape", tokens)
+        self._proposals = Proposals("split_merge", tokens)
         self._by_lo = {shard.lo: shard.id for shard in state.shards.values()}
         self._by_hi = {shard.hi: shard.id for shard in state.shards.values()}
         self._large: set[int] = set()
@@ -59,7 +59,8 @@ class ReshapeControl:
         large = sorted(
             (-users, shard.id, self._bytes(shard) >> 20)
             for shard in self._state.shards.values()
-            if self._bytes(shard) > RESHAPE_BYTES_MAX and (users := self._users(shard) or 0) > self._settings.users_max
+            if self._bytes(shard) > SPLIT_MERGE_BYTES_MAX
+            and (users := self._users(shard) or 0) > self._settings.users_max
         )
         if not large:
             return ()
@@ -83,9 +84,9 @@ class ReshapeControl:
                         self._take_shard(change)
                     elif isinstance(change, MoveChanged):
                         self._take_move(now, change)
-            case FiguresReported():
+            case StatsReported():
                 concerns_it = True
-                for figure in event.figures:
+                for figure in event.stats:
                     self._take_figure(now, figure.shard_id)
             case ProposalEnded():
                 concerns_it = self._proposals.end(now, event) is not None
@@ -112,7 +113,7 @@ class ReshapeControl:
 
     def _take_move(self, now: Monotonic, change: MoveChanged) -> None:
         move = change.after
-        was_ours = move.kind.is_reshape or move.reason.startswith(ALIGN_REASON)
+        was_ours = move.kind.is_split_or_merge or move.reason.startswith(ALIGN_REASON)
         if was_ours and move.phase is MovePhase.ABORTED:
             for shard_id in move.shard_ids:
                 failures = self._rests.get(shard_id, (now, 0))[1] + 1
@@ -124,7 +125,7 @@ class ReshapeControl:
         if shard is None:
             return
         users = self._users(shard)
-        if users is not None and users > self._settings.users_max and self._bytes(shard) <= RESHAPE_BYTES_MAX:
+        if users is not None and users > self._settings.users_max and self._bytes(shard) <= SPLIT_MERGE_BYTES_MAX:
             self._large.add(shard_id)
         else:
             self._large.discard(shard_id)
@@ -133,7 +134,7 @@ class ReshapeControl:
                 continue
             pair = [self._state.shards[member] for member in (lower_id, upper_id)]
             known = [users for member in pair if (users := self._users(member)) is not None]
-            is_light = sum(map(self._bytes, pair)) <= RESHAPE_BYTES_MAX
+            is_light = sum(map(self._bytes, pair)) <= SPLIT_MERGE_BYTES_MAX
             if len(known) == 2 and sum(known) < self._settings.merge_below_users and is_light:
                 self._small_since.setdefault((lower_id, upper_id), now)
             else:
@@ -142,7 +143,7 @@ class ReshapeControl:
     def _users(self, shard: Shard) -> int | None:
         """How many there are; None when that is not known, or nothing can be made of the shard because of damage."""
         figure = self._figures.of(shard)
-        return figure.users if figure is not None and not figure.damage else None
+        return figure.users if figure is not None and not figure.corruption else None
 
     def _bytes(self, shard: Shard) -> int:
         figure = self._figures.of(shard)
@@ -167,7 +168,7 @@ class ReshapeControl:
     def _room(self) -> int:
         """How many more cuts and joins may start."""
         running = sum(
-            move.kind.is_reshape or move.reason.startswith(ALIGN_REASON) for move in self._state.moves.values()
+            move.kind.is_split_or_merge or move.reason.startswith(ALIGN_REASON) for move in self._state.moves.values()
         )
         return self._settings.splits_merges_max - running - len(self._proposals)
 

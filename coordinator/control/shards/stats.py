@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from coordinator.api.v1 import session_pb2
-from coordinator.control.interface import Applied, Event, FiguresReported
+from coordinator.control.interface import Applied, Event, StatsReported
 from coordinator.machine.state import MoveChanged, ShardChanged, State
 from coordinator.model import Monotonic, Move, MovePhase, Shard
 
@@ -32,12 +32,12 @@ class CopyProgress:
 
 
 @dataclass(frozen=True, slots=True)
-class DamagedCopy:
+class CorruptCopy:
     """The last copy of a shard, of which some rows are damaged; the others are served."""
 
     shard_id: int
     node_id: str
-    damage: str
+    corruption: str
 
 
 @dataclass(slots=True)
@@ -49,18 +49,18 @@ class _Copy:
     bytes_per_s: float = 0.0
 
 
-class Figures:
+class StatsTracker:
     """The book of one leader. Whoever owns it shows it every event before anybody asks."""
 
     def __init__(self) -> None:
-        self._figures: dict[int, tuple[str, session_pb2.ShardFigure]] = {}
+        self._figures: dict[int, tuple[str, session_pb2.ShardStats]] = {}
         self._copies: dict[int, _Copy] = {}
 
     def take(self, now: Monotonic, event: Event) -> None:
         """Takes an event in; figures must be of the session that speaks for its worker."""
         match event:
-            case FiguresReported():
-                for figure in event.figures:
+            case StatsReported():
+                for figure in event.stats:
                     self._figures[figure.shard_id] = (event.node_id, figure)
                     self._note_copy(now, figure)
             case Applied():
@@ -73,7 +73,7 @@ class Figures:
             case _:
                 pass
 
-    def _note_copy(self, now: Monotonic, figure: session_pb2.ShardFigure) -> None:
+    def _note_copy(self, now: Monotonic, figure: session_pb2.ShardStats) -> None:
         before = self._copies.get(figure.shard_id)
         if not figure.copy_rows:
             self._copies.pop(figure.shard_id, None)
@@ -88,17 +88,17 @@ class Figures:
                 bytes_per_s = SMOOTHING * bytes_per_s + (1 - SMOOTHING) * before.bytes_per_s
             self._copies[figure.shard_id] = _Copy(now, figure.copied_rows, figure.copied_bytes, rows_per_s, bytes_per_s)
 
-    def of(self, shard: Shard) -> session_pb2.ShardFigure | None:
+    def of(self, shard: Shard) -> session_pb2.ShardStats | None:
         """What the shard's primary said last; None when it has said nothing under this leader."""
         node_id, figure = self._figures.get(shard.id, ("", None))
         return figure if node_id == shard.primary else None
 
-    def damaged(self, state: State) -> tuple[DamagedCopy, ...]:
+    def damaged(self, state: State) -> tuple[CorruptCopy, ...]:
         """Last copies that are damaged and stay in service, by shard."""
         found = [
-            DamagedCopy(shard_id, node_id, figure.damage)
+            CorruptCopy(shard_id, node_id, figure.corruption)
             for shard_id, (node_id, figure) in sorted(self._figures.items())
-            if figure.damage and (shard := state.shards.get(shard_id)) is not None and shard.primary == node_id
+            if figure.corruption and (shard := state.shards.get(shard_id)) is not None and shard.primary == node_id
         ]
         return tuple(found)
 

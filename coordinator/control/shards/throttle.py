@@ -32,7 +32,7 @@ TOLD_S = 5.0
 """How long people are told of a move that was held back."""
 
 
-class Pace:
+class MoveThrottle:
     """The book of one leader."""
 
     def __init__(self, settings: PlacementSettings) -> None:
@@ -100,8 +100,8 @@ class Pace:
 class Turn:
     """One look at what may start. What copies nothing, as the handing over of a role, always may: it relieves."""
 
-    def __init__(self, pace: Pace, now: Monotonic, state: State, *, is_bound: bool) -> None:
-        self._pace = pace
+    def __init__(self, throttle: MoveThrottle, now: Monotonic, state: State, *, is_bound: bool) -> None:
+        self._throttle = throttle
         self._now = now
         self._state = state
         self._is_bound = is_bound
@@ -115,7 +115,7 @@ class Turn:
     def _count(self, *names: str) -> None:
         self._running.update(names)
         for name in names:
-            self._pace.note_moving(self._now, name)
+            self._throttle.note_moving(self._now, name)
 
     def may_start(self, move: PlannedMove) -> bool:
         """Whether a move may start; it counts as started then."""
@@ -124,13 +124,14 @@ class Turn:
         # Whichever copy leaves, the new one is made of the primary's.
         shard = self._state.shards.get(move.shard_id)
         sender = (shard.primary if shard is not None else "") or move.sender
-        pace, names = self._pace, (move.target, sender)
+        throttle, names = self._throttle, (move.target, sender)
         may_rest = move.kind is not MoveKind.DRAIN  # Somebody waits for the end of that.
         if move.kind is not MoveKind.REPAIR and any(
-            self._running[name] >= pace.room(name) or (may_rest and pace.rests(self._now, name)) for name in names
+            self._running[name] >= throttle.room(name) or (may_rest and throttle.rests(self._now, name))
+            for name in names
         ):
             self.has_held_back = True
-            pace.note_held_back(self._now, names)
+            throttle.note_held_back(self._now, names)
             return False
         self._count(*names)
         return True

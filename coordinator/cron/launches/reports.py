@@ -114,11 +114,11 @@ def was_given_up(launch: Launch, attempt: int) -> bool:
 def receipt(report: Report, refusal: str) -> SendToNode:
     """The answer to a report."""
     message = report.message
-    answer = session_pb2.LaunchReportReceipt(
+    answer = session_pb2.LaunchReportAck(
         job_id=message.job_id,
         scheduled_at_unix_ms=message.scheduled_at_unix_ms,
         attempt=message.attempt,
         state=message.state,
         refusal=refusal,
     )
-    return SendToNode(report.session, session_pb2.OpenResponse(launch_report_receipt=answer))
+    return SendToNode(report.session, session_pb2.OpenResponse(launch_report_ack=answer))

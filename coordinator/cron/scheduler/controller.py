@@ -45,7 +45,7 @@ from coordinator.control.interface import (
     Tokens,
 )
 from coordinator.control.proposals import InFlight
-from coordinator.control.timers import Gathered, Moment
+from coordinator.control.timers import Batcher, Moment
 from coordinator.cron.launches.job_workers import has_moved_on, serving_workers, waits_without_deadline, why_none_serves
 from coordinator.cron.launches.reports import Report
 from coordinator.cron.launches.retries import survives_loss
@@ -94,7 +94,7 @@ class CronControl:
         self._late_slots = Slots(late, settings.catch_up_per_s, now, wall)
         self._jobs: dict[str, JobWatch] = {}
         self._due: list[tuple[WallMs, str]] = []
-        self._reported: Gathered[LaunchKey] = Gathered(REPORT_GATHER_S)
+        self._reported: Batcher[LaunchKey] = Batcher(REPORT_GATHER_S)
         self._backing_off: set[str] = set()
         self._passed = PassedRecorder()
         self._planner = CatchUpPlanner()

@@ -7,7 +7,7 @@ that starts below the follower's commit index is trimmed to start there, since c
 
 from __future__ import annotations
 
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import CorruptData
 from coordinator.raft.protocol.entry import NO_OP, is_command
 from coordinator.raft.storage.journal import Journal
 from coordinator.raft.transport.frames import Message, ProtocolViolation
@@ -16,7 +16,7 @@ from coordinator.raft.transport.frames import Message, ProtocolViolation
 def adjust_append(message: Message, journal: Journal, commit_index: int, leader_id: str) -> None:
     """Adjust an AppendEntries message in place so that this follower can safely process it.
 
-    Raises ProtocolViolation if it is malformed, and Damaged if it conflicts with a committed entry.
+    Raises ProtocolViolation if it is malformed, and CorruptData if it conflicts with a committed entry.
     """
     previous, entries = message["prevLogIdx"], message["entries"]
     for offset, (command, index, term) in enumerate(entries):
@@ -30,7 +30,7 @@ def adjust_append(message: Message, journal: Journal, commit_index: int, leader_
         for _, index, term in entries:
             local_term = journal.term_at(index) if index <= commit_index else None
             if local_term is not None and local_term != term:
-                raise Damaged(
+                raise CorruptData(
                     f"leader {leader_id} has entry {index} in term {term}, but this master committed it in term "
                     f"{local_term}: one of them lost its disk; move that master's data directory away and run "
                     "`clusterctl masters replace` for it"

@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from coordinator.api.v1 import peer_pb2
 from coordinator.config.settings import RaftSettings
 from coordinator.model import WallMs
-from coordinator.model.clock import offset_words
+from coordinator.model.clock import format_offset
 
 SAMPLE_TTL_S = 10.0
 """A sample expires after this time or three election timeouts, whichever is longer."""
@@ -249,7 +249,7 @@ class Clocks:
         self._logged_status = result
         if not result.is_skewed and not result.refuses_to_lead:
             return "wall clock agrees with the other masters' again"
-        message = f"wall clock is {offset_words(result.offset_s)} the other masters'"
+        message = f"wall clock is {format_offset(result.offset_s)} the other masters'"
         if result.refuses_to_lead:
             limit = f"more than clock_offset_max_s = {self._settings.clock_offset_max_s:g} s"
             return f"{message}, {limit}: this master refuses to lead until the clock is corrected; {ADVICE}"

@@ -33,7 +33,7 @@ from coordinator.api.v1 import command_pb2
 from coordinator.config.settings import RaftSettings
 from coordinator.machine.state import State, Transition
 from coordinator.model import WallMs
-from coordinator.model.errors import Damaged, UpgradeRequired
+from coordinator.model.errors import CorruptData, UpgradeRequired
 from coordinator.raft.protocol.append_rules import adjust_append
 from coordinator.raft.protocol.batching import Batcher
 from coordinator.raft.protocol.clock_links import ClockedLinks
@@ -64,7 +64,7 @@ class ApplyFailed(Exception):
 class Consensus:
     """Raft on one master, driven by calls to `step` and `receive`.
 
-    Both raise ApplyFailed, Damaged or OSError if the master must stop. Applied entries accumulate until
+    Both raise ApplyFailed, CorruptData or OSError if the master must stop. Applied entries accumulate until
     `take_transitions` is called.
     """
 
@@ -122,7 +122,7 @@ class Consensus:
         elif len(journal) == 0:
             journal.add(NO_OP, 1, 0)
         elif journal[0][1] != 1:
-            raise Damaged(
+            raise CorruptData(
                 f"{journal.start_location}: the log begins at entry {journal[0][1]}, but no snapshot covers the "
                 f"earlier entries; {ADVICE}"
             )

@@ -11,7 +11,7 @@ import asyncio
 from pysyncobj import FAIL_REASON
 
 from coordinator.config.settings import RaftSettings
-from coordinator.model.clock import offset_words
+from coordinator.model.clock import format_offset
 from coordinator.model.errors import RefusalReason, Refused, TimedOut
 from coordinator.raft.protocol.clocks import ADVICE
 from coordinator.raft.protocol.consensus import Consensus
@@ -33,7 +33,7 @@ async def transfer_leadership(
     """
     if target_id and (status := consensus.elections.clock_guard.ineligible_status(target_id)):
         message = (
-            f"the wall clock of master {target_id} is {offset_words(status.offset_s)} the other masters'; {ADVICE}"
+            f"the wall clock of master {target_id} is {format_offset(status.offset_s)} the other masters'; {ADVICE}"
         )
         raise Refused(RefusalReason.PRECONDITION, message)
     loop = asyncio.get_running_loop()

@@ -16,7 +16,7 @@ from coordinator.api.v1 import peer_pb2
 from coordinator.config.settings import RaftSettings
 from coordinator.machine.state import State
 from coordinator.model import AdmittedMaster
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import CorruptData
 from coordinator.raft.interface import Machine, PeerProgress
 from coordinator.raft.protocol.consensus import Consensus
 from coordinator.raft.protocol.voters import Membership
@@ -104,7 +104,7 @@ class VoterIdentity:
     def update(self) -> None:
         """Track the applied state and promote this disk as soon as it is eligible. Call after every step.
 
-        Raises Damaged if this disk was replaced.
+        Raises CorruptData if this disk was replaced.
         """
         consensus = self._consensus
         if consensus is None:
@@ -128,7 +128,7 @@ class VoterIdentity:
         if other := consensus.voters.replaced_by:
             if self.identity.is_voter and consensus.applied_index >= self.identity.voter_from:
                 own = f"the data directory of master {self._transport.self_id} (disk {self.identity.disk_id})"
-                raise Damaged(f"{own} was replaced by disk {other} (`clusterctl masters replace`); move it away")
+                raise CorruptData(f"{own} was replaced by disk {other} (`clusterctl masters replace`); move it away")
         admitted = self._machine.admitted(consensus.state)
         if admitted is self._admitted:
             return

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from coordinator.model.errors import ConfigError, Damaged
+from coordinator.model.errors import ConfigError, CorruptData
 from coordinator.raft.storage.files import ADVICE
 from coordinator.raft.storage.vote import VOTE_NAME
 from coordinator.runtime.files import write_durably
@@ -38,7 +38,7 @@ class Identity:
     """The contents of `identity.json`. Every update is durable when it returns."""
 
     def __init__(self, directory: Path, new_disk_id: Callable[[], str] = _random_disk_id) -> None:
-        """Load or create the file. Raises Damaged if it is corrupt, and OSError if the disk fails."""
+        """Load or create the file. Raises CorruptData if it is corrupt, and OSError if the disk fails."""
         self._path = directory / FILE_NAME
         self.cluster_id = ""
         """Empty until known."""
@@ -65,14 +65,14 @@ class Identity:
             self.masters, self.voter_from = body.get("masters", []), body.get("voter_from", 0)
             self.addresses, self._addresses_from = body.get("addresses", {}), body.get("addresses_from", 0)
         except (ValueError, KeyError, TypeError, AttributeError):
-            raise Damaged(f"{self._path}, offset 0: corrupt identity file; {ADVICE}") from None
+            raise CorruptData(f"{self._path}, offset 0: corrupt identity file; {ADVICE}") from None
 
     def set_cluster_id(self, cluster_id: str) -> None:
-        """Record the cluster id, ignoring "". Raises Damaged if a different id is already recorded."""
+        """Record the cluster id, ignoring "". Raises CorruptData if a different id is already recorded."""
         if cluster_id in ("", self.cluster_id):
             return
         if self.cluster_id:
-            raise Damaged(
+            raise CorruptData(
                 f"{self._path}: this directory belongs to cluster {self.cluster_id}, but its state to {cluster_id}; "
                 f"{ADVICE}"
             )

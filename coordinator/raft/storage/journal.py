@@ -15,7 +15,8 @@ Rules:
 4. The term and vote are synced and renamed into place before `setCurrentTerm` returns, and thus before any message
    reveals them.
 5. A torn write at the end of the last segment is dropped. That is a record that is truncated or has an unwritten
-   (all-zero) sector. Any other corruption raises Damaged with the file and offset. This includes a complete last record
+   (all-zero) sector. Any other corruption raises CorruptData with the file and offset. This includes a complete last
+   record
    with a bad checksum, which was once synced and has since decayed.
 6. Lost sectors can look like a torn write, or go unnoticed if the loss starts at a record boundary. The vote file
    therefore holds a high-water mark of the durable log (`mark`). It is written with every term, before every new
@@ -40,7 +41,7 @@ from typing import Any, NoReturn
 
 from pysyncobj.journal import Journal as JournalInterface
 
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import CorruptData
 from coordinator.raft.stats import DurationHistogram
 from coordinator.raft.storage.files import ADVICE, has_snapshot
 from coordinator.raft.storage.segment import (
@@ -72,7 +73,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
     """PySyncObj's journal interface, backed by a directory. The constructor recovers any existing log.
 
     Invariant: `self[i]` has index `self[0][1] + i`, and the segments hold at least these entries.
-    Raises Damaged if the files are corrupt, and OSError if the disk fails.
+    Raises CorruptData if the files are corrupt, and OSError if the disk fails.
     """
 
     def __init__(self, directory: Path, owner: str, segment_bytes_max: int = SEGMENT_BYTES_MAX) -> None:
@@ -174,7 +175,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
         """Make the log start with a durable snapshot's last two entries, as PySyncObj requires.
 
         If the log contains `last`, keeps the later entries and returns True. Otherwise replaces the log and returns
-        False. Raises Damaged if the log starts after `before`, since the gap may hold acknowledged entries.
+        False. Raises CorruptData if the log starts after `before`, since the gap may hold acknowledged entries.
         """
         if self._entries and self._entries[0][1] > before[1]:
             path, found = self._segments[0].path, self._entries[0][1]
@@ -311,7 +312,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
         for path in paths:
             self._load_segment(path, is_last=path is paths[-1])
         if not self._segments and self._vote.term and not has_snapshot(self._directory):
-            raise Damaged(f"{self._directory}: the log is missing, but this master has already voted; {ADVICE}")
+            raise CorruptData(f"{self._directory}: the log is missing, but this master has already voted; {ADVICE}")
         end = self._entries[-1][1] if self._entries else 0
         if end < self._vote.log_end:
             segment = self._segments[-1] if self._segments else Segment(self._directory, 0)
@@ -388,7 +389,7 @@ class Journal(JournalInterface):  # type: ignore[misc]
         return end - offset
 
     def _raise_corrupt(self, path: Path, offset: int, problem: str) -> NoReturn:
-        raise Damaged(f"{path}, offset {offset}: {problem}; {ADVICE}")
+        raise CorruptData(f"{path}, offset {offset}: {problem}; {ADVICE}")
 
     def _describe_range(self) -> str:
         return f"{self._entries[0][1]} to {self._entries[-1][1]}" if self._entries else "empty"

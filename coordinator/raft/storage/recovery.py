@@ -12,7 +12,7 @@ from pathlib import Path
 
 from coordinator.machine.machine import apply_bytes
 from coordinator.machine.state import State
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import CorruptData
 from coordinator.raft.protocol.entry import NO_OP, payload_of, time_of
 from coordinator.raft.storage.journal import Journal
 from coordinator.raft.storage.snapshot import SnapshotStore
@@ -31,7 +31,8 @@ class RecoveredState:
 
 
 def recover_state(directory: Path) -> RecoveredState:
-    """Replay a master's data directory. Pass a copy, because opening it modifies files. Raises Damaged or OSError."""
+    """Replay a master's data directory. Pass a copy, because opening it modifies files. Raises CorruptData or
+    OSError."""
     owner = owner_of(directory)
     journal = Journal(directory, owner)
     try:
@@ -42,7 +43,9 @@ def recover_state(directory: Path) -> RecoveredState:
             journal.align(snapshot.before, snapshot.last)
             state, applied_index = snapshot.state, snapshot.index
         elif len(journal) and journal[0][1] != 1:
-            raise Damaged(f"{directory}: the log begins at entry {journal[0][1]}, and there is no snapshot before it")
+            raise CorruptData(
+                f"{directory}: the log begins at entry {journal[0][1]}, and there is no snapshot before it"
+            )
         for entry, index, _ in list(journal):
             if index > applied_index and entry != NO_OP:
                 state = apply_bytes(state, payload_of(entry), index, time_of(entry)).state

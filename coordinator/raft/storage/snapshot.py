@@ -35,7 +35,7 @@ from pysyncobj.config import SERIALIZER_STATE
 
 from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.machine.state import State
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import CorruptData
 from coordinator.raft.stats import SnapshotStats
 from coordinator.raft.storage.files import ADVICE, PREVIOUS_NAME, SNAPSHOT_NAME
 from coordinator.raft.storage.journal import Entry
@@ -77,13 +77,13 @@ def encode_file(snapshot: Snapshot, encode: Callable[[State], bytes] = encode_sn
 
 
 def decode_file(data: bytes, name: str, decode: Callable[[bytes], State] = decode_snapshot) -> Snapshot:
-    """Parse a snapshot file. Raises Damaged, mentioning `name`, if it is invalid."""
+    """Parse a snapshot file. Raises CorruptData, mentioning `name`, if it is invalid."""
     _check(data, name)
     (before, last), offset = _read_entries(data, name)
     state = decode(data[offset:])
     if last[1] != before[1] + 1 or state.index > last[1]:
         found = f"entries {before[1]} and {last[1]} do not match state index {state.index}"
-        raise Damaged(f"{name}, offset {_HEADER.size}: {found}; {ADVICE}")
+        raise CorruptData(f"{name}, offset {_HEADER.size}: {found}; {ADVICE}")
     return Snapshot(before, last, state)
 
 
@@ -93,7 +93,7 @@ def _read_entries(data: bytes, name: str) -> tuple[tuple[Entry, Entry], int]:
     offset = _HEADER.size
     for _ in range(2):
         if offset + _ENTRY_HEADER.size > len(data):
-            raise Damaged(f"{name}, offset {offset}: truncated log entries; {ADVICE}")
+            raise CorruptData(f"{name}, offset {offset}: truncated log entries; {ADVICE}")
         index, term, length = _ENTRY_HEADER.unpack_from(data, offset)
         offset += _ENTRY_HEADER.size
         entries.append((data[offset : offset + length], index, term))
@@ -103,18 +103,18 @@ def _read_entries(data: bytes, name: str) -> tuple[tuple[Entry, Entry], int]:
 
 def _check(data: bytes, name: str) -> None:
     if len(data) < _HEADER.size:
-        raise Damaged(f"{name}, offset 0: truncated header ({len(data)} bytes); {ADVICE}")
+        raise CorruptData(f"{name}, offset 0: truncated header ({len(data)} bytes); {ADVICE}")
     magic, version, length, checksum = _HEADER.unpack_from(data)
     if magic != _MAGIC:
-        raise Damaged(f"{name}, offset 0: not a snapshot file; {ADVICE}")
+        raise CorruptData(f"{name}, offset 0: not a snapshot file; {ADVICE}")
     if version != _VERSION:
         known = f"version {version}, this software reads {_VERSION}"
-        raise Damaged(f"{name}, offset 6: {known}; run the software that wrote it, or: {ADVICE}")
+        raise CorruptData(f"{name}, offset 6: {known}; run the software that wrote it, or: {ADVICE}")
     if length != len(data) - _HEADER.size:
         found = len(data) - _HEADER.size
-        raise Damaged(f"{name}, offset 8: body has {found} bytes, expected {length}; {ADVICE}")
+        raise CorruptData(f"{name}, offset 8: body has {found} bytes, expected {length}; {ADVICE}")
     if zlib.crc32(memoryview(data)[_HEADER.size :]) != checksum:
-        raise Damaged(f"{name}, offset {_HEADER.size}: checksum mismatch; {ADVICE}")
+        raise CorruptData(f"{name}, offset {_HEADER.size}: checksum mismatch; {ADVICE}")
 
 
 def _is_intact(data: bytes) -> bool:
@@ -174,7 +174,7 @@ class SnapshotStore:
     def load(self, is_in_log: Callable[[Entry, Entry], bool] = lambda before, last: True) -> Snapshot | None:
         """Load the newest usable snapshot, or return None if there are no snapshots.
 
-        `is_in_log` reports whether the log contains a snapshot's two entries. Raises Damaged if starting would lose
+        `is_in_log` reports whether the log contains a snapshot's two entries. Raises CorruptData if starting would lose
         acknowledged entries (rule 5).
         """
         for leftover in self._path.parent.glob(SNAPSHOT_NAME + ".*.tmp"):
@@ -194,14 +194,14 @@ class SnapshotStore:
             if not self._previous_path.exists():
                 return None
             corruption = None
-        except Damaged as error:
+        except CorruptData as error:
             if _is_intact(data) or not self._previous_path.exists():
                 raise
             corruption = error
         data = self._previous_path.read_bytes()
         snapshot = decode_file(data, str(self._previous_path), self._decode)
         if not is_in_log(snapshot.before, snapshot.last):
-            reason = corruption or Damaged(f"{self._path}, offset 0: missing; {ADVICE}")
+            reason = corruption or CorruptData(f"{self._path}, offset 0: missing; {ADVICE}")
             log.error("%s is valid, but the log does not continue from entry %d", self._previous_path, snapshot.index)
             raise reason
         if corruption is not None:
@@ -224,7 +224,7 @@ class SnapshotStore:
             (before, last), _ = _read_entries(data, str(self._previous_path))
         except FileNotFoundError:
             return 0
-        except Damaged as error:
+        except CorruptData as error:
             log.error("%s", error)
         else:
             if is_in_log(before, last):
@@ -314,7 +314,7 @@ class SnapshotStore:
                     return None
                 self._outgoing[node] = file
             data = file.read(CHUNK_BYTES)
-        except (OSError, Damaged) as error:
+        except (OSError, CorruptData) as error:
             problem = str(error).removesuffix(f"; {ADVICE}")
             log.error("cannot send a snapshot to %s: %s; writing a new one", node, problem)
             self.cancelTransmisstion(node)
@@ -386,7 +386,7 @@ class SnapshotStore:
         checking, self._checking = self._checking, None
         try:
             snapshot, stats = checking.result()
-        except Damaged as error:
+        except CorruptData as error:
             log.error("%s: discarded, keeping the current state", error)
             self._temporary("received").unlink(missing_ok=True)
             return None

@@ -11,7 +11,7 @@ import zlib
 from pathlib import Path
 from typing import Any
 
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import CorruptData
 from coordinator.raft.storage.files import ADVICE, has_snapshot
 from coordinator.runtime.files import write_durably
 
@@ -19,12 +19,12 @@ VOTE_NAME = "vote.json"
 
 
 def owner_of(directory: Path) -> str:
-    """Return a data directory's owner as "<cluster name>/<master id>". Raises Damaged or OSError."""
+    """Return a data directory's owner as "<cluster name>/<master id>". Raises CorruptData or OSError."""
     path = directory / VOTE_NAME
     try:
         return str(json.loads(path.read_bytes())["owner"])
     except (ValueError, KeyError, TypeError):
-        raise Damaged(f"{path}, offset 0: corrupt vote file; {ADVICE}") from None
+        raise CorruptData(f"{path}, offset 0: corrupt vote file; {ADVICE}") from None
 
 
 class VoteFile:
@@ -40,7 +40,7 @@ class VoteFile:
             content = path.read_bytes()
         except FileNotFoundError:
             if any(path.parent.glob("journal-*.log")) or has_snapshot(path.parent):
-                raise Damaged(f"{path}, offset 0: missing although a log or snapshot exists; {ADVICE}") from None
+                raise CorruptData(f"{path}, offset 0: missing although a log or snapshot exists; {ADVICE}") from None
             self.store(0, None, 0)
             return
         try:
@@ -49,11 +49,13 @@ class VoteFile:
             self.term, self.voted_for, stored_owner = body["term"], body["voted_for"], body["owner"]
             self.log_end = body.get("log_end", 0)
         except (ValueError, KeyError, TypeError, AttributeError):
-            raise Damaged(f"{path}, offset 0: corrupt vote file; {ADVICE}") from None
+            raise CorruptData(f"{path}, offset 0: corrupt vote file; {ADVICE}") from None
         if checksum != self._checksum(body):
-            raise Damaged(f"{path}, offset 0: checksum mismatch; {ADVICE}")
+            raise CorruptData(f"{path}, offset 0: checksum mismatch; {ADVICE}")
         if stored_owner != owner:
-            raise Damaged(f"{path}: this directory belongs to {stored_owner}, not to {owner}; give each master its own")
+            raise CorruptData(
+                f"{path}: this directory belongs to {stored_owner}, not to {owner}; give each master its own"
+            )
 
     def store(self, term: int, voted_for: str | None, log_end: int) -> None:
         """Durably replace the file's contents."""

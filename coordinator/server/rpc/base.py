@@ -13,7 +13,7 @@ from coordinator.placement.plan import PlannedMove
 from coordinator.server.leader import LeaderDriver
 from coordinator.server.rpc.context import MasterContext
 from coordinator.server.rpc.forward import Forwarder, MasterChannels
-from coordinator.server.telemetry.event_log import Story
+from coordinator.server.telemetry.event_log import EventLog
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,7 +24,7 @@ class ClusterParts:
     driver: LeaderDriver
     forwarder: Forwarder
     channels: MasterChannels
-    story: Story
+    event_log: EventLog
     discovery: Discovery
     planner: Planner
 

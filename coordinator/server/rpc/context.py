@@ -51,7 +51,7 @@ class MasterContext:
     started_ms: WallMs
     stopping: asyncio.Event
     """Set when the daemon begins to stop: streams end."""
-    certificate_ends_ms: WallMs = NEVER_MS
+    certificate_expires_ms: WallMs = NEVER_MS
     """When this master's certificate ends; NEVER_MS with plain text."""
     count_proposal: Callable[[str, str, int], None] = lambda source, outcome, count: None
     """Told of proposals that ended: who wanted them, their outcome, and how many."""

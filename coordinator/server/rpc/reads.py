@@ -15,7 +15,7 @@ from immutables import Map
 from coordinator import __version__
 from coordinator.api.v1 import cluster_pb2, session_pb2
 from coordinator.config.loader import shared_digest
-from coordinator.control.shards.stats import DamagedCopy
+from coordinator.control.shards.stats import CorruptCopy
 from coordinator.machine.codec import event_to_proto, move_to_proto, node_to_proto, settings_to_proto, shard_to_proto
 from coordinator.machine.machine import supported_version
 from coordinator.machine.state import State
@@ -24,7 +24,7 @@ from coordinator.model.errors import CoordinatorError, InvalidRequest
 from coordinator.placement import ShardMap
 from coordinator.raft.protocol.clocks import ClockStatus
 from coordinator.server.rpc.base import ClusterParts, not_found, planned_move_to_proto, progress_to_proto
-from coordinator.server.telemetry.status import Surroundings, fill_status
+from coordinator.server.telemetry.status import StatusInputs, fill_status
 from coordinator.serving import Call, server_parts
 
 KEYS_MAX = 10_000
@@ -61,10 +61,10 @@ class ClusterReads:
         refusals: tuple[str, ...] = ()
         connected: frozenset[str] | None = None
         shard_health: list[cluster_pb2.ShardHealth] = []
-        damaged_copies: tuple[DamagedCopy, ...] = ()
+        corrupt_copies: tuple[CorruptCopy, ...] = ()
         metrics: dict[str, session_pb2.NodeMetrics] = {}
         if control is not None:
-            shard_health, damaged_copies = control.copies.health(list(state.shards.values())), control.damaged_copies()
+            shard_health, corrupt_copies = control.copies.health(list(state.shards.values())), control.corrupt_copies()
             plan = control.plan()
             refusals = (*control.problems(), *(plan.refusals if plan is not None else ()))
             connected = frozenset(node_id for node_id, live in control.sessions().items() if live.connected)
@@ -76,7 +76,7 @@ class ClusterReads:
             term=raft.term,
             settings=settings_to_proto(state.settings),
         )
-        around = Surroundings(
+        around = StatusInputs(
             masters=await self._masters(),
             now_ms=self._master.clock.wall_ms(),
             replicas_in_file=self._master.config.placement.replicas,
@@ -86,7 +86,7 @@ class ClusterReads:
             connected=connected,
             refusals=refusals,
             shard_health=shard_health,
-            damaged_copies=damaged_copies,
+            corrupt_copies=corrupt_copies,
             metrics=metrics,
         )
         fill_status(response, state, around)
@@ -147,9 +147,9 @@ class ClusterReads:
             cluster_id=self._master.raft.cluster_id,
             clock_offset_ms=max(-CLOCK_MS_MAX, min(CLOCK_MS_MAX, round(clock.offset_s * 1_000))),
             clocks_known=clock.known,
-            clock_is_off=clock.is_skewed,
+            clock_is_skewed=clock.is_skewed,
             refuses_to_lead=clock.refuses_to_lead,
-            certificate_ends_unix_ms=self._master.certificate_ends_ms,
+            certificate_expires_unix_ms=self._master.certificate_expires_ms,
             settings_digest=self._settings_digest,
         )
 
@@ -199,7 +199,7 @@ class ClusterReads:
         async def here() -> cluster_pb2.ListShardsResponse:
             return self._shards(await self._master.read(request.consistency, context), request)
 
-        if request.consistency == STALE or not request.with_figures:
+        if request.consistency == STALE or not request.with_stats:
             return await here()
         return await self._parts.forwarder.answer(context, here, "ListShards", request)
 
@@ -217,9 +217,9 @@ class ClusterReads:
             shards=[shard_to_proto(shard) for shard in in_order], generation=state.index
         )
         control = self._parts.driver.control
-        if request.with_figures and control is not None:
+        if request.with_stats and control is not None:
             found = (control.figure(shard) for shard in in_order)
-            response.figures.extend(figure for figure in found if figure is not None)
+            response.stats.extend(figure for figure in found if figure is not None)
             response.health.extend(control.copies.health(in_order))
         return response
 
@@ -311,7 +311,7 @@ class ClusterReads:
         self, request: cluster_pb2.StreamEventsRequest, context: Call
     ) -> AsyncIterator[cluster_pb2.StreamEventsResponse]:
         await self._master.read(cluster_pb2.CONSISTENCY_LINEARIZABLE, context)
-        batches = self._parts.story.read(
+        batches = self._parts.event_log.read(
             request.from_sequence, request.latest, request.follow, request.kind, continues=request.continues
         )
         async for records in batches:

@@ -31,7 +31,7 @@ PROTOCOL_VERSION = 1
 OUTGOING_MAX = 4_096
 """Messages that may wait for one worker: at 1 KiB each, 4 MiB."""
 HELLO_TIMEOUT_S = 5.0
-BULK_MESSAGES = ("launch_order", "launch_stop", "launch_report_receipt")
+BULK_MESSAGES = ("launch_dispatch", "launch_stop", "launch_report_ack")
 """All other messages overtake these, and keep their order among themselves."""
 
 _log = logging.getLogger(__name__)
@@ -312,9 +312,9 @@ def _event_of(session: Session, request: session_pb2.OpenRequest) -> interface.E
             return interface.HeartbeatReceived(number, node_id, request.heartbeat)
         case "replica_reports":
             return interface.ReplicasReported(number, node_id, tuple(request.replica_reports.reports))
-        case "shard_figures":
-            return interface.FiguresReported(
-                number, node_id, tuple(request.shard_figures.shards), tuple(request.shard_figures.copies)
+        case "shard_stats":
+            return interface.StatsReported(
+                number, node_id, tuple(request.shard_stats.shards), tuple(request.shard_stats.copies)
             )
         case "launch_report":
             return interface.LaunchReported(number, node_id, request.launch_report)

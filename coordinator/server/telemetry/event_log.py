@@ -18,7 +18,7 @@ LATEST_DEFAULT = 100
 RECORDS_PER_MESSAGE_MAX = 500
 
 
-class Story:
+class EventLog:
     """The story of this master's state, which may lag a little behind the leader's."""
 
     def __init__(self, raft: RaftNode, stopping: asyncio.Event) -> None:

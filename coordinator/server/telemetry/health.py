@@ -23,7 +23,7 @@ from coordinator.serving import server_parts
 
 
 @dataclass(frozen=True, slots=True)
-class MachineFigures:
+class HostStats:
     """How busy the machine is; each 0 to 100."""
 
     cpu_percent: float
@@ -32,13 +32,13 @@ class MachineFigures:
     """Of the file system that has the master's files."""
 
 
-def read_machine(directory: Path) -> MachineFigures:
+def read_machine(directory: Path) -> HostStats:
     """Asks the system; the processor's figure is that of the time since the last call. A missing figure is 0."""
     try:
         disk_percent = float(psutil.disk_usage(str(directory)).percent)
     except OSError:
         disk_percent = 0.0
-    return MachineFigures(psutil.cpu_percent(interval=None), float(psutil.virtual_memory().percent), disk_percent)
+    return HostStats(psutil.cpu_percent(interval=None), float(psutil.virtual_memory().percent), disk_percent)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +59,7 @@ class View:
 
 
 def health_document(
-    view: View, raft: RaftStatus, state: State, machine: MachineFigures, now: WallMs
+    view: View, raft: RaftStatus, state: State, machine: HostStats, now: WallMs
 ) -> tuple[int, Mapping[str, Any]]:
     """The HTTP status and the document."""
     is_healthy = bool(view.leader_id) and not view.is_stopping

@@ -11,10 +11,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from coordinator.api.v1 import cluster_pb2, session_pb2, types_pb2
-from coordinator.control.shards.stats import DamagedCopy
+from coordinator.control.shards.stats import CorruptCopy
 from coordinator.machine.state import State
 from coordinator.model import Node, NodeState, Shard, WallMs
-from coordinator.model.clock import offset_words
+from coordinator.model.clock import format_offset
 from coordinator.model.formatting import NAMES_SHOWN, format_duration, format_names
 from coordinator.raft.protocol.clocks import ADVICE
 from coordinator.security.certificates import RENEWAL_WINDOW
@@ -22,7 +22,7 @@ from coordinator.serving import server_parts
 
 
 @dataclass(frozen=True, slots=True)
-class Surroundings:
+class StatusInputs:
     """What the answering master knows beside the replicated state."""
 
     masters: Sequence[cluster_pb2.Master]
@@ -41,7 +41,7 @@ class Surroundings:
     """What the planner would like to do and cannot."""
     shard_health: Sequence[cluster_pb2.ShardHealth] = field(default_factory=tuple)
     """Availability and spare copies of the shards; empty when this master does not lead."""
-    damaged_copies: Sequence[DamagedCopy] = field(default_factory=tuple)
+    corrupt_copies: Sequence[CorruptCopy] = field(default_factory=tuple)
     """Shards whose last copy is damaged, and served but for that."""
     metrics: Mapping[str, session_pb2.NodeMetrics] = field(default_factory=dict)
     """What workers said last, by their ids."""
@@ -58,7 +58,7 @@ def is_unavailable(shard: Shard, state: State) -> bool:
     return node is None or not node.is_serving
 
 
-def fill_status(response: cluster_pb2.GetStatusResponse, state: State, around: Surroundings) -> None:
+def fill_status(response: cluster_pb2.GetStatusResponse, state: State, around: StatusInputs) -> None:
     """Fills in everything that follows from the state and the surroundings."""
     shards = list(state.shards.values())
     response.cluster_id = state.cluster_id
@@ -71,7 +71,7 @@ def fill_status(response: cluster_pb2.GetStatusResponse, state: State, around: S
     response.shards_short_of_replicas = sum(is_short(shard, state) for shard in shards)
     unserved = {health.shard_id for health in around.shard_health if health.unavailable_reason}
     response.shards_unavailable = sum(
-        is_unavailable(shard, state) or not shard.is_formed or bool(shard.restoring_from) or shard.id in unserved
+        is_unavailable(shard, state) or not shard.is_initialized or bool(shard.restoring_from) or shard.id in unserved
         for shard in shards
     )
     response.moves = len(state.moves)
@@ -81,7 +81,7 @@ def fill_status(response: cluster_pb2.GetStatusResponse, state: State, around: S
     response.problems.extend(problems(state, around))
 
 
-def problems(state: State, around: Surroundings) -> list[str]:
+def problems(state: State, around: StatusInputs) -> list[str]:
     """What is wrong, the worst first; empty when nothing is."""
     if not state.cluster_id:
         found = _master_problems(around.masters, is_founded=False)
@@ -90,7 +90,7 @@ def problems(state: State, around: Surroundings) -> list[str]:
         *_master_problems(around.masters, is_founded=True),
         *_file_problems(around.masters),
         *_copy_problems(around.shard_health),
-        *_damage_problems(around.damaged_copies),
+        *_damage_problems(around.corrupt_copies),
         *_restore_problems(state),
         *_shard_problems(state),
         *_node_problems(state, around),
@@ -161,9 +161,9 @@ def _version_problems(state: State, masters: Sequence[cluster_pb2.Master]) -> li
 
 def clock_problem(master: cluster_pb2.Master) -> str:
     """What is wrong with a master's wall clock; empty when nothing is."""
-    if not master.clock_is_off and not master.refuses_to_lead:
+    if not master.clock_is_skewed and not master.refuses_to_lead:
         return ""
-    what = f"the wall clock of master {master.id} is {offset_words(master.clock_offset_ms / 1_000)} the other masters'"
+    what = f"the wall clock of master {master.id} is {format_offset(master.clock_offset_ms / 1_000)} the other masters'"
     if not master.refuses_to_lead:
         follows = ", and schedules go by it" if master.role == "leader" else ", and schedules would go by it if it led"
     else:
@@ -204,14 +204,14 @@ def _positions(copies: Iterable[types_pb2.ShardCopy]) -> str:
     )
 
 
-def _damage_problems(damaged_copies: Sequence[DamagedCopy]) -> list[str]:
+def _damage_problems(corrupt_copies: Sequence[CorruptCopy]) -> list[str]:
     found = [
-        f"the last copy of shard {copy.shard_id}, on {copy.node_id}, is damaged ({copy.damage}); all but that is "
+        f"the last copy of shard {copy.shard_id}, on {copy.node_id}, is damaged ({copy.corruption}); all but that is "
         "served: start a worker that held the shard before, or write the key again or delete it where one is named"
-        for copy in damaged_copies[:NAMES_SHOWN]
+        for copy in corrupt_copies[:NAMES_SHOWN]
     ]
-    if len(damaged_copies) > NAMES_SHOWN:
-        found.append(f"the last copies of {len(damaged_copies) - NAMES_SHOWN} more shards are damaged")
+    if len(corrupt_copies) > NAMES_SHOWN:
+        found.append(f"the last copies of {len(corrupt_copies) - NAMES_SHOWN} more shards are damaged")
     return found
 
 
@@ -230,7 +230,9 @@ def _shard_problems(state: State) -> list[str]:
     shards = sorted(state.shards.values(), key=lambda shard: shard.id)
     never_assigned = [shard for shard in shards if not shard.in_sync]
     quarantined = [shard for shard in shards if shard.quarantine]
-    unformed = [shard for shard in shards if shard.in_sync and not shard.is_formed and not is_unavailable(shard, state)]
+    unformed = [
+        shard for shard in shards if shard.in_sync and not shard.is_initialized and not is_unavailable(shard, state)
+    ]
     unavailable = [shard for shard in shards if shard.in_sync and not shard.quarantine and is_unavailable(shard, state)]
     short = [shard for shard in shards if shard.in_sync and is_short(shard, state)]
     found = []
@@ -269,7 +271,7 @@ def _shard_problems(state: State) -> list[str]:
     return found
 
 
-def _node_problems(state: State, around: Surroundings) -> list[str]:
+def _node_problems(state: State, around: StatusInputs) -> list[str]:
     holders = {name for shard in state.shards.values() for name in shard.in_sync}
     found = []
     for node in sorted(state.nodes.values(), key=lambda node: node.id):
@@ -281,7 +283,7 @@ def _node_problems(state: State, around: Surroundings) -> list[str]:
     return found
 
 
-def _node_problem(node: Node, around: Surroundings, *, has_shards: bool) -> str:
+def _node_problem(node: Node, around: StatusInputs, *, has_shards: bool) -> str:
     since_s = max(0, around.now_ms - node.state_since_ms) / 1_000
     if node.is_suspect:
         silent_s = max(0, around.now_ms - node.suspect_since_ms) / 1_000
@@ -320,7 +322,7 @@ def _node_problem(node: Node, around: Surroundings, *, has_shards: bool) -> str:
             return ""
 
 
-def _discovery_problems(around: Surroundings) -> list[str]:
+def _discovery_problems(around: StatusInputs) -> list[str]:
     if not around.uses_discovery or around.healthy is not None:
         return []
     follows = "nothing moves for that, but no worker is admitted"
@@ -332,11 +334,11 @@ def _discovery_problems(around: Surroundings) -> list[str]:
     return [f"Consul does not answer, or has only just come back: {follows}"]
 
 
-def _certificate_problems(state: State, around: Surroundings) -> list[str]:
+def _certificate_problems(state: State, around: StatusInputs) -> list[str]:
     """One sentence: those that were issued together end together."""
-    ends_ms = {f"master {master.id}": master.certificate_ends_unix_ms for master in around.masters}
+    ends_ms = {f"master {master.id}": master.certificate_expires_unix_ms for master in around.masters}
     serving = [(id, said) for id, said in around.metrics.items() if (node := state.nodes.get(id)) and node.is_serving]
-    ends_ms |= {f"worker {id}": said.certificate_ends_unix_ms for id, said in serving}
+    ends_ms |= {f"worker {id}": said.certificate_expires_unix_ms for id, said in serving}
     limit_ms = around.now_ms + RENEWAL_WINDOW.total_seconds() * 1_000
     soon = sorted((at_ms, who) for who, at_ms in ends_ms.items() if 0 < at_ms < limit_ms)
     if not soon:
@@ -352,7 +354,7 @@ def _certificate_problems(state: State, around: Surroundings) -> list[str]:
     ]
 
 
-def _replica_problems(state: State, around: Surroundings) -> list[str]:
+def _replica_problems(state: State, around: StatusInputs) -> list[str]:
     wanted, in_file = state.settings.replicas, around.replicas_in_file
     if in_file in (None, wanted):
         return []

@@ -18,7 +18,7 @@ from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.machine.codec import settings_to_proto
 from coordinator.machine.state import State
 from coordinator.model import MoveKind, Shard
-from coordinator.model.errors import CoordinatorError, Damaged
+from coordinator.model.errors import CoordinatorError, CorruptData
 from tests.sim.raft import faults
 from tests.sim.replica import faults as replica_faults
 from tests.sim.replica.faults import DURATIONS_S, _between
@@ -226,7 +226,7 @@ class WorkerFaults(replica_faults.Faults):
         world.note(f"-- damage of shard {shard.id} on {name}")
         if rng.random() < 0.5:
             # As Shard tells its replica of what a scrub has found.
-            found = StoreFailed(SeeEpoch(0), Damaged("a row has another checksum"), None)
+            found = StoreFailed(SeeEpoch(0), CorruptData("a row has another checksum"), None)
             world.workers[name].hosted[shard.id].feed(found)
             return
         world.workers[name].crash(is_silent=False)

@@ -156,7 +156,7 @@ class Slot:
             made = cut([parent for parent in parents if parent is not None], view.lo, view.hi)
             worker.world.checks.made(worker.name, view.shard_id, made)
             return worker.keep_store(view, made)
-        if may_begin or not view.is_formed:
+        if may_begin or not view.is_initialized:
             self._promised_from = NEVER_PROMISED
             return worker.keep_store(view, worker.new_store(view))
         return None
@@ -219,13 +219,13 @@ class Slot:
             return False
         return bool(self.hosted.machine.problem) if self.hosted is not None else self._cannot_open and self.is_primary
 
-    def figure(self) -> session_pb2.ShardFigure | None:
+    def figure(self) -> session_pb2.ShardStats | None:
         """How much is in it, where this worker is its primary."""
         if self.hosted is None or not self.is_primary:
             return None
         hashes = sorted(map(key_hash, self.hosted.store.registers()))
         median = hashes[len(hashes) // 2] if len(hashes) >= 2 else 0
-        return session_pb2.ShardFigure(
+        return session_pb2.ShardStats(
             shard_id=self.shard_id,
             users=len(hashes),
             median_hash=median,
@@ -487,7 +487,9 @@ class Worker(replica_worker.Worker):
     def _tell_figures(self) -> None:
         figures = [figure for _, slot in sorted(self.slots.items()) if (figure := slot.figure()) is not None]
         self._feed(
-            session_events.ReportsReady(figures=session_pb2.ShardFigures(shards=figures, copies=self._list_copies()))
+            session_events.ReportsReady(
+                figures=session_pb2.ShardStatsReport(shards=figures, copies=self._list_copies())
+            )
         )
         self.later(FIGURES_S, self._tell_figures)
 

@@ -282,7 +282,7 @@ class World(raft_world.World):
         return len(shard.in_sync) == self.cluster_plan.workers.replicas and self._is_primary_whole(shard)
 
     def _is_primary_whole(self, shard: Shard) -> bool:
-        if not shard.is_formed or shard.parents or shard.joining or shard.quarantine:
+        if not shard.is_initialized or shard.parents or shard.joining or shard.quarantine:
             return False
         worker = self.workers.workers[shard.primary]
         hosted = worker.hosted.get(shard.id)

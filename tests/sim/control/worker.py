@@ -44,7 +44,7 @@ class FakeWorker:
         self._sent_at: dict[int, float] = {}
         self._unread: list[tuple[int, session_pb2.OpenResponse]] = []
         self._unsaid: dict[tuple[str, int], session_pb2.LaunchReport] = {}
-        self._orders: list[session_pb2.LaunchOrder] = []
+        self._orders: list[session_pb2.LaunchDispatch] = []
         """Orders that wait for a lease."""
 
     @property
@@ -141,12 +141,12 @@ class FakeWorker:
                 self._launch(order)
         elif kind == "assignment":
             self._take(message.assignment)
-        elif kind == "launch_order":
-            self._orders.append(message.launch_order)
+        elif kind == "launch_dispatch":
+            self._orders.append(message.launch_dispatch)
             if self.lease_until > self.world.now:
                 self._launch(self._orders.pop())
-        elif kind == "launch_report_receipt":
-            receipt = message.launch_report_receipt
+        elif kind == "launch_report_ack":
+            receipt = message.launch_report_ack
             said = self._unsaid.get((receipt.job_id, receipt.scheduled_at_unix_ms))
             if receipt.state != types_pb2.LAUNCH_STATE_RUNNING or receipt.refusal:
                 self._known.discard((receipt.job_id, receipt.scheduled_at_unix_ms, receipt.attempt))
@@ -208,10 +208,10 @@ class FakeWorker:
         if failing is not None:
             return failing
         is_primary = entry.role == session_pb2.REPLICA_ROLE_PRIMARY
-        is_serving = is_primary and entry.formed
+        is_serving = is_primary and entry.initialized
         progress = session_pb2.REPLICA_PROGRESS_SERVING if is_serving else session_pb2.REPLICA_PROGRESS_ACCEPTED
-        if is_primary and (entry.cede_to or entry.seal) and self.cedes:
-            progress = session_pb2.REPLICA_PROGRESS_CEDED
+        if is_primary and (entry.handoff_to or entry.seal) and self.cedes:
+            progress = session_pb2.REPLICA_PROGRESS_HANDED_OFF
         caught_up = [name for name in shard.joining if (shard.id, shard.epoch, name) in self.caught_up]
         return session_pb2.ReplicaReport(shard_id=shard.id, epoch=shard.epoch, progress=progress, caught_up=caught_up)
 
@@ -225,7 +225,7 @@ class FakeWorker:
 
     # Launches
 
-    def _launch(self, order: session_pb2.LaunchOrder) -> None:
+    def _launch(self, order: session_pb2.LaunchDispatch) -> None:
         launch = order.launch
         token = (launch.job_id, launch.scheduled_at_unix_ms, launch.attempt)
         if token in self.launched:

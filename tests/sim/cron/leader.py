@@ -17,7 +17,7 @@ from coordinator.control import interface
 from coordinator.control.assignment import AssignmentIndex, build_assignment
 from coordinator.control.membership import Membership
 from coordinator.control.proposals import Proposals
-from coordinator.control.shards.reports import LossWishes, Reports
+from coordinator.control.shards.reports import FailoverHints, Reports
 from coordinator.cron.actions import SendLaunch, StopLaunch
 from coordinator.cron.codec import job_spec_to_proto
 from coordinator.cron.machine.tables import JobChanged
@@ -117,7 +117,7 @@ class Leader:
             tokens,
             time.session_now,
             index=self._index,
-            losses=LossWishes(Reports(), world.config.moves, 1),
+            losses=FailoverHints(Reports(), world.config.moves, 1),
             needs_discovery=False,
             leader_id=master.id,
             term=term,
@@ -242,7 +242,7 @@ class Leader:
             case interface.SendToNode():
                 if action.message.HasField("lease_grant") and self.is_cut:
                     return
-                if action.message.HasField("launch_report_receipt"):
+                if action.message.HasField("launch_report_ack"):
                     self.world.hook("receipt")
                     if not self.is_alive:
                         return
@@ -273,14 +273,14 @@ class Leader:
         known = self._specs.get(id(spec))
         if known is None or known[0] is not spec:
             known = self._specs[id(spec)] = (spec, job_spec_to_proto(spec))
-        order = session_pb2.LaunchOrder(
+        order = session_pb2.LaunchDispatch(
             launch=types_pb2.Launch(
                 job_id=launch.job_id, scheduled_at_unix_ms=launch.scheduled_at_ms, attempt=launch.attempt
             ),
             spec=known[1],
             start_in_ms=action.start_in_ms,
         )
-        return session_pb2.OpenResponse(launch_order=order, leader_clock_us=self._clock_us())
+        return session_pb2.OpenResponse(launch_dispatch=order, leader_clock_us=self._clock_us())
 
     def _clock_us(self) -> int:
         return int(self.world.time.session_now * 1e6)

@@ -81,7 +81,7 @@ class Run:
 class _Order:
     """An order that was accepted: it waits for the disk, or runs."""
 
-    order: session_pb2.LaunchOrder
+    order: session_pb2.LaunchDispatch
     run: Run | None = None
     running: session_pb2.LaunchReport | None = None
     stop_state: int = 0
@@ -349,7 +349,7 @@ class Process:
 
     # Launches
 
-    def _launch(self, order: session_pb2.LaunchOrder) -> None:
+    def _launch(self, order: session_pb2.LaunchDispatch) -> None:
         launch = order.launch
         token = (launch.job_id, launch.scheduled_at_unix_ms, launch.attempt)
         known = self.orders.get(token)
@@ -528,7 +528,7 @@ class Process:
     def _report(self, report: session_pb2.LaunchReport) -> None:
         self.on_event(interface.ReportsReady(launches=(report,)))
 
-    def _take_receipt(self, receipt: session_pb2.LaunchReportReceipt) -> None:
+    def _take_receipt(self, receipt: session_pb2.LaunchReportAck) -> None:
         token = (receipt.job_id, receipt.scheduled_at_unix_ms, receipt.attempt)
         if receipt.state == types_pb2.LAUNCH_STATE_RUNNING or self.worker.unacked.pop(token, None) is None:
             return

@@ -19,7 +19,7 @@ from coordinator.config.settings import MasterSettings
 from coordinator.machine.snapshot import encode_snapshot
 from coordinator.machine.state import State
 from coordinator.model import Monotonic, WallMs
-from coordinator.model.errors import CoordinatorError, Damaged
+from coordinator.model.errors import CoordinatorError, CorruptData
 from coordinator.raft import Machine, RaftNode
 from coordinator.raft.node import Components, Factories
 from coordinator.raft.protocol.consensus import Consensus
@@ -271,7 +271,7 @@ class Master:
     def _may_end(self, error: BaseException) -> None:
         """Of all reasons for which a node gives up only some are to be expected here."""
         # What the operator sees to: operator.py.
-        is_replaced = isinstance(error, Damaged) and "was replaced by disk" in str(error)
+        is_replaced = isinstance(error, CorruptData) and "was replaced by disk" in str(error)
         if not is_replaced and not isinstance(error, DiskFailed):
             self.world.failures.append(error if isinstance(error, Exception) else AssertionError(repr(error)))
 

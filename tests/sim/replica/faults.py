@@ -143,7 +143,7 @@ class Faults:
             case "amnesia":
                 shard = world.master.shards[rng.choice(sorted(world.master.shards))]
                 ghost = shard.primary
-                if shard.is_formed and world.workers[ghost].is_up:
+                if shard.is_initialized and world.workers[ghost].is_up:
                     self._depose(ghost, 6.0)
                     self._hand_on(shard, ghost, world.now_s + 6.0)
             case "cut_off":
@@ -208,7 +208,7 @@ class Faults:
         world, rng = self._world, self._rng
         shard = world.master.shards[rng.choice(sorted(world.master.shards))]
         safe = [name for name in shard.in_sync if world.workers[name].is_up and not world.master.known[name].is_suspect]
-        if len(shard.in_sync) < 2 or len(safe) != len(shard.in_sync) or not shard.is_formed:
+        if len(shard.in_sync) < 2 or len(safe) != len(shard.in_sync) or not shard.is_initialized:
             return
         name = rng.choice([name for name in shard.in_sync if name != shard.primary])
         worker = world.workers[name]

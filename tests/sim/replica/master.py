@@ -42,7 +42,7 @@ class Config:
     primary: str
     in_sync: list[str]
     joining: list[str] = field(default_factory=list)
-    is_formed: bool = False
+    is_initialized: bool = False
     move: Move | None = None
     is_next_kept: bool = False
     """The next epoch is the target's of a move in which the primary cedes."""
@@ -139,8 +139,8 @@ class Master:
             primary=shard.primary,
             in_sync=tuple(sorted(shard.in_sync)),
             joining=tuple(sorted(shard.joining)),
-            is_formed=shard.is_formed,
-            cede_to=move.target if move is not None and is_ceding else "",
+            is_initialized=shard.is_initialized,
+            handoff_to=move.target if move is not None and is_ceding else "",
             is_sealed=move is not None and move.kind == "seal" and role is ReplicaRole.PRIMARY,
         )
 
@@ -183,8 +183,8 @@ class Master:
             # Two good copies at once are more than is promised.
             if other != name and self._is_alive(other) and (shard.shard_id, other) not in self.damaged
         ]
-        if not others or not shard.is_formed:
-            if is_process_gone and (shard.primary == name or shard.is_next_kept) and shard.is_formed:
+        if not others or not shard.is_initialized:
+            if is_process_gone and (shard.primary == name or shard.is_next_kept) and shard.is_initialized:
                 shard.joining.clear()
                 shard.move = None
                 self._changed(shard, f"{name} is {why}")
@@ -213,9 +213,9 @@ class Master:
         return report if report is not None and report.epoch == shard.epoch else None
 
     def _look(self, shard: Config) -> None:
-        if not shard.is_formed:
+        if not shard.is_initialized:
             if all(self._report(shard, name) is not None for name in shard.in_sync):
-                shard.is_formed = True
+                shard.is_initialized = True
                 self._changed(shard, "formed", is_new_epoch=False)
             return
         for name in list(shard.in_sync):
@@ -249,7 +249,7 @@ class Master:
 
     def move(self, shard: Config, kind: str, source: str, target: str) -> None:
         """Starts a move."""
-        if shard.move is not None or not shard.is_formed:
+        if shard.move is not None or not shard.is_initialized:
             return
         if kind in ("transfer", "seal"):
             shard.move = Move(kind, source, target, "ceding", self.world.now_s + CEDE_S_MAX)

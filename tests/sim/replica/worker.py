@@ -417,7 +417,7 @@ class Worker:
             return
         for view in views:
             hosted = self.hosted.get(view.shard_id)
-            epoch = view.epoch + bool(view.cede_to)
+            epoch = view.epoch + bool(view.handoff_to)
             if hosted is not None and epoch > hosted.view.epoch:
                 hosted.feed(Foresee(epoch))
         delay_s = self.disk_delay_s(SeeEpoch(0))

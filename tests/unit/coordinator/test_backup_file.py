@@ -12,7 +12,7 @@ from coordinator.backup.file import FullBackupWriter, read_backup
 from coordinator.machine.backup import encode_backup
 from coordinator.machine.state import State
 from coordinator.model import HASH_SPACE, key_hash
-from coordinator.model.errors import Damaged, OutcomeUnknown
+from coordinator.model.errors import CorruptData, OutcomeUnknown
 from tests.unit.coordinator.cli.test_backup import HEADER
 
 USERS = sorted("abcd", key=key_hash)
@@ -56,5 +56,5 @@ def test_every_truncation_and_corrupt_byte_is_detected(path: Path) -> None:
     for number, variant in enumerate(variants):
         copy = path.with_name(f"copy{number}")
         copy.write_bytes(variant)
-        with pytest.raises(Damaged, match=copy.name):
+        with pytest.raises(CorruptData, match=copy.name):
             read_backup(copy)

@@ -194,7 +194,7 @@ async def test_a_pause_is_what_a_cutover_held_up(end: types_pb2.MovePhase.ValueT
         for phase, read_s, lasts_s in (
             (types_pb2.MOVE_PHASE_COPYING, 0.4, 0.1),
             (types_pb2.MOVE_PHASE_COPYING, 0.0, 0.6),
-            (types_pb2.MOVE_PHASE_CEDING, 0.15, 0.1),
+            (types_pb2.MOVE_PHASE_HANDOFF, 0.15, 0.1),
             (end, 0.0, 0.2),
         ):
             cluster.phase, cluster.read_s = phase, read_s

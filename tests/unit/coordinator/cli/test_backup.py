@@ -34,7 +34,7 @@ from coordinator.machine.snapshot import encode_snapshot
 from coordinator.machine.state import State
 from coordinator.machine.validate import validate, validate_step
 from coordinator.model import ManualClock, SystemClock, WallMs
-from coordinator.model.errors import ConfigError, Damaged, InvalidRequest, Refused
+from coordinator.model.errors import ConfigError, CorruptData, InvalidRequest, Refused
 from coordinator.raft import RaftNode, interface
 from coordinator.raft.protocol.entry import NO_OP, stamp
 from coordinator.raft.storage.identity import Identity
@@ -98,12 +98,12 @@ async def test_a_master_rests_while_it_makes_a_backup(monkeypatch: pytest.Monkey
 
 
 def test_every_damage_is_found() -> None:
-    """Each flipped byte and each cut raises Damaged with the file's name, in one line."""
+    """Each flipped byte and each cut raises CorruptData with the file's name, in one line."""
     content = encode_backup(HEADER, some_state())
     damaged = [content[:size] for size in range(len(content))]
     damaged += [content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :] for at in range(len(content))]
     for data in (*damaged, content + b"x"):
-        with pytest.raises(Damaged, match=r"^some file: [^\n]*$"):
+        with pytest.raises(CorruptData, match=r"^some file: [^\n]*$"):
             decode_backup(data, "some file")
 
 
@@ -111,7 +111,7 @@ def test_a_newer_format_is_named() -> None:
     """A file of a later version says so, instead of looking damaged."""
     content = bytearray(encode_backup(HEADER, some_state()))
     content[7] += 1
-    with pytest.raises(Damaged, match="version 2 of the format, this clusterctl reads 1; use a newer one"):
+    with pytest.raises(CorruptData, match="version 2 of the format, this clusterctl reads 1; use a newer one"):
         decode_backup(bytes(content), "file")
 
 
@@ -205,7 +205,7 @@ def test_a_restored_directory_is_what_a_master_starts_from(tmp_path: Path) -> No
     journal.align(snapshot.before, snapshot.last)
     assert len(journal) == 2
     journal.close()
-    with pytest.raises(Damaged, match="belongs to local/m1"):
+    with pytest.raises(CorruptData, match="belongs to local/m1"):
         Journal(directory, "local/m2")
 
 
@@ -277,7 +277,7 @@ def test_half_a_restore_does_not_start(tmp_path: Path) -> None:
         tmp_path / "m1", "local/m1", ["m1"], restored_state(backup, restored_id(backup, NONCE)), 1_000_007
     )
     (tmp_path / "m1" / "snapshot").unlink()
-    with pytest.raises(Damaged, match="the log is missing"):
+    with pytest.raises(CorruptData, match="the log is missing"):
         Journal(tmp_path / "m1", "local/m1")
     with pytest.raises(Refused, match="has state"):
         require_empty(tmp_path / "m1")
@@ -291,11 +291,11 @@ def test_an_identity_is_never_changed(tmp_path: Path) -> None:
     identity.set_cluster_id("c1")
     identity.set_cluster_id("c1")
     assert Identity(tmp_path).cluster_id == "c1"
-    with pytest.raises(Damaged, match="belongs to cluster c1, but its state to c2"):
+    with pytest.raises(CorruptData, match="belongs to cluster c1, but its state to c2"):
         identity.set_cluster_id("c2")
     for content in (b"", b"{}", b'{"cluster_id": "c1", "crc32": 1}', b"[]", b"\xff"):
         (tmp_path / "identity.json").write_bytes(content)
-        with pytest.raises(Damaged, match=r"identity.json, offset 0"):
+        with pytest.raises(CorruptData, match=r"identity.json, offset 0"):
             Identity(tmp_path)
 
 

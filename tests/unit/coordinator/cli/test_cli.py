@@ -202,7 +202,7 @@ class TestStructure:
             "absent": [],
             "generation": 0,
             "moved_unix_ms": 0,
-            "formed": False,
+            "initialized": False,
             "parents": [],
             "base_sequence": 0,
             "eligible": [],
@@ -284,9 +284,9 @@ class TestViews:
 
     def test_a_wrong_clock_is_named(self) -> None:
         """Shows that the list of masters says whose clock is off, by how much, and what follows."""
-        off = cluster_pb2.Master(id="m2", role="follower", clock_offset_ms=-830, clock_is_off=True)
+        off = cluster_pb2.Master(id="m2", role="follower", clock_offset_ms=-830, clock_is_skewed=True)
         bad = cluster_pb2.Master(
-            id="m3", role="follower", clock_offset_ms=9_996, clock_is_off=True, refuses_to_lead=True
+            id="m3", role="follower", clock_offset_ms=9_996, clock_is_skewed=True, refuses_to_lead=True
         )
         text = masters_table([cluster_pb2.Master(id="m1", role="leader"), off, bad])
         assert text.splitlines()[-2:] == [

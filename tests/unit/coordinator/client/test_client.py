@@ -87,7 +87,11 @@ async def test_each_change_has_a_request_id_of_its_own() -> None:
 
 @pytest.mark.parametrize(
     "error",
-    [Refused(RefusalReason.PRECONDITION, "w1 is active"), InvalidRequest("weight is 0"), errors.Damaged("raft.log")],
+    [
+        Refused(RefusalReason.PRECONDITION, "w1 is active"),
+        InvalidRequest("weight is 0"),
+        errors.CorruptData("raft.log"),
+    ],
     ids=lambda error: type(error).__name__,
 )
 async def test_a_refusal_stays_a_refusal(error: errors.CoordinatorError) -> None:
@@ -292,7 +296,7 @@ def test_the_budget_bounds_the_retries_and_refills_with_time() -> None:
         (TimedOut(""), True),
         (Refused(RefusalReason.STALE, ""), False),
         (InvalidRequest(""), False),
-        (errors.Damaged(""), False),
+        (errors.CorruptData(""), False),
         (errors.CoordinatorError(""), False),
     ],
     ids=lambda value: type(value).__name__,

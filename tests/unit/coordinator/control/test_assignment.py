@@ -24,7 +24,7 @@ def make_machine() -> MachineDriver:
 
 def roles(assignment: session_pb2.Assignment) -> dict[int, tuple[int, str, int]]:
     """Role, whom to cede to, and move, by shard."""
-    return {entry.shard.id: (entry.role, entry.cede_to, entry.move_id) for entry in assignment.shards}
+    return {entry.shard.id: (entry.role, entry.handoff_to, entry.move_id) for entry in assignment.shards}
 
 
 def test_roles_epochs_and_jobs_by_rank() -> None:
@@ -121,10 +121,12 @@ def test_a_cut_seals_its_primary_and_names_the_parents() -> None:
     assert seals == {"w1": True, "w2": False}
     epochs = [machine.shard(1).epoch]
     move_id = transition.result.applied.move_id
-    transition = machine.accept(reshape=command_pb2.Reshape(move_id=move_id, expected_epochs=epochs))
+    transition = machine.accept(
+        finish_split_merge=command_pb2.FinishSplitMerge(move_id=move_id, expected_epochs=epochs)
+    )
     assert index.take(transition.state, transition.changes) == {"w1", "w2"}
     halves = [entry for entry in build_assignment(machine.state, "w2", index).shards if entry.shard.id > 2]
-    assert [(list(entry.parents), entry.formed, entry.seal) for entry in halves] == [([1], True, False)] * 2
+    assert [(list(entry.parents), entry.initialized, entry.seal) for entry in halves] == [([1], True, False)] * 2
 
 
 def test_the_forming_of_a_shard_is_told() -> None:
@@ -132,13 +134,13 @@ def test_the_forming_of_a_shard_is_told() -> None:
     machine = MachineDriver()
     machine.bootstrap()
     machine.add_worker("w1")
-    machine.assign(3, "w1", is_formed=False)
+    machine.assign(3, "w1", is_initialized=False)
     index = AssignmentIndex(machine.state)
-    assert not build_assignment(machine.state, "w1", index).shards[0].formed
-    formed = command_pb2.FormShards(shards=[command_pb2.FormShards.Formed(shard_id=3, epoch=1)])
-    transition = machine.accept(form_shards=formed)
+    assert not build_assignment(machine.state, "w1", index).shards[0].initialized
+    initialized = command_pb2.InitializeShards(shards=[command_pb2.InitializeShards.Initialized(shard_id=3, epoch=1)])
+    transition = machine.accept(initialize_shards=initialized)
     assert index.take(transition.state, transition.changes) == {"w1"}
-    assert build_assignment(machine.state, "w1", index).shards[0].formed
+    assert build_assignment(machine.state, "w1", index).shards[0].initialized
 
 
 def test_peers_are_told_with_their_addresses() -> None:

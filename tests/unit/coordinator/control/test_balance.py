@@ -66,18 +66,18 @@ class Scene(ControlDriver):
             match move.phase:
                 case MovePhase.COPYING:
                     self.run(promote_replica=command_pb2.PromoteReplica(move_id=move_id, expected_epoch=epoch))
-                case MovePhase.CEDING:
+                case MovePhase.HANDOFF:
                     self.run(cut_over=command_pb2.CutOver(move_id=move_id, expected_epoch=epoch))
                 case _:
                     self.run(remove_replica=command_pb2.RemoveReplica(move_id=move_id, expected_epoch=epoch))
 
     def form_all(self) -> None:
         """Every first replica has made its store."""
-        formed = [
-            command_pb2.FormShards.Formed(shard_id=shard.id, epoch=shard.epoch)
+        initialized = [
+            command_pb2.InitializeShards.Initialized(shard_id=shard.id, epoch=shard.epoch)
             for shard in self.machine.state.shards.values()
         ]
-        self.settle(self.run(form_shards=command_pb2.FormShards(shards=formed)))
+        self.settle(self.run(initialize_shards=command_pb2.InitializeShards(shards=initialized)))
 
     def assign_all(self, *names: str) -> None:
         """Workers that hold every shard, and a controller that is done."""

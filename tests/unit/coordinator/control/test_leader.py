@@ -56,11 +56,11 @@ class Scene(ControlDriver):
 
     def form_all(self) -> None:
         """Every first replica has made its store."""
-        formed = [
-            command_pb2.FormShards.Formed(shard_id=shard.id, epoch=shard.epoch)
+        initialized = [
+            command_pb2.InitializeShards.Initialized(shard_id=shard.id, epoch=shard.epoch)
             for shard in self.machine.state.shards.values()
         ]
-        self.settle(self.run(form_shards=command_pb2.FormShards(shards=formed)))
+        self.settle(self.run(initialize_shards=command_pb2.InitializeShards(shards=initialized)))
 
     def join(self, session: int, name: str) -> None:
         """A worker's session, with its first heartbeat."""

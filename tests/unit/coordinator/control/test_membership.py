@@ -18,7 +18,7 @@ from coordinator.control.interface import (
     SessionOpened,
 )
 from coordinator.control.membership import Membership
-from coordinator.control.shards.reports import LossWishes
+from coordinator.control.shards.reports import FailoverHints
 from coordinator.model import NodeState
 from coordinator.model.errors import NoLeader, OutcomeUnknown
 from tests.support.control_driver import ControlDriver, grants, heartbeat, hello, only, operations, welcomes
@@ -48,7 +48,7 @@ class Scene(ControlDriver):
             self.tokens,
             self.now,
             index=AssignmentIndex(self.machine.state),
-            losses=LossWishes(self.reports, MoveSettings(), heirs_max=100),
+            losses=FailoverHints(self.reports, MoveSettings(), successors_max=100),
             needs_discovery=self.needs_discovery,
             leader_id="m1",
             term=3,
@@ -363,7 +363,7 @@ def test_nothing_happens_before_the_cluster_exists() -> None:
         driver.tokens,
         driver.now,
         index=AssignmentIndex(machine.state),
-        losses=LossWishes(driver.reports, MoveSettings(), heirs_max=100),
+        losses=FailoverHints(driver.reports, MoveSettings(), successors_max=100),
         needs_discovery=False,
     )
     assert driver.tell(SessionOpened(1, hello("w1"))) == []

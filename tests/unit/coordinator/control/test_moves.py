@@ -17,7 +17,7 @@ from tests.support.machine_driver import MachineDriver
 
 ACCEPTED = session_pb2.REPLICA_PROGRESS_ACCEPTED
 SERVING = session_pb2.REPLICA_PROGRESS_SERVING
-CEDED = session_pb2.REPLICA_PROGRESS_CEDED
+HANDED_OFF = session_pb2.REPLICA_PROGRESS_HANDED_OFF
 LOST = session_pb2.REPLICA_PROGRESS_LOST
 SETTINGS = MoveSettings(copy_deadline_s=100.0, handoff_deadline_s=5.0)
 
@@ -80,7 +80,7 @@ def test_a_primary_moves_through_all_phases() -> None:
     assert scene.said("w1", ACCEPTED) == []
     assert scene.caught_up("w3") == ["promote_replica"]
     assert scene.said("w1", ACCEPTED) == []
-    assert scene.said("w1", CEDED) == ["cut_over"]
+    assert scene.said("w1", HANDED_OFF) == ["cut_over"]
     assert scene.said("w3", ACCEPTED) == []
     assert scene.said("w3", SERVING) == ["remove_replica"]
     shard = scene.machine.shard(1)
@@ -121,7 +121,7 @@ def test_a_transfer_cuts_over_when_the_primary_has_ceded() -> None:
     """A move of the role alone has no other phase."""
     scene = Scene()
     move = scene.start(types_pb2.MOVE_KIND_TRANSFER, "w1", "w2")
-    assert scene.said("w1", CEDED) == ["cut_over"]
+    assert scene.said("w1", HANDED_OFF) == ["cut_over"]
     assert scene.machine.shard(1).primary == "w2"
     assert scene.ended(move)[0] is MovePhase.DONE
 
@@ -135,7 +135,7 @@ def test_who_took_over_and_cannot_serve_is_put_on_record(
     scene.start(types_pb2.MOVE_KIND_BALANCE, "w1", "w3")
     assert scene.caught_up("w3") == ["promote_replica"]
     kept = scene.machine.shard(1).epoch + 1
-    assert scene.said("w1", CEDED, caught_up="w3") == []
+    assert scene.said("w1", HANDED_OFF, caught_up="w3") == []
     assert scene.tell(report(1, "w3", 1, kept, ACCEPTED)) == []
     cut_over = scene.settle(scene.tell(report(1, "w3", 1, kept, progress, lagging=lagging)))
     assert operations(cut_over) == ["cut_over"]
@@ -213,7 +213,7 @@ def test_after_the_cutover_a_deadline_goes_forward() -> None:
     scene = Scene()
     move = scene.start(types_pb2.MOVE_KIND_BALANCE, "w1", "w3")
     scene.caught_up("w3")
-    scene.said("w1", CEDED)
+    scene.said("w1", HANDED_OFF)
     assert scene.advance(4.9) == []
     scene.settle(scene.advance(0.2))
     assert scene.ended(move)[0] is MovePhase.DONE
@@ -284,7 +284,7 @@ def test_a_new_leader_resumes_from_the_state(steps: int) -> None:
     """Cut at every phase: the new leader hears all reports again and finishes the move."""
     scene = Scene()
     move = scene.start(types_pb2.MOVE_KIND_BALANCE, "w1", "w3")
-    script = [("w1", ACCEPTED, "w3"), ("w1", CEDED, ""), ("w3", SERVING, "")]
+    script = [("w1", ACCEPTED, "w3"), ("w1", HANDED_OFF, ""), ("w3", SERVING, "")]
     for name, progress, caught_up in script[:steps]:
         scene.said(name, progress, caught_up=caught_up)
     scene.begin()
@@ -336,11 +336,11 @@ def test_a_reshape_waits_for_every_seal(kind: str) -> None:
     else:
         scene.machine.assign(4, "w1", "w2")
         scene.settle(scene.run(merge_shards=command_pb2.MergeShards(lower_shard_id=3, upper_shard_id=4)))
-        assert scene.said("w1", CEDED, shard_id=4) == []
+        assert scene.said("w1", HANDED_OFF, shard_id=4) == []
     (move_id,) = scene.machine.state.moves
-    assert scene.tell(report(1, "w1", 3, scene.machine.shard(3).epoch - 1, CEDED)) == []
-    assert scene.said("w2", CEDED, shard_id=3) == []
-    assert scene.said("w1", CEDED, shard_id=3) == ["reshape"]
+    assert scene.tell(report(1, "w1", 3, scene.machine.shard(3).epoch - 1, HANDED_OFF)) == []
+    assert scene.said("w2", HANDED_OFF, shard_id=3) == []
+    assert scene.said("w1", HANDED_OFF, shard_id=3) == ["finish_split_merge"]
     assert scene.ended(move_id)[0] is MovePhase.DONE
     assert scene.next_wake is None
 
@@ -362,11 +362,11 @@ def test_a_new_leader_finishes_a_join() -> None:
     scene.machine.assign(3, "w1", "w2")
     scene.machine.assign(4, "w1", "w2")
     scene.settle(scene.run(merge_shards=command_pb2.MergeShards(lower_shard_id=3, upper_shard_id=4)))
-    scene.said("w1", CEDED, shard_id=3)
+    scene.said("w1", HANDED_OFF, shard_id=3)
     scene.begin()
     assert scene.advance() == []
-    assert scene.said("w1", CEDED, shard_id=4) == []
-    assert scene.said("w1", CEDED, shard_id=3) == ["reshape"]
+    assert scene.said("w1", HANDED_OFF, shard_id=4) == []
+    assert scene.said("w1", HANDED_OFF, shard_id=3) == ["finish_split_merge"]
 
 
 def test_a_copy_that_gets_no_further_is_given_up() -> None:

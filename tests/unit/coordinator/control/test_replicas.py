@@ -6,7 +6,7 @@ from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.config.settings import MoveSettings
 from coordinator.control.interface import Applied, Propose, ReplicasReported
 from coordinator.control.shards.replicas import FORM_PAUSE_S, GATHER_S, HEARD_PAUSE_S, ReplicaControl
-from coordinator.control.shards.reports import LossWishes
+from coordinator.control.shards.reports import FailoverHints
 from coordinator.model.errors import NoLeader
 from tests.support.control_driver import ControlDriver, only, operations, report
 from tests.support.machine_driver import MachineDriver
@@ -20,13 +20,13 @@ REPLICA_WAIT_S = 30.0
 class Scene(ControlDriver):
     """Three workers; every shard is on all of them, w1 is primary."""
 
-    def __init__(self, shards: int = 2, is_formed: bool = True) -> None:
+    def __init__(self, shards: int = 2, is_initialized: bool = True) -> None:
         machine = MachineDriver()
         machine.bootstrap(shards=shards, replicas=3)
         for name in ("w1", "w2", "w3"):
             machine.add_worker(name)
         for shard_id in range(1, shards + 1):
-            machine.assign(shard_id, "w1", "w2", "w3", is_formed=is_formed)
+            machine.assign(shard_id, "w1", "w2", "w3", is_initialized=is_initialized)
         super().__init__(machine)
         self.begin()
 
@@ -63,7 +63,7 @@ class Scene(ControlDriver):
         self.heard -= set(names)
         for name in names:
             command = command_pb2.Command(expire_node=command_pb2.ExpireNode(node_id=name, incarnation="1"))
-            wishes = LossWishes(self.reports, MoveSettings(), heirs_max=1)
+            wishes = FailoverHints(self.reports, MoveSettings(), successors_max=1)
             wishes.fill(command, self.machine.state, (1,), name, self.heard, is_fault=False)
             self.settle(self.run(expire_node=command.expire_node))
 
@@ -76,19 +76,19 @@ class Scene(ControlDriver):
 
 def test_a_new_cluster_is_formed_by_one_command() -> None:
     """256 shards whose replicas all report are formed at once, and only when the last replica has."""
-    scene = Scene(shards=256, is_formed=False)
+    scene = Scene(shards=256, is_initialized=False)
     assert scene.all_say("w1") == scene.all_say("w2") == []
     assert scene.advance(1.0) == []
     assert scene.all_say("w3") == []
-    assert operations(scene.settle(scene.advance(GATHER_S))) == ["form_shards"]
-    assert all(shard.is_formed for shard in scene.machine.state.shards.values())
+    assert operations(scene.settle(scene.advance(GATHER_S))) == ["initialize_shards"]
+    assert all(shard.is_initialized for shard in scene.machine.state.shards.values())
     assert scene.settle(scene.advance(1.0)) == []
     assert scene.next_wake is None
 
 
 def test_stores_that_are_made_slowly_share_commands() -> None:
     """Reports that trickle in cost a command for each pause, not one for each shard."""
-    scene = Scene(shards=60, is_formed=False)
+    scene = Scene(shards=60, is_initialized=False)
     scene.all_say("w1")
     scene.all_say("w2")
     commands = []
@@ -96,29 +96,29 @@ def test_stores_that_are_made_slowly_share_commands() -> None:
         said = scene.tell(report(1, "w3", shard_id, scene.machine.shard(shard_id).epoch, ACCEPTED))
         commands += operations(scene.settle([*said, *scene.advance(0.02)]))
     commands += operations(scene.settle(scene.advance(FORM_PAUSE_S)))
-    assert all(shard.is_formed for shard in scene.machine.state.shards.values())
+    assert all(shard.is_initialized for shard in scene.machine.state.shards.values())
     assert len(commands) <= 60 * 0.02 / FORM_PAUSE_S + 2
 
 
 def test_a_new_leader_forms_from_the_reports_that_come_again() -> None:
     """Nothing of it is in the predecessor's memory only."""
-    scene = Scene(is_formed=False)
+    scene = Scene(is_initialized=False)
     scene.all_say("w1")
     scene.begin()
     for name in ("w1", "w2", "w3"):
         scene.all_say(name)
-    assert operations(scene.settle(scene.advance(GATHER_S))) == ["form_shards"]
+    assert operations(scene.settle(scene.advance(GATHER_S))) == ["initialize_shards"]
 
 
 def test_who_says_that_its_copy_is_lost_does_not_form() -> None:
     """A first replica without a store holds the shard up, until it is taken out; then the others form it."""
-    scene = Scene(shards=1, is_formed=False)
+    scene = Scene(shards=1, is_initialized=False)
     scene.all_say("w1")
     scene.all_say("w2")
     assert scene.all_say("w3", LOST) == ["drop_replica"]
     scene.all_say("w1")
     scene.all_say("w2")
-    assert operations(scene.settle(scene.advance(GATHER_S))) == ["form_shards"]
+    assert operations(scene.settle(scene.advance(GATHER_S))) == ["initialize_shards"]
 
 
 def test_what_was_said_before_the_cutover_counts_after_it() -> None:
@@ -149,11 +149,11 @@ def test_the_parents_of_a_cut_are_forgotten_the_same_way() -> None:
     """Once each replica has said that the halves have stores of their own."""
     scene = Scene(shards=1)
     move_id = scene.machine.accept(split_shard=command_pb2.SplitShard(shard_id=1)).result.applied.move_id
-    halves = scene.machine.reshape(move_id)
+    halves = scene.machine.finish_split_merge(move_id)
     scene.begin()
     for name in ("w1", "w2", "w3"):
         scene.all_say(name)
-    assert operations(scene.settle(scene.advance(GATHER_S))) == ["form_shards"]
+    assert operations(scene.settle(scene.advance(GATHER_S))) == ["initialize_shards"]
     assert [scene.machine.shard(shard_id).parents for shard_id in halves] == [(), ()]
 
 
@@ -269,9 +269,9 @@ def test_wishes_go_with_the_commands_that_take_a_worker_out() -> None:
         epoch = scene.machine.shard(shard_id).epoch
         scene.tell(report(1, furthest, shard_id, epoch, ACCEPTED, last_sequence=9))
     command = command_pb2.Command(suspect_node=command_pb2.SuspectNode(node_id="w1", incarnation="1"))
-    wishes = LossWishes(scene.reports, MoveSettings(), heirs_max=2)
+    wishes = FailoverHints(scene.reports, MoveSettings(), successors_max=2)
     wishes.fill(command, scene.machine.state, (1, 2, 3, 4), "w1", scene.heard, is_fault=True)
-    assert dict(command.suspect_node.loss.heirs) == {1: "w3", 3: "w3"}
+    assert dict(command.suspect_node.loss.successors) == {1: "w3", 3: "w3"}
     assert command.suspect_node.loss.quarantine_workers == 3
     clean = command_pb2.Command(expire_node=command_pb2.ExpireNode(node_id="w1", incarnation="1"))
     wishes.fill(clean, scene.machine.state, (), "w1", scene.heard, is_fault=False)

@@ -8,12 +8,12 @@ import pytest
 
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.config.settings import PlacementSettings
-from coordinator.control.interface import Action, Event, FiguresReported, Propose
-from coordinator.control.shards.memory_pressure import CHECK_S, PATIENCE_S, REST_S, ReliefControl
+from coordinator.control.interface import Action, Event, Propose, StatsReported
+from coordinator.control.shards.memory_pressure import CHECK_S, PATIENCE_S, REST_S, MemoryPressureControl
 from coordinator.control.shards.reports import ACCEPTED
-from coordinator.control.shards.split_merge import RESHAPE_BYTES_MAX, ReshapeControl
 from coordinator.control.shards.split_merge import REST_S as RESHAPE_REST_S
-from coordinator.control.shards.stats import Figures
+from coordinator.control.shards.split_merge import SPLIT_MERGE_BYTES_MAX, SplitMergeControl
+from coordinator.control.shards.stats import StatsTracker
 from coordinator.model import Monotonic, MoveKind
 from coordinator.placement.plan import Exclusions
 from coordinator.placement.planner import Planner
@@ -35,16 +35,16 @@ class Scene(ControlDriver):
         for shard_id in range(1, 5):
             machine.assign(shard_id, "w1", "w2")
         super().__init__(machine)
-        self.figures = Figures()
+        self.figures = StatsTracker()
         self.memory = {"w1": 50.0, "w2": 50.0, "w3": 30.0}
         self.unwritable: dict[str, int] = {}
         self.bytes_per_user = 100
         self.settings = settings
-        self.controller = ReshapeControl(machine.state, settings, self.figures, self.tokens)
+        self.controller = SplitMergeControl(machine.state, settings, self.figures, self.tokens)
 
-    def relieve(self) -> ReliefControl:
+    def relieve(self) -> MemoryPressureControl:
         """The controller for memory instead."""
-        self.controller = control = ReliefControl(
+        self.controller = control = MemoryPressureControl(
             self.machine.state, self.settings, self.figures, self.metrics, self.reports, self.tokens, self.now
         )
         return control
@@ -67,8 +67,8 @@ class Scene(ControlDriver):
             shard = self.machine.shard(int(key[1:]))
             median = (shard.lo + shard.hi) // 2 + 1
             size = count * self.bytes_per_user
-            figures.append(session_pb2.ShardFigure(shard_id=shard.id, users=count, bytes=size, median_hash=median))
-        return self.tell(FiguresReported(1, name, tuple(figures)))
+            figures.append(session_pb2.ShardStats(shard_id=shard.id, users=count, bytes=size, median_hash=median))
+        return self.tell(StatsReported(1, name, tuple(figures)))
 
 
 class TestFigures:
@@ -89,8 +89,8 @@ class TestFigures:
         move = scene.machine.state.moves[move_id]
 
         def say(rows: int) -> None:
-            figure = session_pb2.ShardFigure(shard_id=1, copied_rows=rows, copied_bytes=rows * 100, copy_rows=1_000)
-            scene.tell(FiguresReported(1, "w1", (figure,)))
+            figure = session_pb2.ShardStats(shard_id=1, copied_rows=rows, copied_bytes=rows * 100, copy_rows=1_000)
+            scene.tell(StatsReported(1, "w1", (figure,)))
 
         assert scene.figures.progress(scene.machine.state, move) is None
         say(100)
@@ -129,7 +129,9 @@ class TestCuts:
         assert (move.kind, move.shard_id) == (MoveKind.SPLIT, 2)
         assert scene.advance(10.0) == []
         epochs = [scene.machine.shard(2).epoch]
-        scene.settle(scene.run(reshape=command_pb2.Reshape(move_id=move.id, expected_epochs=epochs)))
+        scene.settle(
+            scene.run(finish_split_merge=command_pb2.FinishSplitMerge(move_id=move.id, expected_epochs=epochs))
+        )
         assert [move.shard_id for move in scene.machine.state.moves.values()] == [1]
 
     def test_one_that_was_rolled_back_rests(self) -> None:
@@ -166,17 +168,17 @@ class TestCuts:
             shard = scene.machine.shard(1)
             median = shard.lo + (1 if reason == "damage" else 0)
             damage = "a row" if reason == "damage" else ""
-            figure = session_pb2.ShardFigure(shard_id=1, users=500, median_hash=median, damage=damage)
-            assert scene.tell(FiguresReported(1, "w1", (figure,))) == []
+            figure = session_pb2.ShardStats(shard_id=1, users=500, median_hash=median, corruption=damage)
+            assert scene.tell(StatsReported(1, "w1", (figure,))) == []
         else:
             assert scene.users(s1=500) == []
 
     def test_what_would_stop_for_long_is_left_whole(self) -> None:
         """Shows that a shard with much data is not cut by itself; an operator may still do it."""
         scene = Scene()
-        scene.bytes_per_user = RESHAPE_BYTES_MAX // 200
+        scene.bytes_per_user = SPLIT_MERGE_BYTES_MAX // 200
         assert scene.users(s1=201, s2=99) == []
-        assert isinstance(scene.controller, ReshapeControl)
+        assert isinstance(scene.controller, SplitMergeControl)
         [problem] = scene.controller.problems()
         assert problem.startswith("shard 1 has 201 users, more than [placement] users_max, and 257 MiB")
         assert "`clusterctl shards split 1`" in problem
@@ -202,7 +204,7 @@ class TestJoins:
     def test_not_when_they_would_stop_for_long(self) -> None:
         """Shows that neighbours with much data together stay two."""
         scene = Scene()
-        scene.bytes_per_user = RESHAPE_BYTES_MAX // 20
+        scene.bytes_per_user = SPLIT_MERGE_BYTES_MAX // 20
         scene.users(s1=9, s2=12, s3=12, s4=7)
         (proposal,) = only(scene.advance(61.0), Propose)
         merge = proposal.command.merge_shards
@@ -248,7 +250,7 @@ class TestJoins:
         scene.settle(scene.run(remove_replica=remove))
 
 
-class TestRelief:
+class TestMemoryPressure:
     """A worker whose memory runs full gives shards away."""
 
     def wait(self, scene: Scene, seconds: float) -> list[str]:

@@ -8,7 +8,7 @@ from itertools import pairwise
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.config.settings import PlacementSettings
 from coordinator.control.shards.balance import BalanceControl
-from coordinator.control.shards.throttle import FORGET_S, LOOK_S, REST_S, ROOM_FIRST, TOLD_S, Pace, Turn
+from coordinator.control.shards.throttle import FORGET_S, LOOK_S, REST_S, ROOM_FIRST, TOLD_S, MoveThrottle, Turn
 from coordinator.model import Monotonic, MoveKind
 from coordinator.placement.plan import PlannedMove, within_budgets
 from coordinator.placement.planner import Planner
@@ -26,13 +26,13 @@ def move(shard_id: int, source: str, target: str, kind: MoveKind = MoveKind.BALA
     return PlannedMove(shard_id, source, target, kind, "why", 1, sender=source if is_copied else "")
 
 
-def started(pace: Pace, now: float, moves: Sequence[PlannedMove]) -> list[int]:
+def started(pace: MoveThrottle, now: float, moves: Sequence[PlannedMove]) -> list[int]:
     """Shards whose moves may start."""
     turn = turn_of(pace, now)
     return [one.shard_id for one in moves if turn.may_start(one)]
 
 
-def turn_of(pace: Pace, now: float) -> Turn:
+def turn_of(pace: MoveThrottle, now: float) -> Turn:
     machine = MachineDriver()
     machine.bootstrap()
     for name in ("w1", "w2", "w3"):
@@ -43,7 +43,7 @@ def turn_of(pace: Pace, now: float) -> Turn:
 
 def test_a_slow_worker_takes_part_in_one_move_at_a_time() -> None:
     """It rests between two, also while it stays slow for ever; repairs and roles that are handed over do not wait."""
-    pace = Pace(PlacementSettings())
+    pace = MoveThrottle(PlacementSettings())
     for name in ("w1", "w2", "w3"):
         pace.take(Monotonic(100.0), name, SLOW_MS if name == "w1" else 0.0)
     moves = [move(1, "w1", "w2"), move(2, "w1", "w3"), move(3, "w2", "w3")]
@@ -56,7 +56,7 @@ def test_a_slow_worker_takes_part_in_one_move_at_a_time() -> None:
 
 def test_people_hear_why_moves_wait() -> None:
     """`clusterctl status` names the worker and its figure, for as long as that keeps moves from starting."""
-    pace, moves = Pace(PlacementSettings()), [move(1, "w1", "w2"), move(2, "w1", "w3")]
+    pace, moves = MoveThrottle(PlacementSettings()), [move(1, "w1", "w2"), move(2, "w1", "w3")]
     pace.take(Monotonic(100.0), "w1", 312.0)
     assert pace.problems(Monotonic(100.0)) == ()
     assert started(pace, 100.0, moves) == [1]
@@ -70,7 +70,7 @@ def test_people_hear_why_moves_wait() -> None:
 
 def test_moves_feel_their_way() -> None:
     """A worker whose users write begins with few moves; fast writes double them, slow ones halve them, down to one."""
-    pace, now = Pace(PlacementSettings()), Monotonic(100.0)
+    pace, now = MoveThrottle(PlacementSettings()), Monotonic(100.0)
     moves = [move(shard_id, "w1", f"w{shard_id}") for shard_id in range(2, 30)]
     counts = [len(started(pace, now, moves))]
     for write_ms in (1.0, 1.0, 1.0, 1.0, SLOW_MS, SLOW_MS, SLOW_MS, SLOW_MS, 1.0, 1.0, 0.0):
@@ -86,7 +86,7 @@ def test_it_is_the_primary_that_sends() -> None:
     """Whichever copy leaves, the new one is made by the primary: one of a slow one's shards moves at a time."""
     planner = Planner(SETTINGS)
     state = assigned(cluster(named(3), 64), planner)
-    pace, now = Pace(PlacementSettings()), Monotonic(100.0)
+    pace, now = MoveThrottle(PlacementSettings()), Monotonic(100.0)
     pace.take(now, "w1", SLOW_MS)
     led = [shard for shard in state.shards.values() if shard.primary == "w1"][:3]
     moves = [move(shard.id, next(name for name in shard.in_sync if name != "w1"), "w9") for shard in led]
@@ -96,7 +96,7 @@ def test_it_is_the_primary_that_sends() -> None:
 
 def test_zero_means_that_moves_never_give_way() -> None:
     """With throttle_latency_ms = 0 no time is too long."""
-    pace = Pace(PlacementSettings(throttle_latency_ms=0.0))
+    pace = MoveThrottle(PlacementSettings(throttle_latency_ms=0.0))
     pace.take(Monotonic(0.0), "w1", 1e9)
     moves = [move(shard_id, "w1", "w2") for shard_id in range(1, 9)]
     assert len(started(pace, 0.0, moves)) == 8
@@ -105,7 +105,7 @@ def test_zero_means_that_moves_never_give_way() -> None:
 def test_what_is_held_back_takes_nothing_of_the_budgets() -> None:
     """Moves between fast workers start although those of a slow one are first in the plan."""
     settings = PlacementSettings(moves_max=2)
-    pace = Pace(settings)
+    pace = MoveThrottle(settings)
     pace.take(Monotonic(0.0), "w1", SLOW_MS)
     moves = [move(shard_id, "w1", "w2") for shard_id in (1, 2, 3)] + [move(4, "w2", "w3")]
     marked = within_budgets(moves, MachineDriver().state, settings, turn_of(pace, 0.0).may_start)
@@ -115,10 +115,10 @@ def test_what_is_held_back_takes_nothing_of_the_budgets() -> None:
 def test_moves_that_were_held_back_start_when_there_is_room() -> None:
     """The balance controller looks again by itself, and fills a newcomer one move after the other."""
     scene = Scene()
-    pace = Pace(SETTINGS)
+    pace = MoveThrottle(SETTINGS)
     scene.assign_all("w1", "w2")
     scene.balance = scene.controller = BalanceControl(
-        scene.machine.state, SETTINGS, scene.tokens, scene.now, scene.planner, pace=pace
+        scene.machine.state, SETTINGS, scene.tokens, scene.now, scene.planner, throttle=pace
     )
     for name in ("w1", "w2", "w3"):
         pace.take(scene.now, name, SLOW_MS)

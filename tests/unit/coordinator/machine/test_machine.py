@@ -242,7 +242,7 @@ def test_a_whole_move_of_a_primary() -> None:
     move_id = driver.start_move(1, "a", "c", BALANCE)
     assert driver.shard(1).joining == ("c",)
     promote(driver, move_id)
-    assert driver.state.moves[move_id].phase is MovePhase.CEDING
+    assert driver.state.moves[move_id].phase is MovePhase.HANDOFF
     assert driver.shard(1).in_sync == ("a", "b", "c")
     cut_over(driver, move_id)
     assert driver.shard(1).primary == "c"
@@ -407,7 +407,7 @@ def test_what_was_never_formed_is_cut_and_joined_at_once() -> None:
     driver.bootstrap()
     for name in "ab":
         driver.add_worker(name)
-    driver.assign(1, "a", "b", is_formed=False)
+    driver.assign(1, "a", "b", is_initialized=False)
     lower, upper = driver.accept(split_shard=command_pb2.SplitShard(shard_id=1)).result.applied.created_ids
     assert driver.shard(lower).in_sync == driver.shard(upper).in_sync == ("a", "b")
     assert driver.shard(lower).hi == driver.shard(upper).lo
@@ -420,7 +420,7 @@ def test_what_was_never_formed_is_cut_and_joined_at_once() -> None:
     new_id = driver.accept(merge_shards=joined).result.applied.created_ids[0]
     assert new_id not in (1, lower, upper)
     assert driver.shard(new_id).in_sync == ("a", "b")
-    assert not driver.shard(new_id).is_formed
+    assert not driver.shard(new_id).is_initialized
 
 
 def job(driver: MachineDriver, **fields: object) -> None:

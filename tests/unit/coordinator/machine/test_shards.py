@@ -35,9 +35,9 @@ def hear(driver: MachineDriver, name: str) -> None:
     driver.accept(activate_node=command_pb2.ActivateNode(node_id=name, incarnation="1"))
 
 
-def drop(driver: MachineDriver, name: str, heir: str = "") -> command_pb2.DropReplica:
+def drop(driver: MachineDriver, name: str, successor: str = "") -> command_pb2.DropReplica:
     return command_pb2.DropReplica(
-        shard_id=1, expected_epoch=driver.shard(1).epoch, node_id=name, reason="test", heir=heir
+        shard_id=1, expected_epoch=driver.shard(1).epoch, node_id=name, reason="test", successor=successor
     )
 
 
@@ -57,19 +57,19 @@ class TestForming:
     def test_only_the_present_epoch_counts(self) -> None:
         """Shows that a report of an older set of replicas forms nothing."""
         driver = cluster()
-        driver.assign(3, "a", "b", is_formed=False)
+        driver.assign(3, "a", "b", is_initialized=False)
         suspect(driver, "b")
-        old = command_pb2.FormShards(shards=[command_pb2.FormShards.Formed(shard_id=3, epoch=1)])
-        driver.accept(form_shards=old)
-        assert not driver.shard(3).is_formed
+        old = command_pb2.InitializeShards(shards=[command_pb2.InitializeShards.Initialized(shard_id=3, epoch=1)])
+        driver.accept(initialize_shards=old)
+        assert not driver.shard(3).is_initialized
         driver.form(3)
-        assert driver.shard(3).is_formed
+        assert driver.shard(3).is_initialized
         assert driver.shard(3).epoch == 2
 
     def test_an_unformed_shard_does_not_move(self) -> None:
         """Shows that a move of a shard that is still being made is refused."""
         driver = cluster()
-        driver.assign(3, "a", "b", is_formed=False)
+        driver.assign(3, "a", "b", is_initialized=False)
         move = command_pb2.StartMove(
             shard_id=3, target="c", kind=types_pb2.MOVE_KIND_REPAIR, expected_epoch=driver.shard(3).epoch
         )
@@ -102,10 +102,10 @@ class TestLosses:
     def test_a_primary_without_data_hands_its_role_on(self) -> None:
         """Shows that the replica that the leader wishes follows, and that a wish that does not fit is passed over."""
         driver = cluster()
-        driver.accept(drop_replica=drop(driver, "a", heir="c"))
+        driver.accept(drop_replica=drop(driver, "a", successor="c"))
         assert driver.shard(1).primary == "c"
         driver = cluster()
-        driver.accept(drop_replica=drop(driver, "a", heir="d"))
+        driver.accept(drop_replica=drop(driver, "a", successor="d"))
         assert driver.shard(1).primary == "b"
 
     def test_the_last_one_that_serves_is_never_dropped(self) -> None:
@@ -119,7 +119,7 @@ class TestLosses:
     def test_the_furthest_log_takes_over(self) -> None:
         """Shows that the leader's wish decides who follows a lost worker, shard by shard."""
         driver = cluster()
-        suspect(driver, "a", command_pb2.LossRules(heirs={1: "c", 2: "nobody"}))
+        suspect(driver, "a", command_pb2.LossRules(successors={1: "c", 2: "nobody"}))
         assert (driver.shard(1).primary, driver.shard(2).primary) == ("c", "b")
 
     def test_a_move_takes_no_copy_away_while_nobody_serves(self) -> None:
@@ -129,7 +129,7 @@ class TestLosses:
         epoch = driver.shard(1).epoch
         driver.accept(promote_replica=command_pb2.PromoteReplica(move_id=move_id, expected_epoch=epoch))
         driver.accept(cut_over=command_pb2.CutOver(move_id=move_id, expected_epoch=epoch + 1))
-        suspect(driver, "b", command_pb2.LossRules(passed_over=["a"]))
+        suspect(driver, "b", command_pb2.LossRules(excluded=["a"]))
         assert (driver.shard(1).primary, driver.shard(1).in_sync) == ("b", ("a", "b"))
         remove = command_pb2.RemoveReplica(move_id=move_id, expected_epoch=epoch + 2)
         assert "until b serves" in driver.refuse(remove_replica=remove).message
@@ -158,7 +158,7 @@ class TestLosses:
         promote = command_pb2.PromoteReplica(move_id=move_id, expected_epoch=driver.shard(1).epoch)
         driver.accept(promote_replica=promote)
         epoch = driver.shard(1).epoch
-        suspect(driver, "a", command_pb2.LossRules(passed_over=["b"]))
+        suspect(driver, "a", command_pb2.LossRules(excluded=["b"]))
         assert driver.shard(1).epoch == epoch
         driver.add_worker("b", incarnation="2")
         shard = driver.shard(1)
@@ -170,7 +170,7 @@ class TestLosses:
         driver.start_move(1, "a", "b", types_pb2.MOVE_KIND_TRANSFER)
         epoch = driver.shard(1).epoch
         for name in "bca":
-            loss = command_pb2.LossRules(passed_over="abc")
+            loss = command_pb2.LossRules(excluded="abc")
             driver.accept(expire_node=command_pb2.ExpireNode(node_id=name, incarnation="1", loss=loss))
         down = driver.shard(1)
         assert (down.primary, down.in_sync) == ("a", ("a", "b", "c"))
@@ -318,7 +318,7 @@ class TestQuarantine:
         assert decode_snapshot(encode_snapshot(driver.state)) == driver.state
 
 
-class TestReshape:
+class TestSplitMerge:
     """Cuts and joins of shards that hold data."""
 
     def test_a_cut_is_sealed_first(self) -> None:
@@ -326,19 +326,19 @@ class TestReshape:
         driver = cluster()
         move_id = split(driver)
         move = driver.state.moves[move_id]
-        assert (move.kind, move.phase, driver.shard(1).epoch) == (MoveKind.SPLIT, MovePhase.CEDING, 1)
-        lower, upper = driver.reshape(move_id)
+        assert (move.kind, move.phase, driver.shard(1).epoch) == (MoveKind.SPLIT, MovePhase.HANDOFF, 1)
+        lower, upper = driver.finish_split_merge(move_id)
         assert 1 not in driver.state.shards
         for shard_id in (lower, upper):
             shard = driver.shard(shard_id)
             assert (shard.primary, shard.in_sync, shard.epoch) == ("a", ("a", "b", "c"), 2)
-            assert (shard.is_formed, shard.parents) == (True, (1,))
+            assert (shard.is_initialized, shard.parents) == (True, (1,))
         assert driver.state.ended_moves[move_id].created_shard_ids == (lower, upper)
 
     def test_parents_are_forgotten_once_every_replica_has_its_store(self) -> None:
         """Shows that a shard is not cut again before it stands on its own."""
         driver = cluster()
-        lower, _ = driver.reshape(split(driver))
+        lower, _ = driver.finish_split_merge(split(driver))
         assert "only just been made" in driver.refuse(split_shard=command_pb2.SplitShard(shard_id=lower)).message
         driver.form(lower)
         assert driver.shard(lower).parents == ()
@@ -353,9 +353,9 @@ class TestReshape:
         for shard_id in (1, 2):
             again = command_pb2.SplitShard(shard_id=shard_id)
             assert "is moving" in driver.refuse(split_shard=again).message
-        one = command_pb2.Reshape(move_id=move_id, expected_epochs=[driver.shard(1).epoch])
-        assert driver.refuse(reshape=one).code == command_pb2.REFUSAL_CODE_INVALID
-        (joined,) = driver.reshape(move_id)
+        one = command_pb2.FinishSplitMerge(move_id=move_id, expected_epochs=[driver.shard(1).epoch])
+        assert driver.refuse(finish_split_merge=one).code == command_pb2.REFUSAL_CODE_INVALID
+        (joined,) = driver.finish_split_merge(move_id)
         shard = driver.shard(joined)
         assert (shard.primary, shard.epoch, shard.parents) == ("a", 3, (1, 2))
 
@@ -363,8 +363,8 @@ class TestReshape:
         """Shows that the command is a compare-and-set on the epoch."""
         driver = cluster()
         move_id = split(driver)
-        old = command_pb2.Reshape(move_id=move_id, expected_epochs=[driver.shard(1).epoch - 1])
-        assert driver.refuse(reshape=old).code == command_pb2.REFUSAL_CODE_STALE
+        old = command_pb2.FinishSplitMerge(move_id=move_id, expected_epochs=[driver.shard(1).epoch - 1])
+        assert driver.refuse(finish_split_merge=old).code == command_pb2.REFUSAL_CODE_STALE
 
     @pytest.mark.parametrize("kind", ["split", "merge"])
     @pytest.mark.parametrize("fault", ["abort", "suspect", "restart", "drop"])
@@ -398,7 +398,7 @@ class TestReshape:
         driver.assign(3, "a", "b")
         other = command_pb2.MergeShards(lower_shard_id=2, upper_shard_id=3)
         assert "same workers" in driver.refuse(merge_shards=other).message
-        driver.assign(4, "a", "b", is_formed=False)
+        driver.assign(4, "a", "b", is_initialized=False)
         young = command_pb2.MergeShards(lower_shard_id=3, upper_shard_id=4)
         assert "still being made" in driver.refuse(merge_shards=young).message
 
@@ -410,7 +410,9 @@ class TestReshape:
         driver.refuse(promote_replica=command_pb2.PromoteReplica(move_id=move_id, expected_epoch=epoch))
         driver.refuse(remove_replica=command_pb2.RemoveReplica(move_id=move_id, expected_epoch=epoch))
         other = driver.start_move(2, "a", "b", types_pb2.MOVE_KIND_TRANSFER)
-        driver.refuse(reshape=command_pb2.Reshape(move_id=other, expected_epochs=[driver.shard(2).epoch]))
+        driver.refuse(
+            finish_split_merge=command_pb2.FinishSplitMerge(move_id=other, expected_epochs=[driver.shard(2).epoch])
+        )
         as_move = command_pb2.StartMove(
             shard_id=3, kind=types_pb2.MOVE_KIND_SPLIT, expected_epoch=driver.shard(3).epoch
         )

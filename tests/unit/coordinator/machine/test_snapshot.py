@@ -12,7 +12,7 @@ from coordinator.cron.model import LaunchState
 from coordinator.machine import snapshot
 from coordinator.machine.snapshot import FORMAT_VERSION, PIECE_ITEMS, _pieces, decode_snapshot, encode_snapshot
 from coordinator.machine.validate import validate
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import CorruptData
 from tests.unit.coordinator.machine.test_machine import BALANCE, cluster, commit, job
 
 
@@ -48,7 +48,7 @@ def test_snapshots_are_read_in_small_pieces(monkeypatch: pytest.MonkeyPatch) -> 
         monkeypatch.setattr(snapshot, "PIECE_BYTES", piece_bytes)
         assert encode_snapshot(decode_snapshot(data)) == data
         for damaged in (data[:-1], data + b"\x08", data + b"\xff", b"\x0b" + data):
-            with pytest.raises(Damaged, match="cannot be decoded"):
+            with pytest.raises(CorruptData, match="cannot be decoded"):
                 decode_snapshot(damaged)
 
 
@@ -66,7 +66,7 @@ def test_a_snapshot_of_the_first_format_still_loads() -> None:
 def test_a_snapshot_of_a_newer_format_is_refused() -> None:
     """Shows that a snapshot from the future is refused with what to do, instead of being half understood."""
     data = snapshot_pb2.Snapshot(format_version=FORMAT_VERSION + 1).SerializeToString()
-    with pytest.raises(Damaged, match="format version"):
+    with pytest.raises(CorruptData, match="format version"):
         decode_snapshot(data)
-    with pytest.raises(Damaged, match="cannot be decoded"):
+    with pytest.raises(CorruptData, match="cannot be decoded"):
         decode_snapshot(b"\xff\xff\xff")

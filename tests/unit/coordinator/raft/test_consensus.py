@@ -11,7 +11,7 @@ from pysyncobj import FAIL_REASON
 from pysyncobj.node import Node
 
 from coordinator.config.settings import RaftSettings
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import CorruptData
 from coordinator.raft import ApplyFailed
 from coordinator.raft.protocol.entry import stamp
 from coordinator.raft.protocol.replication import COMMIT_NOTIFY_DELAY_S
@@ -279,7 +279,7 @@ def test_leader_that_contradicts_committed_entries_stops_the_follower(tmp_path: 
             "prevLogTerm": 0,
             "entries": [(b"\x01", 2, master.term + 1)],
         }
-        with pytest.raises(Damaged, match="lost its disk"):
+        with pytest.raises(CorruptData, match="lost its disk"):
             master.receive(Node(leader), append)
 
 
@@ -361,7 +361,7 @@ def test_log_without_its_snapshot_refuses_to_start(tmp_path: Path) -> None:
             path.unlink()
         with closing(Journal(tmp_path / "m1", "test/m1")) as journal:
             journal.align((b"\x01", 49, 3), (b"\x01", 50, 3))
-        with pytest.raises(Damaged, match="no snapshot"):
+        with pytest.raises(CorruptData, match="no snapshot"):
             net.start("m1")
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import CorruptData
 from coordinator.raft.storage.journal import Entry, Journal
 
 OWNER = "test/m1"
@@ -121,14 +121,14 @@ def test_corruption_in_the_middle_refuses_to_start(tmp_path: Path) -> None:
     last_record = content.rindex(b"\x00command 5") - 24
     for position in range(last_record):
         segment.write_bytes(content[:position] + bytes([content[position] ^ 0x40]) + content[position + 1 :])
-        with pytest.raises(Damaged, match=segment.name):
+        with pytest.raises(CorruptData, match=segment.name):
             open_journal(tmp_path)
 
 
 def test_missing_segment_refuses_to_start(tmp_path: Path) -> None:
     """A hole in the log is damage."""
     fill(tmp_path, 50)[1].unlink()
-    with pytest.raises(Damaged, match="begins at entry"):
+    with pytest.raises(CorruptData, match="begins at entry"):
         open_journal(tmp_path)
 
 
@@ -139,7 +139,7 @@ def test_missing_log_refuses_to_start(tmp_path: Path) -> None:
         journal.setCurrentTerm(3, "m2")
     for path in tmp_path.glob("journal-*.log"):
         path.unlink()
-    with pytest.raises(Damaged, match="the log is missing"):
+    with pytest.raises(CorruptData, match="the log is missing"):
         open_journal(tmp_path)
 
 
@@ -160,15 +160,15 @@ def test_vote_must_be_valid(tmp_path: Path) -> None:
     content = vote.read_bytes()
     for damaged in (b"", b"{}", content.replace(b'"term": 0', b'"term": 9')):
         vote.write_bytes(damaged)
-        with pytest.raises(Damaged, match="vote"):
+        with pytest.raises(CorruptData, match="vote"):
             open_journal(tmp_path)
     vote.unlink()
-    with pytest.raises(Damaged, match="missing"):
+    with pytest.raises(CorruptData, match="missing"):
         open_journal(tmp_path)
 
 
 def test_directory_of_another_master_is_refused(tmp_path: Path) -> None:
     """Two masters on one directory, or a copied one, would vote twice."""
     fill(tmp_path, 2)
-    with pytest.raises(Damaged, match="belongs to test/m1, not to test/m2"):
+    with pytest.raises(CorruptData, match="belongs to test/m1, not to test/m2"):
         Journal(tmp_path, "test/m2")

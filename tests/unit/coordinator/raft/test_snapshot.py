@@ -11,7 +11,7 @@ import pytest
 from pysyncobj.config import SERIALIZER_STATE
 
 from coordinator.machine.state import State
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import CorruptData
 from coordinator.raft import Machine
 from coordinator.raft.storage.journal import Entry
 from coordinator.raft.storage.snapshot import CHUNK_BYTES, Snapshot, SnapshotStore, decode_file, encode_file
@@ -40,7 +40,7 @@ class LateExecutor(Executor):
         for future, call in self.work:
             try:
                 future.set_result(call())
-            except (OSError, Damaged) as error:
+            except (OSError, CorruptData) as error:
                 future.set_exception(error)
         self.work.clear()
 
@@ -70,12 +70,12 @@ def test_file_round_trip() -> None:
 
 
 def test_every_corruption_is_found() -> None:
-    """Each flipped byte and each cut raises Damaged with the file's name, never anything else."""
+    """Each flipped byte and each cut raises CorruptData with the file's name, never anything else."""
     content = encode_file(snapshot_at(9), MACHINE.encode)
     damaged = [content[:size] for size in range(len(content))]
     damaged += [content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :] for at in range(len(content))]
     for data in damaged:
-        with pytest.raises(Damaged, match="some file"):
+        with pytest.raises(CorruptData, match="some file"):
             decode_file(data, "some file", MACHINE.decode)
 
 
@@ -83,7 +83,7 @@ def test_entries_must_fit_the_state() -> None:
     """A state from behind its own log entries is no snapshot, though every checksum is right."""
     good = snapshot_at(9)
     wrong = Snapshot(good.before, good.last, State(index=10))
-    with pytest.raises(Damaged, match="do not match"):
+    with pytest.raises(CorruptData, match="do not match"):
         decode_file(encode_file(wrong, MACHINE.encode), "file", MACHINE.decode)
 
 
@@ -254,10 +254,10 @@ def test_a_previous_snapshot_that_would_forget_something_is_not_used(tmp_path: P
     written(tmp_path, 9, 20)
     content = (tmp_path / "snapshot").read_bytes()
     (tmp_path / "snapshot").write_bytes(content[:-1])
-    with pytest.raises(Damaged, match="snapshot, offset 8: "):
+    with pytest.raises(CorruptData, match="snapshot, offset 8: "):
         make_store(tmp_path, LateExecutor()).load(not_in_log)
     (tmp_path / "snapshot").unlink()
-    with pytest.raises(Damaged, match="snapshot, offset 0: missing"):
+    with pytest.raises(CorruptData, match="snapshot, offset 0: missing"):
         make_store(tmp_path, LateExecutor()).load(not_in_log)
     (tmp_path / "snapshot").write_bytes(content)
     store = make_store(tmp_path, LateExecutor())
@@ -272,11 +272,11 @@ def test_what_this_software_cannot_read_is_not_skipped(tmp_path: Path) -> None:
     content = bytearray((tmp_path / "snapshot").read_bytes())
     content[7] += 1
     (tmp_path / "snapshot").write_bytes(content)
-    with pytest.raises(Damaged, match="version 2"):
+    with pytest.raises(CorruptData, match="version 2"):
         make_store(tmp_path, LateExecutor()).load()
     bad = Machine(MACHINE.apply, lambda state: b"no state", MACHINE.decode)
     (tmp_path / "snapshot").write_bytes(encode_file(snapshot_at(20), bad.encode))
-    with pytest.raises(Damaged, match="no state of the test machine"):
+    with pytest.raises(CorruptData, match="no state of the test machine"):
         make_store(tmp_path, LateExecutor()).load()
 
 
@@ -285,7 +285,7 @@ def test_two_corrupt_snapshots_stop_the_master(tmp_path: Path) -> None:
     written(tmp_path, 9, 20)
     (tmp_path / "snapshot").write_bytes(b"x")
     (tmp_path / "snapshot.previous").write_bytes(b"y")
-    with pytest.raises(Damaged, match="snapshot"):
+    with pytest.raises(CorruptData, match="snapshot"):
         make_store(tmp_path, LateExecutor()).load()
 
 

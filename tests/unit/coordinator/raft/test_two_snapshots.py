@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.config.settings import RaftSettings
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import CorruptData
 from coordinator.raft.storage import journal
 from tests.support.raft_machine import applied
 from tests.support.raft_network import InlineExecutor, Network, network
@@ -87,7 +87,7 @@ def test_a_leader_s_snapshot_leaves_no_older_one_to_go_back_to(tmp_path: Path) -
         net.stop(away)
         path = tmp_path / away / "snapshot"
         path.write_bytes(path.read_bytes()[:-1])
-        with pytest.raises(Damaged, match="snapshot, offset 8"):
+        with pytest.raises(CorruptData, match="snapshot, offset 8"):
             net.start(away)
 
 

@@ -94,7 +94,7 @@ TREE = [
     (errors.WorkerUnreachable("no connection to w1"), "UNAVAILABLE"),
     (errors.OutcomeUnknown("the leader changed"), "UNKNOWN"),
     (errors.TimedOut("no answer"), "DEADLINE_EXCEEDED"),
-    (errors.Damaged("raft.log: bad checksum at 17"), "DATA_LOSS"),
+    (errors.CorruptData("raft.log: bad checksum at 17"), "DATA_LOSS"),
     (errors.ConfigError(["a", "b"]), "INVALID_ARGUMENT"),
     *((Refused(reason, f"refused: {reason.name}"), Refused.STATUS_BY_REASON[reason]) for reason in RefusalReason),
 ]

@@ -13,7 +13,7 @@ from coordinator.machine.state import State
 from coordinator.model import LogRecord, WallMs
 from coordinator.model.errors import Overloaded
 from coordinator.raft.node import RaftNode
-from coordinator.server.telemetry.event_log import Story
+from coordinator.server.telemetry.event_log import EventLog
 
 
 def kept(first: int, last: int) -> State:
@@ -25,7 +25,7 @@ def kept(first: int, last: int) -> State:
 async def told(state: State, from_sequence: int, *, continues: bool = False) -> list[list[int]]:
     """The sequences in each batch that a reader gets who does not follow."""
     raft = cast(RaftNode, SimpleNamespace(state=state, on_transition=lambda callback: None))
-    batches = Story(raft, asyncio.Event()).read(from_sequence, 0, False, "", continues=continues)
+    batches = EventLog(raft, asyncio.Event()).read(from_sequence, 0, False, "", continues=continues)
     return [[record.sequence for record in batch] async for batch in batches]
 
 

@@ -12,9 +12,9 @@ async def test_lease_grants_overtake_dispatches() -> None:
         sent.append(message.WhichOneof("message"))
 
     session = Session(1, "w1")
-    session.put(session_pb2.OpenResponse(launch_order=session_pb2.LaunchOrder()))
+    session.put(session_pb2.OpenResponse(launch_dispatch=session_pb2.LaunchDispatch()))
     session.put_assignment()
     session.put(session_pb2.OpenResponse(lease_grant=session_pb2.LeaseGrant()))
     session.end(session_pb2.OpenResponse(farewell=session_pb2.Farewell()), drop_queued=False)
     await session.pump(write, lambda node_id: session_pb2.Assignment())
-    assert sent == ["assignment", "lease_grant", "launch_order", "farewell"]
+    assert sent == ["assignment", "lease_grant", "launch_dispatch", "farewell"]

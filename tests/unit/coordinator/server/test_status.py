@@ -7,12 +7,12 @@ from dataclasses import replace
 from immutables import Map
 
 from coordinator.api.v1 import cluster_pb2, session_pb2
-from coordinator.control.shards.stats import DamagedCopy
+from coordinator.control.shards.stats import CorruptCopy
 from coordinator.cron.machine.tables import JOBS
 from coordinator.cron.model import CronJob, CronJobSpec
 from coordinator.machine.state import State
 from coordinator.model import ClusterSettings, Node, NodeState, Shard, WallMs
-from coordinator.server.telemetry.status import Surroundings, fill_status, problems
+from coordinator.server.telemetry.status import StatusInputs, fill_status, problems
 
 NOW = WallMs(1_700_000_060_000)
 BEFORE = WallMs(1_700_000_000_000)
@@ -28,8 +28,8 @@ def node(node_id: str, state: NodeState = NodeState.ACTIVE, **fields: object) ->
 def whole_cluster() -> State:
     """Two workers that hold two shards and own a job."""
     shards = (
-        Shard(id=1, lo=0, hi=HALF, epoch=1, primary="w1", in_sync=("w1", "w2"), is_formed=True),
-        Shard(id=2, lo=HALF, hi=2 * HALF, epoch=1, primary="w2", in_sync=("w1", "w2"), is_formed=True),
+        Shard(id=1, lo=0, hi=HALF, epoch=1, primary="w1", in_sync=("w1", "w2"), is_initialized=True),
+        Shard(id=2, lo=HALF, hi=2 * HALF, epoch=1, primary="w2", in_sync=("w1", "w2"), is_initialized=True),
     )
     return State(
         cluster_id="c",
@@ -46,7 +46,7 @@ def master(master_id: str, problem: str = "") -> cluster_pb2.Master:
     return cluster_pb2.Master(id=master_id, grpc_address=f"{master_id}.example:7101", role=role, problem=problem)
 
 
-ALL_WELL = Surroundings(masters=[master("m1"), master("m2"), master("m3")], now_ms=NOW)
+ALL_WELL = StatusInputs(masters=[master("m1"), master("m2"), master("m3")], now_ms=NOW)
 
 
 def with_node(state: State, changed: Node) -> State:
@@ -113,7 +113,7 @@ def test_masters_whose_clocks_are_off() -> None:
     """A master whose clock differs is named with what follows from it, and with what to look at."""
     masters = [master(id) for id in ("m1", "m2", "m3", "m4")]
     for one, offset_ms, role in ((masters[0], 700, "leader"), (masters[1], -830, "follower")):
-        one.clock_offset_ms, one.clock_is_off, one.role = offset_ms, True, role
+        one.clock_offset_ms, one.clock_is_skewed, one.role = offset_ms, True, role
     for one, offset_ms, role in ((masters[2], 12_345, "leader"), (masters[3], -3_600_000, "follower")):
         one.clock_offset_ms, one.refuses_to_lead, one.role = offset_ms, True, role
     check = "check time synchronization on that host (chronyc tracking, timedatectl)"
@@ -191,11 +191,11 @@ def test_certificates_that_end_soon() -> None:
     """Named together, the first to end with when and what to do; one that lasts, or of who is gone, says nothing."""
     day_ms = 86_400_000
     masters = [master("m1"), master("m2")]
-    masters[0].certificate_ends_unix_ms, masters[1].certificate_ends_unix_ms = NOW + 40 * day_ms, NOW + 3 * day_ms
+    masters[0].certificate_expires_unix_ms, masters[1].certificate_expires_unix_ms = NOW + 40 * day_ms, NOW + 3 * day_ms
     metrics = {
-        "w1": session_pb2.NodeMetrics(certificate_ends_unix_ms=NOW + 2 * day_ms),
+        "w1": session_pb2.NodeMetrics(certificate_expires_unix_ms=NOW + 2 * day_ms),
         "w2": session_pb2.NodeMetrics(),
-        "w3": session_pb2.NodeMetrics(certificate_ends_unix_ms=NOW - day_ms),
+        "w3": session_pb2.NodeMetrics(certificate_expires_unix_ms=NOW - day_ms),
     }
     assert problems(whole_cluster(), replace(ALL_WELL, masters=masters, metrics=metrics)) == [
         "the certificates of worker w1, master m2 end, the first in 48 h; nobody speaks with a daemon after that: "
@@ -243,12 +243,12 @@ def test_quarantine_lost_copies_and_unformed_shards_are_said() -> None:
     """Each with what it means and what ends it; the worst first."""
     state = whole_cluster()
     first = replace(state.shards[1], quarantine="each primary that was lost within 600 s was its own: a, b, c")
-    second = replace(state.shards[2], is_formed=False)
+    second = replace(state.shards[2], is_initialized=False)
     state = replace(state, shards=Map({1: first, 2: second}))
     lost = replace(
         ALL_WELL, shard_health=[cluster_pb2.ShardHealth(shard_id=2, is_lost=True, unavailable_reason="corrupt")]
     )
-    damaged = replace(ALL_WELL, damaged_copies=[DamagedCopy(1, "w1", "key 'a' does not match its checksum")])
+    damaged = replace(ALL_WELL, corrupt_copies=[CorruptCopy(1, "w1", "key 'a' does not match its checksum")])
     assert problems(state, damaged)[0] == (
         "the last copy of shard 1, on w1, is damaged (key 'a' does not match its checksum); all but that is served: "
         "start a worker that held the shard before, or write the key again or delete it where one is named"

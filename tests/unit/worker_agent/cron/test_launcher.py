@@ -18,7 +18,7 @@ import pytest
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.config.settings import WorkerSettings
 from coordinator.model import ManualClock
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import CorruptData
 from worker_agent.cron import journal as launch_journal
 from worker_agent.cron.command import token_of
 from worker_agent.cron.journal import FILE_NAME, REPORTS_KEPT, TOKENS_KEPT, Begin, CommitQueue, LaunchJournal
@@ -59,7 +59,7 @@ class Desk:
                 self._news.clear()
                 await self._news.wait()
 
-    async def final(self, order: session_pb2.LaunchOrder) -> session_pb2.LaunchReport:
+    async def final(self, order: session_pb2.LaunchDispatch) -> session_pb2.LaunchReport:
         """Waits for the result of an order."""
         token = token_of(order.launch)
 
@@ -69,7 +69,7 @@ class Desk:
         await self.until(lambda reports: bool(results(reports)))
         return results(self.reports)[0]
 
-    async def running(self, order: session_pb2.LaunchOrder) -> None:
+    async def running(self, order: session_pb2.LaunchDispatch) -> None:
         """Waits until an order runs."""
         token = token_of(order.launch)
         await self.until(lambda reports: any(token_of(r) == token and r.state == RUNNING for r in reports))
@@ -91,22 +91,24 @@ async def desk(tmp_path: Path) -> AsyncIterator[Desk]:
     await desk.launcher.stop(0.1)
 
 
-def order_of(*command: str, at: int = 1_767_268_800_000, attempt: int = 1, **spec: object) -> session_pb2.LaunchOrder:
+def order_of(
+    *command: str, at: int = 1_767_268_800_000, attempt: int = 1, **spec: object
+) -> session_pb2.LaunchDispatch:
     """An order for a command line, or for `python=` a callable."""
-    return session_pb2.LaunchOrder(
+    return session_pb2.LaunchDispatch(
         launch=types_pb2.Launch(job_id="tick", scheduled_at_unix_ms=at, attempt=attempt, worker="w1"),
         spec=types_pb2.CronJobSpec(id="tick", command=command, **{"timeout_s": 30.0, **spec}),  # type: ignore[arg-type]
     )
 
 
-def script(source: str, **fields: object) -> session_pb2.LaunchOrder:
+def script(source: str, **fields: object) -> session_pb2.LaunchDispatch:
     """An order for a Python program given as text."""
     return order_of(sys.executable, "-c", source, **fields)  # type: ignore[arg-type]
 
 
-def receipt_of(report: session_pb2.LaunchReport) -> session_pb2.LaunchReportReceipt:
+def receipt_of(report: session_pb2.LaunchReport) -> session_pb2.LaunchReportAck:
     """The leader's answer to a report."""
-    return session_pb2.LaunchReportReceipt(
+    return session_pb2.LaunchReportAck(
         job_id=report.job_id,
         scheduled_at_unix_ms=report.scheduled_at_unix_ms,
         attempt=report.attempt,
@@ -395,7 +397,7 @@ async def test_a_token_starts_once(desk: Desk, tmp_path: Path) -> None:
     await desk.launcher.launch(order)
     assert [report.state for report in desk.reports[count:]] == [SUCCEEDED]
     assert witness.read_text() == "x"
-    second_attempt = session_pb2.LaunchOrder()
+    second_attempt = session_pb2.LaunchDispatch()
     second_attempt.CopyFrom(order)
     second_attempt.launch.attempt = 2
     await desk.launcher.launch(second_attempt)
@@ -570,7 +572,7 @@ def test_the_journal_refuses_damage(tmp_path: Path, line: bytes) -> None:
     journal.close()
     with (tmp_path / FILE_NAME).open("ab") as file:
         file.write(line + b"\n")
-    with pytest.raises(Damaged, match=r"launches\.jsonl, line 2"):
+    with pytest.raises(CorruptData, match=r"launches\.jsonl, line 2"):
         LaunchJournal(tmp_path)
 
 

@@ -51,14 +51,14 @@ async def desk(tmp_path: Path) -> AsyncIterator[Desk]:
     await desk.launcher.stop(0.1)
 
 
-def stop_of(order: session_pb2.LaunchOrder, reason: str = "by hand") -> session_pb2.LaunchStop:
+def stop_of(order: session_pb2.LaunchDispatch, reason: str = "by hand") -> session_pb2.LaunchStop:
     """The leader's word to stop it."""
     job_id, scheduled_at_ms, attempt = key_of(order.launch)
     token = session_pb2.LaunchToken(job_id=job_id, scheduled_at_unix_ms=scheduled_at_ms, attempt=attempt)
     return session_pb2.LaunchStop(token=token, reason=reason)
 
 
-async def printed(desk: Desk, order: session_pb2.LaunchOrder, words: bytes) -> None:
+async def printed(desk: Desk, order: session_pb2.LaunchDispatch, words: bytes) -> None:
     """Waits until a run has printed something."""
     async with asyncio.timeout(WAIT_S):
         seen = b""

@@ -31,7 +31,7 @@ async def desk(tmp_path: Path) -> AsyncIterator[Desk]:
     await desk.launcher.stop(0.1)
 
 
-async def result_of(desk: Desk, order: session_pb2.LaunchOrder) -> session_pb2.LaunchReport:
+async def result_of(desk: Desk, order: session_pb2.LaunchDispatch) -> session_pb2.LaunchReport:
     """Runs an order to its end."""
     await desk.launcher.launch(order)
     return await desk.final(order)

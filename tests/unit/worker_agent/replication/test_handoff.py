@@ -6,7 +6,7 @@ from __future__ import annotations
 import pytest
 
 from coordinator.model import Monotonic
-from coordinator.model.errors import Damaged, NotPrimary
+from coordinator.model.errors import CorruptData, NotPrimary
 from tests.support.replica_driver import PROMISE_S, TIMES, Cluster, Node
 from worker_agent.replication.ceding import QUIET_S
 from worker_agent.replication.interface import ApplyLog, Foresee, PeerSaid, Progress, SeeEpoch, StoreFailed
@@ -22,7 +22,7 @@ def test_ceding_hands_over_from_hand_to_hand() -> None:
     """The old primary finishes what is in flight and stops; its target serves at once, before the masters decide."""
     cluster = Cluster("w1", "w2")
     old = cluster.form("w1", "w2")
-    cluster.assign(cluster.view(1, "w1", "w2", cede_to="w2"))
+    cluster.assign(cluster.view(1, "w1", "w2", handoff_to="w2"))
     old.submit(1)
     stop(cluster, old)
     assert cluster.nodes["w2"].store.position().applied == 1, "it stops once its successor has nothing left to do"
@@ -50,7 +50,7 @@ def test_a_primary_that_stopped_in_the_middle_leaves_the_cutover_to_the_masters(
     old = cluster.form("w1", "w2", "w3")
     cluster.cut("w1", "w3")
     old.submit(1)
-    cluster.assign(cluster.view(1, "w1", "w2", "w3", cede_to="w2"))
+    cluster.assign(cluster.view(1, "w1", "w2", "w3", handoff_to="w2"))
     cluster.pass_time(2 * TIMES.cede_wait_s + 0.1)
     assert old.report.progress is Progress.CEDED
     new = cluster.nodes["w2"]
@@ -71,7 +71,7 @@ def test_nobody_waits_for_a_disk_during_a_cutover() -> None:
     assert old.replica.epoch == 1, "what is foreseen is not followed"
     new.is_stuck = True
     # The assignment of the others is late: what they have to know they hear from the primary.
-    cluster.assign(cluster.view(2, "w1", "w2", "w3", cede_to="w2"), "w1")
+    cluster.assign(cluster.view(2, "w1", "w2", "w3", handoff_to="w2"), "w1")
     cluster.settle()
     assert old.replica.is_serving
     new.is_stuck = False
@@ -87,7 +87,7 @@ def test_a_shard_that_is_always_written_is_handed_over_too() -> None:
     """A moment without writes is waited for, but not for long."""
     cluster = Cluster("w1", "w2")
     old = cluster.form("w1", "w2")
-    cluster.assign(cluster.view(1, "w1", "w2", cede_to="w2"))
+    cluster.assign(cluster.view(1, "w1", "w2", handoff_to="w2"))
     begun, token = cluster.now, 0
     while old.replica.is_serving:
         assert cluster.now - begun < QUIET_S + 0.01
@@ -108,7 +108,7 @@ def test_a_replica_that_cannot_write_holds_up_no_hand_over() -> None:
     cluster = Cluster("w1", "w2", "w3")
     old = cluster.form("w1", "w2", "w3")
     cluster.nodes["w3"].is_stuck = True
-    cluster.assign(cluster.view(1, "w1", "w2", "w3", cede_to="w2"))
+    cluster.assign(cluster.view(1, "w1", "w2", "w3", handoff_to="w2"))
     cluster.pass_time(TIMES.cede_wait_s - 0.1)
     assert old.replica.is_serving
     cluster.pass_time(TIMES.heartbeat_s)
@@ -120,7 +120,7 @@ def test_the_leases_go_with_the_role() -> None:
     """A successor answers reads before it has heard from anybody, and nobody else while the leases run that it got."""
     cluster = Cluster("w1", "w2", "w3")
     old, new, third = cluster.form("w1", "w2", "w3"), cluster.nodes["w2"], cluster.nodes["w3"]
-    cluster.assign(cluster.view(1, "w1", "w2", "w3", cede_to="w2"))
+    cluster.assign(cluster.view(1, "w1", "w2", "w3", handoff_to="w2"))
     stop(cluster, old)
     cluster.mail = type(cluster.mail)(mail for mail in cluster.mail if mail[1].node_id == "w2")
     cluster.deliver(len(cluster.mail))
@@ -144,7 +144,7 @@ def test_lent_leases_end_in_time_by_every_clock(old_rate: float, new_rate: float
     cluster = Cluster()
     old, new = cluster.add("w1", rate=old_rate), cluster.add("w2", rate=new_rate)
     cluster.form("w1", "w2")
-    old.assign(cluster.view(1, "w1", "w2", cede_to="w2"))
+    old.assign(cluster.view(1, "w1", "w2", handoff_to="w2"))
     while old.replica.is_serving:
         cluster.now = Monotonic(cluster.now + 0.01)
         old.advance()
@@ -169,7 +169,7 @@ def test_a_ceded_primary_serves_again_at_the_next_epoch() -> None:
     """A move is rolled back to an epoch behind the successor's; the old primary goes on once that lease is over."""
     cluster = Cluster("w1", "w2")
     old = cluster.form("w1", "w2")
-    cluster.assign(cluster.view(1, "w1", "w2", cede_to="w2"))
+    cluster.assign(cluster.view(1, "w1", "w2", handoff_to="w2"))
     cluster.settle()
     assert old.report.progress is Progress.CEDED
     cluster.pass_time(3.0)
@@ -186,7 +186,7 @@ def test_what_the_old_primary_reports_is_what_it_has_said() -> None:
     cluster = Cluster("w1", "w2", "w3")
     old = cluster.form("w1", "w2", "w3")
     cluster.cut("w1", "w3")
-    old.assign(cluster.view(1, "w1", "w2", "w3", cede_to="w2"))
+    old.assign(cluster.view(1, "w1", "w2", "w3", handoff_to="w2"))
     cluster.settle()
     cluster.now = Monotonic(cluster.now + TIMES.cede_wait_s)
     old.advance()
@@ -215,10 +215,10 @@ def test_a_replica_that_is_lost_takes_nothing_over() -> None:
     cluster.deliver()
     old.work()
     new.is_stuck = True
-    cluster.assign(cluster.view(1, "w1", "w2", cede_to="w2"))
+    cluster.assign(cluster.view(1, "w1", "w2", handoff_to="w2"))
     cluster.settle()
     assert [type(operation) for operation in new.queue] == [ApplyLog]
-    new.feed(StoreFailed(SeeEpoch(0), Damaged("a row does not match its checksum"), None))
+    new.feed(StoreFailed(SeeEpoch(0), CorruptData("a row does not match its checksum"), None))
     new.is_stuck = False
     cluster.settle()
     assert new.replica.state == "lost"

@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 
 from coordinator.api.v1 import replication_pb2
-from coordinator.model.errors import Damaged, NotPrimary, OutcomeUnknown, Overloaded
+from coordinator.model.errors import CorruptData, NotPrimary, OutcomeUnknown, Overloaded
 from tests.sim.replica.store import SimStore, payload_of
 from tests.support.replica_driver import PROMISE_S, SHARD, TIMES, Cluster, Node
 from worker_agent.replication import follower as replica_follower
@@ -307,19 +307,19 @@ def test_a_damaged_store_is_reported_as_lost() -> None:
     primary.submit(1)
     operation = primary.queue.popleft()
     primary.queue.clear()
-    primary.feed(StoreFailed(operation, Damaged("record 1 has a wrong checksum"), None))
+    primary.feed(StoreFailed(operation, CorruptData("record 1 has a wrong checksum"), None))
     assert primary.report.progress is Progress.LOST
     assert isinstance(primary.settled[1].error, OutcomeUnknown)
     assert not primary.replica.is_serving
 
 
-@pytest.mark.parametrize("is_formed", [True, False])
-def test_an_empty_store_of_a_formed_shard_is_a_loss(is_formed: bool) -> None:
+@pytest.mark.parametrize("is_initialized", [True, False])
+def test_an_empty_store_of_a_formed_shard_is_a_loss(is_initialized: bool) -> None:
     """Before the shard is formed an empty store is its beginning; afterwards it is one that was lost."""
     cluster = Cluster("w1", "w2")
-    cluster.assign(cluster.view(1, "w1", "w2", is_formed=is_formed))
+    cluster.assign(cluster.view(1, "w1", "w2", is_initialized=is_initialized))
     cluster.settle()
-    expected = Progress.LOST if is_formed else Progress.ACCEPTED
+    expected = Progress.LOST if is_initialized else Progress.ACCEPTED
     assert {node.report.progress for node in cluster.nodes.values()} == {expected}
 
 

@@ -169,7 +169,7 @@ def test_an_heir_whose_assignments_are_far_behind_takes_nothing_over() -> None:
     cluster = Cluster("w1", "w2")
     cluster.form("w1", "w2")
     heir = cluster.nodes["w2"]
-    cluster.assign(cluster.view(4, "w1", "w2", cede_to="w2"), "w1")
+    cluster.assign(cluster.view(4, "w1", "w2", handoff_to="w2"), "w1")
     cluster.pass_time(3 * TIMES.cede_wait_s)
     heir.restart(cluster.view(5, "w2", "w1"))
     cluster.assign(cluster.view(5, "w2", "w1"), "w1")

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordinator.api.v1 import session_pb2, types_pb2
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import CorruptData
 from worker_agent.replication.interface import ReplicaRole, ShardView
 from worker_agent.session.assignments import AssignmentTracker, Outcome, Persist, Stored, decode, encode
 
@@ -52,11 +52,11 @@ class Worker:
 
 
 def entry(
-    shard_id: int, epoch: int, role: session_pb2.ReplicaRole.ValueType, cede_to: str = "", hi: int = 0
+    shard_id: int, epoch: int, role: session_pb2.ReplicaRole.ValueType, handoff_to: str = "", hi: int = 0
 ) -> session_pb2.ShardAssignment:
     """One line of an assignment."""
     shard = types_pb2.Shard(id=shard_id, lo=0, hi=hi, epoch=epoch)
-    return session_pb2.ShardAssignment(shard=shard, role=role, cede_to=cede_to)
+    return session_pb2.ShardAssignment(shard=shard, role=role, handoff_to=handoff_to)
 
 
 def held(views: tuple[ShardView, ...]) -> list[tuple[int, int, ReplicaRole]]:
@@ -73,7 +73,7 @@ def test_everything_that_an_assignment_says_is_handed_on(worker: Worker) -> None
     """A line becomes a view with all its fields; peers and the copy rate stand beside."""
     shard = types_pb2.Shard(id=7, lo=5, hi=9, epoch=3, primary="w1", in_sync=["w1", "w2"], joining=["w3"])
     line = session_pb2.ShardAssignment(
-        shard=shard, role=PRIMARY, cede_to="w2", move_id=4, seal=True, parents=[1, 2], formed=True
+        shard=shard, role=PRIMARY, handoff_to="w2", move_id=4, seal=True, parents=[1, 2], initialized=True
     )
     peers = [session_pb2.Peer(node_id="w2", grpc_address="h:1")]
     assignment = session_pb2.Assignment(generation=1, shards=[line], peers=peers, copy_bytes_per_s=99)
@@ -81,7 +81,7 @@ def test_everything_that_an_assignment_says_is_handed_on(worker: Worker) -> None
     assert outcome.views == (
         ShardView(
             7, 5, 9, 3, ReplicaRole.PRIMARY, "w1", ("w1", "w2"), ("w3",),
-            is_formed=True, cede_to="w2", is_sealed=True, parents=(1, 2), move_id=4,
+            is_initialized=True, handoff_to="w2", is_sealed=True, parents=(1, 2), move_id=4,
         ),
     )  # fmt: skip
     assert (outcome.peers, outcome.copy_bytes_per_s) == ({"w2": "h:1"}, 99)
@@ -190,7 +190,7 @@ def test_any_damage_to_the_file_is_found(data: st.DataObject) -> None:
         content[position] ^= data.draw(st.integers(1, 255))
     else:
         del content[position:]
-    with pytest.raises(Damaged, match=r"^data/w1/assignment\.bin is corrupt; move the file away"):
+    with pytest.raises(CorruptData, match=r"^data/w1/assignment\.bin is corrupt; move the file away"):
         decode(bytes(content), "data/w1/assignment.bin")
 
 

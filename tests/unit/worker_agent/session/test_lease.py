@@ -33,7 +33,7 @@ def test_a_paused_worker_hears_first_that_its_runs_end() -> None:
     driver.open()
     driver.grant(1)
     driver.now = Monotonic(driver.now + 2 * LEASE_S)
-    assert driver.say(launch_order=order("loop_01")) == (LEASE_ENDED,)
+    assert driver.say(launch_dispatch=order("loop_01")) == (LEASE_ENDED,)
     # The order waits: a lease that is earned now lets it run.
     sent = driver.wait(0.0)
     assert LEASE_ENDED not in sent
@@ -71,7 +71,7 @@ def test_a_stop_needs_no_lease() -> None:
     driver = Driver()
     driver.open()
     stop = session_pb2.LaunchStop(token=session_pb2.LaunchToken(job_id="loop_01", attempt=1), reason="by hand")
-    assert driver.say(launch_order=order("loop_01")) == ()
+    assert driver.say(launch_dispatch=order("loop_01")) == ()
     assert driver.say(launch_stop=stop) == (StopLaunch(stop),)
     assert driver.grant(1) == (Launch(order("loop_01")),)
     assert driver.say(launch_stop=stop) == (StopLaunch(stop),)

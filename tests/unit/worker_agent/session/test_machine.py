@@ -122,9 +122,9 @@ def heartbeat(stream: int, sequence: int, generation: int = 0) -> SendHeartbeat:
     return SendHeartbeat(stream, session_pb2.Heartbeat(sequence=sequence, applied_generation=generation))
 
 
-def order(job_id: str) -> session_pb2.LaunchOrder:
+def order(job_id: str) -> session_pb2.LaunchDispatch:
     """A launch order."""
-    return session_pb2.LaunchOrder(launch=types_pb2.Launch(job_id=job_id, attempt=1))
+    return session_pb2.LaunchDispatch(launch=types_pb2.Launch(job_id=job_id, attempt=1))
 
 
 @pytest.fixture
@@ -309,7 +309,7 @@ def test_a_busy_leader_is_kept_until_the_lease_expires(driver: Driver) -> None:
     driver.grant(1)
     while driver.session.has_lease(driver.now):
         assert driver.session.phase is Phase.OPEN
-        driver.say(launch_order=order("a"))
+        driver.say(launch_dispatch=order("a"))
         driver.wake()
     assert CloseStream(1) in driver.step.actions
 
@@ -356,7 +356,7 @@ def test_events_of_an_old_stream_are_ignored(driver: Driver) -> None:
     [
         {"lease_grant": session_pb2.LeaseGrant(heartbeat_sequence=1)},
         {"assignment": session_pb2.Assignment(generation=1)},
-        {"launch_order": order("loop_01")},
+        {"launch_dispatch": order("loop_01")},
     ],
 )
 def test_a_master_that_skips_the_welcome_is_left(driver: Driver, message: dict[str, object]) -> None:
@@ -472,9 +472,9 @@ def test_a_restarted_worker_takes_its_last_generation_again_but_nothing_older() 
 def test_launch_orders_wait_for_a_lease(driver: Driver) -> None:
     """An order that comes before the first grant runs with the grant; later ones run at once."""
     driver.open()
-    assert driver.say(launch_order=order("loop_01")) == ()
+    assert driver.say(launch_dispatch=order("loop_01")) == ()
     assert driver.grant(1) == (Launch(order("loop_01")),)
-    assert driver.say(launch_order=order("loop_02")) == (Launch(order("loop_02")),)
+    assert driver.say(launch_dispatch=order("loop_02")) == (Launch(order("loop_02")),)
 
 
 def test_an_order_found_after_a_long_pause_is_not_run(driver: Driver) -> None:
@@ -482,7 +482,7 @@ def test_an_order_found_after_a_long_pause_is_not_run(driver: Driver) -> None:
     driver.open()
     driver.grant(1)
     driver.wait(LEASE_S * 3)
-    assert driver.say(launch_order=order("loop_01")) == ()
+    assert driver.say(launch_dispatch=order("loop_01")) == ()
     driver.fail()
     driver.feed(StreamOpened(driver.stream))
     driver.welcome()
@@ -492,10 +492,10 @@ def test_an_order_found_after_a_long_pause_is_not_run(driver: Driver) -> None:
 def test_receipts_are_handed_on(driver: Driver) -> None:
     """A receipt reaches the launcher, also while the worker leaves."""
     driver.open()
-    receipt = session_pb2.LaunchReportReceipt(job_id="loop_01", attempt=1)
-    assert driver.say(launch_report_receipt=receipt) == (Ack(receipt),)
+    receipt = session_pb2.LaunchReportAck(job_id="loop_01", attempt=1)
+    assert driver.say(launch_report_ack=receipt) == (Ack(receipt),)
     driver.feed(StopRequested("maintenance"))
-    assert driver.say(launch_report_receipt=receipt) == (Ack(receipt),)
+    assert driver.say(launch_report_ack=receipt) == (Ack(receipt),)
 
 
 # Endings
@@ -519,7 +519,7 @@ def test_a_grant_after_goodbye_gives_no_lease(driver: Driver) -> None:
     driver.feed(StopRequested("maintenance"))
     assert driver.grant(1) == ()
     assert driver.say(assignment=session_pb2.Assignment(generation=9)) == ()
-    assert driver.say(launch_order=order("loop_01")) == ()
+    assert driver.say(launch_dispatch=order("loop_01")) == ()
     assert not driver.session.has_lease(driver.now)
 
 
@@ -585,7 +585,7 @@ RESPONSES = st.sampled_from(
         session_pb2.OpenResponse(lease_grant=session_pb2.LeaseGrant(heartbeat_sequence=2)),
         session_pb2.OpenResponse(assignment=session_pb2.Assignment(generation=3)),
         session_pb2.OpenResponse(assignment=session_pb2.Assignment(generation=2)),
-        session_pb2.OpenResponse(launch_order=order("loop_01")),
+        session_pb2.OpenResponse(launch_dispatch=order("loop_01")),
         session_pb2.OpenResponse(farewell=session_pb2.Farewell()),
     ]
 )

@@ -13,9 +13,9 @@ AHEAD_S = 1_000.0
 def start_in_ms(transit: DelayEstimator, sent_at: float, delay_s: float, wait_ms: int = 500) -> int:
     """What is left of the wait of an order that was on its way for so long."""
     response = session_pb2.OpenResponse(leader_clock_us=round((sent_at + AHEAD_S) * 1e6))
-    response.launch_order.start_in_ms = wait_ms
+    response.launch_dispatch.start_in_ms = wait_ms
     transit.observe(Monotonic(sent_at + delay_s), response)
-    return response.launch_order.start_in_ms
+    return response.launch_dispatch.start_in_ms
 
 
 def test_an_order_that_took_longer_than_others_starts_so_much_sooner() -> None:
@@ -48,6 +48,6 @@ def test_clocks_that_drift_apart_are_compared_anew() -> None:
 
 def test_a_leader_that_does_not_say_its_clock_is_taken_at_its_word() -> None:
     """An order without a time begins to count when it comes."""
-    response = session_pb2.OpenResponse(launch_order=session_pb2.LaunchOrder(start_in_ms=500))
+    response = session_pb2.OpenResponse(launch_dispatch=session_pb2.LaunchDispatch(start_in_ms=500))
     DelayEstimator().observe(Monotonic(1.0), response)
-    assert response.launch_order.start_in_ms == 500
+    assert response.launch_dispatch.start_in_ms == 500

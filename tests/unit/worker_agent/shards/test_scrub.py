@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.model import HASH_SPACE, ManualClock
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import CorruptData
 from worker_agent.replication.interface import ReadChunk, SeeEpoch, StoreDone, StoreFailed
 from worker_agent.shards.integrity import ScrubTally
 from worker_agent.shards.scrub import EMPTY_WAIT_S_MAX, Scrub, stretches
@@ -87,12 +87,12 @@ async def test_a_question_to_a_store_ends_in_any_case(tmp_path: Path) -> None:
     events: list[StoreDone | StoreFailed] = []
 
     def damage(store: ShardStore) -> int:
-        raise Damaged("it is damaged")
+        raise CorruptData("it is damaged")
 
     with ThreadPoolExecutor(1) as pool:
         queue = StoreQueue(store, pool, pool, events.append)
         assert await queue.call(lambda store: store.position().last) == 0
-        with pytest.raises(Damaged):
+        with pytest.raises(CorruptData):
             await queue.call(damage)
         queue.put(SeeEpoch("no epoch"))  # type: ignore[arg-type]
         assert await queue.call(lambda store: store.position().last) is None

@@ -17,7 +17,7 @@ import pytest
 from coordinator.api.v1 import replication_pb2, session_pb2
 from coordinator.config.settings import StateSettings
 from coordinator.model import HASH_SPACE, Monotonic, SystemClock
-from coordinator.model.errors import Damaged, OutcomeUnknown
+from coordinator.model.errors import CorruptData, OutcomeUnknown
 from worker_agent.replication import core, follower
 from worker_agent.replication.interface import (
     PeerConnected,
@@ -45,7 +45,7 @@ from worker_agent.storage.reopen import copy_wal, reopen_store
 from worker_agent.storage.store import ShardStore, StoreSettings, create_store
 
 Said = TypeVar("Said")
-ALONE = ShardView(1, 0, HASH_SPACE, 1, ReplicaRole.PRIMARY, "w1", ("w1",), (), is_formed=False)
+ALONE = ShardView(1, 0, HASH_SPACE, 1, ReplicaRole.PRIMARY, "w1", ("w1",), (), is_initialized=False)
 
 
 @dataclass
@@ -103,7 +103,7 @@ class AssignmentTracker:
         """What the leader hears."""
         figure = await self.shard.figures()
         assert figure is not None
-        return figure.damage
+        return figure.corruption
 
     async def scrub(self) -> None:
         """A whole round."""
@@ -136,7 +136,7 @@ async def hosting(tmp_path: Path) -> AsyncIterator[AssignmentTracker]:
         shard = Shard(ALONE, tmp_path / "1.sqlite", context, Monotonic(0.0))
         made = AssignmentTracker(tmp_path / "1.sqlite", shard, tally=context.scrub_tally)
         await shard.open()
-        shard.assign(replace(ALONE, is_formed=True))
+        shard.assign(replace(ALONE, is_initialized=True))
         await made.until_serving(True)
         yield made
         await shard.close()
@@ -146,8 +146,8 @@ async def test_serving_is_told_in_order(hosting: AssignmentTracker) -> None:
     """Whoever follows a shard hears of each beginning and each end once, the closing included."""
     assert hosting.serving == [True]
     await hosting.put("a")
-    hosting.shard.assign(replace(ALONE, is_formed=True, epoch=2, role=ReplicaRole.IN_SYNC, primary="w2"))
-    hosting.shard.assign(replace(ALONE, is_formed=True, epoch=3))
+    hosting.shard.assign(replace(ALONE, is_initialized=True, epoch=2, role=ReplicaRole.IN_SYNC, primary="w2"))
+    hosting.shard.assign(replace(ALONE, is_initialized=True, epoch=3))
     await hosting.until_serving(True)
     assert hosting.serving == [True, False, True]
     await hosting.shard.close()
@@ -157,9 +157,9 @@ async def test_serving_is_told_in_order(hosting: AssignmentTracker) -> None:
 
 async def test_application_does_not_own_a_restoring_shard(hosting: AssignmentTracker) -> None:
     """The application acquires a shard only when its backup is fully loaded."""
-    hosting.shard.assign(replace(ALONE, is_formed=True, restoring_from="backup"))
+    hosting.shard.assign(replace(ALONE, is_initialized=True, restoring_from="backup"))
     assert hosting.serving == [True, False]
-    hosting.shard.assign(replace(ALONE, is_formed=True, epoch=2))
+    hosting.shard.assign(replace(ALONE, is_initialized=True, epoch=2))
     await hosting.until_serving(True)
     assert hosting.serving == [True, False, True]
 
@@ -267,7 +267,7 @@ async def test_damage_behind_the_scrub_is_not_forgiven_by_it(hosting: Assignment
     """A row is found damaged in a round that has passed it: only the next round can say that no damage is left."""
     await hosting.put("a")
     cursor = await hosting.shard.care.scrub(b"")
-    assert not hosting.shard.note_damage(Damaged("key 'a' does not match"))
+    assert not hosting.shard.note_damage(CorruptData("key 'a' does not match"))
     while cursor:
         cursor = await hosting.shard.care.scrub(cursor)
     assert await hosting.damage_told()
@@ -280,7 +280,7 @@ async def test_a_damaged_last_copy_goes_when_there_is_another(hosting: Assignmen
     await hosting.put("a")
     hosting.damage()
     await hosting.scrub()
-    hosting.shard.assign(replace(ALONE, is_formed=True, epoch=2, in_sync=("w1", "w2")))
+    hosting.shard.assign(replace(ALONE, is_initialized=True, epoch=2, in_sync=("w1", "w2")))
     assert hosting.shard.state == "lost"
     assert hosting.shard.care.is_given_up
     assert hosting.reports[-1].progress == session_pb2.REPLICA_PROGRESS_LOST
@@ -291,7 +291,7 @@ async def test_a_copy_of_a_damaged_last_copy_fails_and_harms_nothing(hosting: As
     for key in ("a", "b"):
         await hosting.put(key)
     hosting.damage()
-    hosting.shard.assign(replace(ALONE, is_formed=True, epoch=2, joining=("w2",)))
+    hosting.shard.assign(replace(ALONE, is_initialized=True, epoch=2, joining=("w2",)))
     hosting.shard.feed(PeerConnected("w2"))
     standing = replication_pb2.ShardMessage(shard_id=1, epoch=2, standing=replication_pb2.Standing())
     await hosting.until(lambda: any(message.HasField("probe") for message in hosting.sent))
@@ -316,7 +316,7 @@ async def test_a_damaged_record_costs_a_last_copy_nothing(
         await hosting.put(key)
     with closing(sqlite3.connect(hosting.path)) as connection, connection:
         connection.execute("UPDATE log SET payload = x'00' WHERE sequence = 2")
-    hosting.shard.assign(replace(ALONE, is_formed=True, epoch=2, joining=("w2",)))
+    hosting.shard.assign(replace(ALONE, is_initialized=True, epoch=2, joining=("w2",)))
     hosting.shard.feed(PeerConnected("w2"))
     stands = replication_pb2.Standing(last_sequence=1, last_epoch=1, applied_sequence=1, is_complete=True)
     for _ in range(2):
@@ -353,22 +353,22 @@ async def test_a_disk_that_hangs_is_told(hosting: AssignmentTracker, monkeypatch
 async def test_a_damaged_last_copy_is_not_cut(hosting: AssignmentTracker) -> None:
     """It does not stop for a cut that could not be made of it; a sound one does."""
     await hosting.put("a")
-    assert not hosting.shard.note_damage(Damaged("a row"))
-    hosting.shard.assign(replace(ALONE, is_formed=True, is_sealed=True))
+    assert not hosting.shard.note_damage(CorruptData("a row"))
+    hosting.shard.assign(replace(ALONE, is_initialized=True, is_sealed=True))
     assert hosting.shard.is_serving
     hosting.shard.care.damage = ""
     hosting.flip()
-    hosting.shard.assign(replace(ALONE, is_formed=True))
-    hosting.shard.assign(replace(ALONE, is_formed=True, is_sealed=True))
+    hosting.shard.assign(replace(ALONE, is_initialized=True))
+    hosting.shard.assign(replace(ALONE, is_initialized=True, is_sealed=True))
     async with asyncio.timeout(10):
         while not hosting.shard.care.unfit:  # noqa: ASYNC110 - nobody tells of it
             await asyncio.sleep(0.01)
     assert hosting.shard.is_serving, "also where nobody has read the damaged row before"
     hosting.shard.care.begin_anew()
     await hosting.put("a")
-    hosting.shard.assign(replace(ALONE, is_formed=True))
-    hosting.shard.assign(replace(ALONE, is_formed=True, is_sealed=True))
-    await hosting.until(lambda: hosting.reports[-1].progress == session_pb2.REPLICA_PROGRESS_CEDED)
+    hosting.shard.assign(replace(ALONE, is_initialized=True))
+    hosting.shard.assign(replace(ALONE, is_initialized=True, is_sealed=True))
+    await hosting.until(lambda: hosting.reports[-1].progress == session_pb2.REPLICA_PROGRESS_HANDED_OFF)
 
 
 async def test_a_write_that_fails_says_nothing_of_the_rows(hosting: AssignmentTracker) -> None:
@@ -387,12 +387,12 @@ async def test_a_write_that_fails_says_nothing_of_the_rows(hosting: AssignmentTr
 async def test_a_read_that_finds_damage_gives_the_copy_up(hosting: AssignmentTracker) -> None:
     """Beside another copy the replica goes at once, not at the next scrub; a last copy stays and tells."""
     await hosting.put("a")
-    assert not hosting.shard.note_damage(Damaged("a row"))
+    assert not hosting.shard.note_damage(CorruptData("a row"))
     assert (hosting.shard.is_serving, await hosting.damage_told()) == (True, "a row")
     hosting.shard.care.damage = ""
-    hosting.shard.assign(replace(ALONE, is_formed=True, epoch=2, in_sync=("w1", "w2")))
-    assert hosting.shard.note_damage(Damaged("a row"))
-    assert hosting.shard.note_damage(Damaged("another row"))
+    hosting.shard.assign(replace(ALONE, is_initialized=True, epoch=2, in_sync=("w1", "w2")))
+    assert hosting.shard.note_damage(CorruptData("a row"))
+    assert hosting.shard.note_damage(CorruptData("another row"))
     assert hosting.shard.state == "lost"
     assert (hosting.tally.found, hosting.serving) == (1, [True, False])
 
@@ -400,7 +400,7 @@ async def test_a_read_that_finds_damage_gives_the_copy_up(hosting: AssignmentTra
 async def test_a_damaged_copy_beside_others_is_lost(hosting: AssignmentTracker) -> None:
     """Where there is another copy, a damaged one stops at once, says LOST, and is not checked any more."""
     await hosting.put("a")
-    hosting.shard.assign(replace(ALONE, is_formed=True, epoch=2, in_sync=("w1", "w2")))
+    hosting.shard.assign(replace(ALONE, is_initialized=True, epoch=2, in_sync=("w1", "w2")))
     hosting.damage()
     await hosting.scrub()
     assert hosting.shard.state == "lost"
@@ -480,7 +480,7 @@ async def test_who_opens_a_store_says_so(host: tuple[Shards, Peers]) -> None:
 async def test_a_shard_is_known_as_it_was_handed_over(host: tuple[Shards, Peers]) -> None:
     """The primary by its predecessor's word is so in the kept epoch, for the application and for a clean stop, too."""
     shards, peers = host
-    shards.follow([replace(FOLLOWING, is_formed=False)], {}, 0)
+    shards.follow([replace(FOLLOWING, is_initialized=False)], {}, 0)
     await until_open(shards)
     probe = replication_pb2.ShardMessage(shard_id=1, epoch=1, probe=replication_pb2.Probe(sent_at_us=1))
     assert (await peers.answer(shards, probe)).WhichOneof("message") == "standing"
@@ -488,7 +488,7 @@ async def test_a_shard_is_known_as_it_was_handed_over(host: tuple[Shards, Peers]
     shards.on_message("w2", replication_pb2.ShardMessage(shard_id=1, epoch=1, ceded=word), False)
     shard = shards.shards[0]
     assert (shard.view.epoch, shard.view.role, shard.view.primary) == (2, ReplicaRole.PRIMARY, "w1")
-    shards.follow([replace(FOLLOWING, is_formed=True)], {}, 0)
+    shards.follow([replace(FOLLOWING, is_initialized=True)], {}, 0)
     assert shard.view.epoch == 2, "an assignment from before the cutover is late"
 
 

@@ -80,7 +80,7 @@ async def test_a_question_that_comes_too_early_is_answered_as_soon_as_the_store_
 async def test_both_halves_of_a_cut_are_made_at_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """They are made of the same files, one right after the other: neither finds them in use and waits to try again."""
     shards, _ = make(tmp_path)
-    whole = ShardView(1, 0, HASH_SPACE, 1, ReplicaRole.PRIMARY, "w2", ("w2",), (), is_formed=False)
+    whole = ShardView(1, 0, HASH_SPACE, 1, ReplicaRole.PRIMARY, "w2", ("w2",), (), is_initialized=False)
     middle = HASH_SPACE // 2
     halves = [
         ShardView(shard_id, lo, hi, 3, ReplicaRole.PRIMARY, "w2", ("w2",), (), parents=(1,))
@@ -142,7 +142,7 @@ async def test_who_has_a_shard_that_has_gone_is_known_although_nothing_is_shared
 async def test_after_a_cut_a_half_that_moved_on_is_asked_for_where_it_went(tmp_path: Path) -> None:
     """A worker that gave a half up names who has it, and not itself, which had the whole before."""
     shards, _ = make(tmp_path)
-    whole = ShardView(1, 0, HASH_SPACE, 1, ReplicaRole.PRIMARY, "w2", ("w2",), (), is_formed=False)
+    whole = ShardView(1, 0, HASH_SPACE, 1, ReplicaRole.PRIMARY, "w2", ("w2",), (), is_initialized=False)
     middle = HASH_SPACE // 2
     first, second = (
         ShardView(shard_id, lo, hi, 3, ReplicaRole.PRIMARY, "w2", ("w2",), (), parents=(1,))
@@ -164,7 +164,7 @@ async def test_what_a_shard_is_to_be_made_of_is_not_forgotten_before_that(
 ) -> None:
     """A disk that is full for long costs no data: nobody hears of a loss, and the half is made once there is room."""
     shards, _ = make(tmp_path)
-    whole = ShardView(1, 0, HASH_SPACE, 1, ReplicaRole.PRIMARY, "w2", ("w2",), (), is_formed=False)
+    whole = ShardView(1, 0, HASH_SPACE, 1, ReplicaRole.PRIMARY, "w2", ("w2",), (), is_initialized=False)
     half = ShardView(2, 0, HASH_SPACE // 2, 3, ReplicaRole.PRIMARY, "w2", ("w2",), (), parents=(1,))
     has_room, tried = asyncio.Event(), asyncio.Event()
     loop, attempts = asyncio.get_running_loop(), itertools.count(1)
@@ -213,7 +213,7 @@ async def test_a_first_store_that_cannot_be_made_holds_nobody_up(
     monkeypatch.setattr(opening, "OPEN_AGAIN_S_MAX", 0.01)
     shards, _ = make(tmp_path)
     try:
-        shards.follow([replace(IN_SYNC, is_formed=False)], {"w1": "here:1"}, 0)
+        shards.follow([replace(IN_SYNC, is_initialized=False)], {"w1": "here:1"}, 0)
         async with asyncio.timeout(20):
             while not (reports := shards.reports()):  # noqa: ASYNC110 - nobody tells of it
                 await asyncio.sleep(0.01)

@@ -16,7 +16,7 @@ from coordinator.config.settings import StateSettings
 from coordinator.model import key_hash
 from coordinator.model.errors import (
     CoordinatorError,
-    Damaged,
+    CorruptData,
     Expired,
     InvalidRequest,
     NotPrimary,
@@ -123,12 +123,12 @@ class Damageable(Rows):
 
     def get(self, user: str, keys: Sequence[str]) -> list[StateItem]:
         if "bad" in keys:
-            raise Damaged("key 'bad' does not match its checksum")
+            raise CorruptData("key 'bad' does not match its checksum")
         return super().get(user, keys)
 
     def check_readable(self, user: str, keys: Iterable[str]) -> None:
         if "bad" in keys:
-            raise Damaged("database disk image is malformed")
+            raise CorruptData("database disk image is malformed")
 
 
 async def test_a_last_copy_takes_no_write_that_it_could_not_apply() -> None:
@@ -136,7 +136,7 @@ async def test_a_last_copy_takes_no_write_that_it_could_not_apply() -> None:
     shard = PlayedShard(Damageable())
     shard.in_sync_count = 1
     async with played_workers(PlayedHost(shard)) as [one]:
-        with pytest.raises(Damaged, match="malformed"):
+        with pytest.raises(CorruptData, match="malformed"):
             await one.core.write(put("bad", b"1"), scope())
         assert (await one.core.write(put("good", b"1"), scope())).version == 1
 
@@ -161,7 +161,7 @@ async def test_damage_is_answered_by_another_copy() -> None:
         assert set(two.asked) == {"read", "write"}
         primary.is_primary = primary.is_serving = True
         primary.in_sync_count = 1
-        with pytest.raises(Damaged, match="does not match"):
+        with pytest.raises(CorruptData, match="does not match"):
             await one.core.read(get("bad"), scope())
         assert list((await one.core.read(get("good"), scope())).items) == []
 

@@ -14,7 +14,7 @@ import pytest
 
 from coordinator.api.v1 import replication_pb2
 from coordinator.model import HASH_SPACE, WallMs, key_hash
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import CorruptData
 from tests.support.chunk_rows import Row, unpack_rows
 from worker_agent.storage.files import StoreInUse, sidecar_path
 from worker_agent.storage.interface import CopyChunk, LogRecord, Reader, StateItem, Store, UserSize
@@ -150,7 +150,7 @@ def test_users_are_listed_by_hash(store: ShardStore) -> None:
     assert [name for page in pages for name in page] == names
     with store._writer.transaction(is_durable=True) as connection:
         connection.execute("UPDATE users SET keys = 2 WHERE user = ?", (names[0].encode(),))
-    with pytest.raises(Damaged, match="does not match its checksum"):
+    with pytest.raises(CorruptData, match="does not match its checksum"):
         reader.users("", 10)
 
 
@@ -354,9 +354,9 @@ def test_a_store_is_opened_once(store: ShardStore) -> None:
 def test_a_store_is_of_one_shard(store: ShardStore) -> None:
     """The file of another shard or range is refused; one that is not there is said to be not there."""
     store.close()
-    with pytest.raises(Damaged, match="store holds shard 7"):
+    with pytest.raises(CorruptData, match="store holds shard 7"):
         open_store(store.path, 8, 0, HASH_SPACE)
-    with pytest.raises(Damaged, match="not shard 7 from 0x0 to 0x10"):
+    with pytest.raises(CorruptData, match="not shard 7 from 0x0 to 0x10"):
         open_store(store.path, 7, 0, 16)
     with pytest.raises(FileNotFoundError):
         open_store(store.path.with_name("none.db"), *SHARD)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import CorruptData
 from tests.unit.worker_agent.storage.test_store import SHARD, record, rows, scrub, write
 from worker_agent.storage import chunks
 from worker_agent.storage.interface import CopyChunk
@@ -135,5 +135,5 @@ def test_a_row_at_the_wrong_place_is_not_copied(source: ShardStore) -> None:
     """A hash that is not the user's is damage: the row would be found nowhere in its copy."""
     with closing(sqlite3.connect(source.path)) as connection, connection:
         connection.execute("UPDATE entries SET hash = hash + 1 WHERE user = CAST('user-3' AS BLOB)")
-    with pytest.raises(Damaged, match="user-3"):
+    with pytest.raises(CorruptData, match="user-3"):
         source.read_chunk(b"", bytes_max=1 << 20)

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from coordinator.model import HASH_SPACE
-from coordinator.model.errors import Damaged
+from coordinator.model.errors import CorruptData
 from tests.unit.worker_agent.storage.test_store import SHARD, record, rows, scrub, write
 from worker_agent.storage.database import SyncFailed, translate_sqlite_error
 from worker_agent.storage.files import ADVICE, Mark, MarkFile, sidecar_path
@@ -58,7 +58,7 @@ def complaint(path: Path, expected: list[object]) -> str:
         with closing(open_store(path, *SHARD)) as opened:
             scrub(opened)
             assert answers(opened) == expected
-    except Damaged as error:
+    except CorruptData as error:
         return str(error)
     return ""
 
@@ -113,7 +113,7 @@ def test_a_flipped_bit_is_not_served_before_the_scrub(tmp_path: Path) -> None:
                 for user in USERS:
                     for item in opened.reader().get(user, KEYS):
                         assert item == expected[user][item.key], number
-        except Damaged:
+        except CorruptData:
             pass
         path.unlink()
 
@@ -130,7 +130,7 @@ def test_records_lost_from_the_write_ahead_log_are_detected(tmp_path: Path) -> N
     assert found > 20
     path = copy_of(store.path, tmp_path / "gone")
     sidecar_path(path, "wal").unlink()
-    with pytest.raises(Damaged, match="log ends with record 0, but record 33 was durable"):
+    with pytest.raises(CorruptData, match="log ends with record 0, but record 33 was durable"):
         open_store(path, *SHARD)
     store.close()
     open_store(store.path, *SHARD).close()
@@ -152,7 +152,7 @@ def test_a_store_behind_its_mark_is_corrupt(tmp_path: Path, mark: Mark, words: s
     assert mark_file.read() == Mark(33, 1, 4, True)
     mark_file.write(mark)
     mark_file.close()
-    with pytest.raises(Damaged, match=words):
+    with pytest.raises(CorruptData, match=words):
         open_store(store.path, *SHARD)
     flip(sidecar_path(store.path, "mark"), 50)
     open_store(store.path, *SHARD).close()
@@ -166,7 +166,7 @@ def test_an_unfinished_copy_that_was_complete_is_corrupt(tmp_path: Path) -> None
     mark_file = MarkFile(store.path)
     mark_file.write(Mark(is_complete=True))
     mark_file.close()
-    with pytest.raises(Damaged, match="unfinished copy"):
+    with pytest.raises(CorruptData, match="unfinished copy"):
         open_store(store.path, *SHARD)
 
 
@@ -198,7 +198,7 @@ def test_the_scrub_finds_what_does_not_add_up(tmp_path: Path, statement: str) ->
         with closing(sqlite3.connect(store.path)) as connection:
             connection.execute(statement)
             connection.commit()
-        with pytest.raises(Damaged, match=ALTERATIONS[statement]) as told:
+        with pytest.raises(CorruptData, match=ALTERATIONS[statement]) as told:
             scrub(store)
         assert ADVICE in str(told.value)
 
@@ -215,7 +215,7 @@ def test_a_reader_does_not_return_altered_rows(tmp_path: Path) -> None:
             lambda: reader.get("user-3", ["a"]), lambda: reader.scan("user-3", "", "", 1),
             lambda: reader.size("user-3"), lambda: reader.request("user-3", "r3"), lambda: rows(store),
         ):  # fmt: skip
-            with pytest.raises(Damaged, match="user-3"):
+            with pytest.raises(CorruptData, match="user-3"):
                 call()
         assert reader.get("user-4", ["a"]) == [StateItem("a", b"\x04" * 240, 5)]
 
@@ -240,7 +240,7 @@ def reaches(store: ShardStore, user: str) -> bool:
     """Whether a new key of the user could be written."""
     try:
         store.reader().check_readable(user, ["new"])
-    except Damaged:
+    except CorruptData:
         return False
     return True
 
@@ -253,7 +253,7 @@ def test_a_file_that_is_no_database_is_corrupt(tmp_path: Path) -> None:
     for number, other in enumerate([b"text" * 2_000, bytes(len(content)), content[: len(content) // 2], b""]):
         path = tmp_path / f"{number}.db"
         path.write_bytes(other)
-        with pytest.raises(Damaged, match=ADVICE) as told:
+        with pytest.raises(CorruptData, match=ADVICE) as told:
             open_store(path, *SHARD)
         assert "\n" not in str(told.value)
 
@@ -429,12 +429,12 @@ def test_a_store_is_reopened_after_a_failed_sync(tmp_path: Path) -> None:
 
 
 def test_other_errors_are_distinguished(tmp_path: Path) -> None:
-    """A busy file or a failing disk is an OSError, a malformed one Damaged; what is no error of SQLite's stays."""
+    """A busy file or a failing disk is an OSError, a malformed one CorruptData; what is no error of SQLite's stays."""
     path = tmp_path / "shard.db"
     assert isinstance(translate_sqlite_error(path, failure(sqlite3.SQLITE_IOERR_READ)), OSError)
     assert isinstance(translate_sqlite_error(path, failure(sqlite3.SQLITE_BUSY)), OSError)
     assert isinstance(translate_sqlite_error(path, failure(sqlite3.SQLITE_FULL)), StoreFull)
-    assert isinstance(translate_sqlite_error(path, failure(sqlite3.SQLITE_CORRUPT)), Damaged)
+    assert isinstance(translate_sqlite_error(path, failure(sqlite3.SQLITE_CORRUPT)), CorruptData)
     assert isinstance(translate_sqlite_error(path, sqlite3.ProgrammingError("closed")), sqlite3.ProgrammingError)
     told = translate_sqlite_error(path, failure(sqlite3.SQLITE_IOERR_READ))
     assert isinstance(told, OSError)
