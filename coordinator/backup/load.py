@@ -19,8 +19,10 @@ SHARD_WAIT_S = 60.0
 HANDOFF_POLL_S = 0.1
 
 
-def load_user_state(client: ClusterClient, backup: BackupFile, report: Report = ignore_progress) -> tuple[int, int]:
-    """Load every shard that is waiting for this backup, and return the numbers of shards and keys loaded.
+def load_user_state(
+    client: ClusterClient, backup: BackupFile, report: Report = ignore_progress, *, shard_id: int | None = None
+) -> tuple[int, int]:
+    """Load the shards that are waiting for this backup, or only `shard_id`. Return the numbers of shards and keys.
 
     Raises:
         Refused: No shard is waiting for this backup.
@@ -28,7 +30,7 @@ def load_user_state(client: ClusterClient, backup: BackupFile, report: Report = 
     """
     backup.require_user_state()
     restoring = [shard for shard in client.shards.list().shards if shard.restoring_from]
-    shards = [shard for shard in restoring if shard.restoring_from == backup.id]
+    shards = [shard for shard in restoring if shard.restoring_from == backup.id and shard_id in (None, shard.id)]
     if not shards:
         advice = (
             f"shard {restoring[0].id} needs backup {restoring[0].restoring_from}"
@@ -56,7 +58,7 @@ def _finish(client: ClusterClient, shard: types_pb2.Shard) -> None:
     deadline_s = time.monotonic() + SHARD_WAIT_S
     while True:
         try:
-            client.shards.finish_restore(shard.id, shard.restoring_from)
+            client.shards.finish_restore(shard)
             return
         except Refused as error:
             if error.reason is not RefusalReason.STALE or time.monotonic() > deadline_s:

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import click
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.cli.completion import NODE
+from coordinator.cli.formatting import local_time
+from coordinator.cli.progress import Progress
 from coordinator.cli.session import Group, Session, pass_session
+from coordinator.cli.structure import to_plain
+from coordinator.cli.table import paragraph
 
 
 def describe_copy(copy: types_pb2.ShardCopy) -> str:
@@ -18,11 +24,26 @@ def describe_copy(copy: types_pb2.ShardCopy) -> str:
 @click.command(cls=Group.command_class)
 @click.argument("shard", type=click.IntRange(min=0))
 @click.option("--from", "worker", type=NODE, default="", metavar="WORKER", help="Use this worker's newest copy.")
+@click.option(
+    "--from-backup",
+    "backup_path",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="PATH",
+    help="Load the shard's users from this backup.",
+)
 @click.option("--empty", is_flag=True, help="Start the shard with no data.")
 @click.option("--dry-run", is_flag=True, help="Show what would happen and change nothing.")
 @click.option("--accept-data-loss", is_flag=True, help="Proceed although acknowledged writes may be lost.")
 @pass_session
-def recover(session: Session, shard: int, worker: str, empty: bool, dry_run: bool, accept_data_loss: bool) -> None:
+def recover(
+    session: Session,
+    shard: int,
+    worker: str,
+    backup_path: Path | None,
+    empty: bool,
+    dry_run: bool,
+    accept_data_loss: bool,
+) -> None:
     """Restart a shard whose in-sync replicas are lost, or switch to a set-aside copy.
 
     `clusterctl shards show` lists the surviving copies. Any copy that has newer writes than the one you choose is set
@@ -32,13 +53,39 @@ def recover(session: Session, shard: int, worker: str, empty: bool, dry_run: boo
     Examples:
       clusterctl shards recover 17 --from w2 --dry-run
       clusterctl shards recover 17 --from w2 --accept-data-loss
+      clusterctl shards recover 17 --from-backup state.backup --accept-data-loss
     """
-    if bool(worker) == empty:
-        raise click.UsageError("give exactly one of --from and --empty")
+    if bool(worker) + bool(backup_path) + empty != 1:
+        raise click.UsageError("give exactly one of --from, --from-backup and --empty")
+    if backup_path is not None:
+        _recover_from_backup(session, shard, backup_path, dry_run=dry_run, accept_data_loss=accept_data_loss)
+        return
     response = session.client().shards.recover(
         shard, node_id=worker, empty=empty, dry_run=dry_run, accept_data_loss=accept_data_loss
     )
     session.show(response, lambda: _describe_recovery(shard, response, empty=empty, dry_run=dry_run))
+
+
+def _recover_from_backup(session: Session, shard: int, path: Path, *, dry_run: bool, accept_data_loss: bool) -> None:
+    # These modules import the state machine, which would slow down every `shards` command.
+    from coordinator.backup.file import read_backup
+    from coordinator.backup.load import load_user_state
+
+    client = session.client()
+    with Progress() as progress:
+        backup = read_backup(path, progress.update)
+        backup.require_user_state()
+        response = client.shards.recover(
+            shard, empty=True, backup_id=backup.id, dry_run=dry_run, accept_data_loss=accept_data_loss
+        )
+        if not dry_run:
+            load_user_state(client, backup, progress.update, shard_id=shard)
+    header = backup.masters.header
+    text = (
+        f"{'would recover' if dry_run else 'recovered'} shard {shard} on {response.node_id} from backup {backup.id} "
+        f"of cluster {header.cluster_name}, taken {local_time(header.taken_unix_ms)}; later writes are lost"
+    )
+    session.show(to_plain(response) | {"backup_id": backup.id}, lambda: paragraph(text))
 
 
 def _describe_recovery(shard: int, response: cluster_pb2.RecoverShardResponse, *, empty: bool, dry_run: bool) -> str:

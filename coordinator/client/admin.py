@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from coordinator.api.v1 import cluster_pb2
+from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.client.blocking import Blocking, blocking
 from coordinator.client.errors import translate_rpc_errors
 from coordinator.client.masters import LINEARIZABLE, Consistency, Masters, new_request_id
@@ -143,9 +143,11 @@ class AsyncShardsClient:
         request = cluster_pb2.SplitShardRequest(shard_id=shard_id, at=at, request_id=request_id or new_request_id())
         return await self._masters.call(lambda link: link.cluster.SplitShard, request)
 
-    async def finish_restore(self, shard_id: int, backup_id: str) -> cluster_pb2.FinishRestoreResponse:
-        """Open a shard to clients after the backup has been loaded into it."""
-        request = cluster_pb2.FinishRestoreRequest(shard_id=shard_id, backup_id=backup_id)
+    async def finish_restore(self, shard: types_pb2.Shard) -> cluster_pb2.FinishRestoreResponse:
+        """Open a loaded shard to clients. Pass `shard` as it was listed before the first import."""
+        request = cluster_pb2.FinishRestoreRequest(
+            shard_id=shard.id, backup_id=shard.restoring_from, start_epoch=shard.epoch
+        )
         return await self._masters.call(lambda link: link.cluster.FinishRestore, request)
 
     async def merge(
@@ -168,17 +170,20 @@ class AsyncShardsClient:
         *,
         node_id: str = "",
         empty: bool = False,
+        backup_id: str = "",
         dry_run: bool = False,
         accept_data_loss: bool = False,
     ) -> cluster_pb2.RecoverShardResponse:
         """Restart a shard from the newest copy on worker `node_id`, or `empty`, and wait until its store is ready.
 
+        With `backup_id`, the empty shard stays closed to clients until that backup is loaded into it.
         Raises Refused if acknowledged writes could be lost and `accept_data_loss` is not set.
         """
         request = cluster_pb2.RecoverShardRequest(
             shard_id=shard_id,
             node_id=node_id,
             empty=empty,
+            backup_id=backup_id,
             dry_run=dry_run,
             accept_data_loss=accept_data_loss,
             request_id=new_request_id(),

@@ -39,6 +39,12 @@ def recover_shard(draft: Draft, command: command_pb2.RecoverShard) -> None:
     base_sequence = 0 if command.copies else base_sequence_at(draft.time_ms)
     # A store built from several copies continues at the highest sequence number, as after a merge.
     start = max(((copy.last_sequence, copy.last_epoch) for copy in command.copies), default=(base_sequence, 0))
+    restoring_from = command.backup_id
+    if shard.restoring_from and any(
+        copy.shard_id == shard.id and copy.last_sequence >= shard.base_sequence for copy in command.copies
+    ):
+        # The copy is partly loaded and must stay closed. An older copy ends the restore, so no load overwrites it.
+        restoring_from, base_sequence = shard.restoring_from, shard.base_sequence
     draft.put_shard(
         replace(
             shard,
@@ -49,6 +55,7 @@ def recover_shard(draft: Draft, command: command_pb2.RecoverShard) -> None:
             absent=(),
             parents=(),
             base_sequence=base_sequence,
+            restoring_from=restoring_from,
             eligible=shard.eligible if command.is_lossless else (),
             forks=add_fork(forks, Fork(shard.id, epoch, *start)),
             recovery=Recovery(epoch, tuple(copy.path for copy in command.copies)),

@@ -1,7 +1,7 @@
 """State machine rules for shards that are being loaded from a backup.
 
-A restoring shard starts empty under a new ID. It replicates, fails over and moves like any other shard, but it is not
-split or merged, and workers accept only imports from the backup it names. `FinishRestore` opens it to clients.
+A restoring shard starts empty. It replicates, fails over and moves like any other shard, but it is not split or
+merged, and workers accept only imports from the backup it names. `FinishRestore` opens it to clients.
 """
 
 from __future__ import annotations
@@ -33,6 +33,11 @@ def finish_restore(draft: Draft, command: command_pb2.FinishRestore) -> None:
         raise Refused(
             RefusalReason.PRECONDITION,
             f"shard {shard.id} is being restored from backup {shard.restoring_from}, not {command.backup_id}",
+        )
+    if any(fork.epoch > command.start_epoch for fork in shard.forks):
+        raise Refused(
+            RefusalReason.PRECONDITION,
+            f"shard {shard.id} was recovered or restarted during the load and may be incomplete",
         )
     move = draft.move_on(shard.id)
     # During a handoff the next epoch is reserved for the successor.

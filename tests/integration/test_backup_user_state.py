@@ -17,7 +17,7 @@ from coordinator.cli import main as cli_main
 from coordinator.client import ClusterClient
 from coordinator.client.state_types import Put, Write, Written
 from coordinator.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.model import key_hash
 from coordinator.model.errors import CoordinatorError, Refused
 
@@ -163,6 +163,37 @@ def test_restore_keeps_newer_data_on_a_surviving_worker(tmp_path: Path) -> None:
         assert clusterctl(cluster, "restore", file, "--load") == 0
         assert contents(cluster.client()) == CONTENTS
         assert any(b"written after the backup" in path.read_bytes() for path in aside.iterdir())
+
+
+def test_recover_lost_shards_from_a_backup(tmp_path: Path) -> None:
+    """Each lost shard gets its own key range back, also after a split, and only with a valid file and consent."""
+    file, truncated = tmp_path / "full", tmp_path / "truncated"
+    with make_cluster(tmp_path / "cluster", 2) as cluster:
+        client = start_with_users(cluster)
+        assert clusterctl(cluster, "backup", file) == 0
+        truncated.write_bytes(file.read_bytes()[:-1])
+        client.shards.split(1)
+        lost_version = client.state.put(USERS[0], "name", b"after the backup").version
+
+        def recover(shard_id: int, path: Path, *flags: str) -> int:
+            return clusterctl(cluster, "shards", "recover", shard_id, "--from-backup", path, *flags)
+
+        assert recover(2, file, "--accept-data-loss") == 1, "a healthy shard must not be replaced"
+        for worker in cluster.worker_ids:
+            cluster.kill(worker)
+            shutil.rmtree(cluster.directory / "data" / worker)
+        cluster.start()
+        wait_until(lambda: sum("is lost" in line for line in client.status().problems) == 5, 60, "five lost shards")
+        assert recover(2, file) == 1
+        assert recover(2, truncated, "--accept-data-loss") == 1
+        assert recover(2, file, "--dry-run") == 0
+        assert any("shard 2 is lost" in line for line in client.status().problems)
+
+        for shard in client.shards.list().shards:
+            assert recover(shard.id, file, "--accept-data-loss") == 0
+        cluster.wait_ready()
+        assert contents(client) == CONTENTS
+        assert all(entry.version > lost_version for entry in client.state.scan(USERS[0]))
 
 
 def test_list_and_delete_users(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

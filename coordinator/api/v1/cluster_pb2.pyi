@@ -1710,19 +1710,23 @@ class FinishRestoreRequest(_message.Message):
 
     SHARD_ID_FIELD_NUMBER: _builtins.int
     BACKUP_ID_FIELD_NUMBER: _builtins.int
+    START_EPOCH_FIELD_NUMBER: _builtins.int
     shard_id: _builtins.int
     """The shard."""
     backup_id: _builtins.str
     """Must match the shard's `restoring_from`."""
+    start_epoch: _builtins.int
+    """Epoch of the shard before the first import. The request is refused if the shard may have lost writes since."""
     def __init__(
         self,
         *,
         shard_id: _builtins.int = ...,
         backup_id: _builtins.str = ...,
+        start_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_id", b"backup_id", "shard_id", b"shard_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_id", b"backup_id", "shard_id", b"shard_id", "start_epoch", b"start_epoch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1793,6 +1797,7 @@ class RecoverShardRequest(_message.Message):
     DRY_RUN_FIELD_NUMBER: _builtins.int
     ACCEPT_DATA_LOSS_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    BACKUP_ID_FIELD_NUMBER: _builtins.int
     shard_id: _builtins.int
     """The shard."""
     node_id: _builtins.str
@@ -1805,6 +1810,8 @@ class RecoverShardRequest(_message.Message):
     """Required unless the copy provably has every acknowledged write."""
     request_id: _builtins.str
     """Name of the request, for safe retries."""
+    backup_id: _builtins.str
+    """With `empty`: keep the shard closed to clients until this backup is loaded into it."""
     def __init__(
         self,
         *,
@@ -1814,10 +1821,11 @@ class RecoverShardRequest(_message.Message):
         dry_run: _builtins.bool = ...,
         accept_data_loss: _builtins.bool = ...,
         request_id: _builtins.str = ...,
+        backup_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept_data_loss", b"accept_data_loss", "dry_run", b"dry_run", "empty", b"empty", "node_id", b"node_id", "request_id", b"request_id", "shard_id", b"shard_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept_data_loss", b"accept_data_loss", "backup_id", b"backup_id", "dry_run", b"dry_run", "empty", b"empty", "node_id", b"node_id", "request_id", b"request_id", "shard_id", b"shard_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1287,19 +1287,23 @@ class FinishRestore(_message.Message):
 
     SHARD_ID_FIELD_NUMBER: _builtins.int
     BACKUP_ID_FIELD_NUMBER: _builtins.int
+    START_EPOCH_FIELD_NUMBER: _builtins.int
     shard_id: _builtins.int
     """The shard."""
     backup_id: _builtins.str
     """Must match the shard's `restoring_from`."""
+    start_epoch: _builtins.int
+    """Epoch of the shard before the first import. The request is refused if the shard may have lost writes since."""
     def __init__(
         self,
         *,
         shard_id: _builtins.int = ...,
         backup_id: _builtins.str = ...,
+        start_epoch: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_id", b"backup_id", "shard_id", b"shard_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_id", b"backup_id", "shard_id", b"shard_id", "start_epoch", b"start_epoch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1822,6 +1826,7 @@ class RecoverShard(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     COPIES_FIELD_NUMBER: _builtins.int
     IS_LOSSLESS_FIELD_NUMBER: _builtins.int
+    BACKUP_ID_FIELD_NUMBER: _builtins.int
     shard_id: _builtins.int
     """The shard."""
     expected_epoch: _builtins.int
@@ -1830,6 +1835,8 @@ class RecoverShard(_message.Message):
     """The new primary."""
     is_lossless: _builtins.bool
     """True if the copy provably has every acknowledged write."""
+    backup_id: _builtins.str
+    """Without copies: keep the shard closed to clients until this backup is loaded into it."""
     @_builtins.property
     def copies(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.ShardCopy]:
         """Its copies to build the store from, in key order; none for an empty store."""
@@ -1842,10 +1849,11 @@ class RecoverShard(_message.Message):
         node_id: _builtins.str = ...,
         copies: _abc.Iterable[_types_pb2.ShardCopy] | None = ...,
         is_lossless: _builtins.bool = ...,
+        backup_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "expected_epoch", b"expected_epoch", "is_lossless", b"is_lossless", "node_id", b"node_id", "shard_id", b"shard_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_id", b"backup_id", "copies", b"copies", "expected_epoch", b"expected_epoch", "is_lossless", b"is_lossless", "node_id", b"node_id", "shard_id", b"shard_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

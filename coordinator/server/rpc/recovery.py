@@ -30,6 +30,8 @@ class ClusterRecovery:
     ) -> cluster_pb2.RecoverShardResponse:
         if bool(request.node_id) == request.empty:
             raise InvalidRequest("set exactly one of node_id and empty")
+        if request.backup_id and not request.empty:
+            raise InvalidRequest("backup_id requires empty")
         request.request_id = request.request_id or uuid.uuid4().hex
         return await self._parts.forwarder.answer(
             context, lambda: self._recover(request, context), "RecoverShard", request
@@ -44,6 +46,7 @@ class ClusterRecovery:
             plan = command_pb2.RecoverShard(shard_id=shard.id, node_id=shard.primary)
         else:
             plan = self._copies().plan_recovery(self._master.clock.monotonic(), shard, request.node_id)
+            plan.backup_id = request.backup_id
             if not (request.dry_run or plan.is_lossless or request.accept_data_loss):
                 raise precondition(
                     f"recovering shard {shard.id} this way may lose acknowledged writes; review it with --dry-run, "

@@ -110,7 +110,9 @@ class ClusterWrites:
     async def FinishRestore(
         self, request: cluster_pb2.FinishRestoreRequest, context: Call
     ) -> cluster_pb2.FinishRestoreResponse:
-        finish = command_pb2.FinishRestore(shard_id=request.shard_id, backup_id=request.backup_id)
+        finish = command_pb2.FinishRestore(
+            shard_id=request.shard_id, backup_id=request.backup_id, start_epoch=request.start_epoch
+        )
         await self._master.submit(command_pb2.Command(finish_restore=finish), "", context)
         return cluster_pb2.FinishRestoreResponse()
 
