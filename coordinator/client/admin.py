@@ -8,6 +8,10 @@ from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.client.blocking import Blocking, blocking
 from coordinator.client.errors import translate_rpc_errors
 from coordinator.client.masters import LINEARIZABLE, Consistency, Masters, new_request_id
+from coordinator.model.errors import RefusalReason, Refused
+
+RECOVER_RETRIES = 3
+"""A repair attempt can change a shard's epoch while the leader plans its recovery."""
 
 
 class AsyncMastersClient:
@@ -188,6 +192,13 @@ class AsyncShardsClient:
             accept_data_loss=accept_data_loss,
             request_id=new_request_id(),
         )
+        for _ in range(RECOVER_RETRIES):
+            try:
+                return await self._masters.call(lambda link: link.cluster.RecoverShard, request)
+            except Refused as error:
+                if error.reason is not RefusalReason.STALE:
+                    raise
+                request.request_id = new_request_id()
         return await self._masters.call(lambda link: link.cluster.RecoverShard, request)
 
     async def discard(

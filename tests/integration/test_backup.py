@@ -6,6 +6,7 @@ import shutil
 import threading
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -117,7 +118,7 @@ def check_disks_have_everything(cluster: LocalCluster, directory: Path, splits: 
     assert len(furthest.state.shards) - SHARDS >= splits
 
 
-def check_worker_has_to_accept(cluster: LocalCluster, new_id: str) -> None:
+def check_worker_has_to_accept(cluster: LocalCluster, new_id: str, split_later: list[int]) -> None:
     """The worker ends with one line until it is told the new cluster's id, once; then it carries its shards again."""
     cluster.start(["w1"])
     wait_until(lambda: cluster.process("w1").exit_status == 1, 20.0, "the worker refuses the new cluster")
@@ -128,6 +129,14 @@ def check_worker_has_to_accept(cluster: LocalCluster, new_id: str) -> None:
         30.0,
         "the worker is active in the new cluster",
     )
+    client = cluster.client()
+    # The worker has only the halves of shards that were split after the backup.
+    for shard_id in split_later:
+        wait_until(
+            partial(client.shards.recover, shard_id, node_id="w1", accept_data_loss=True),
+            30.0,
+            f"shard {shard_id} is recovered",
+        )
     cluster.wait_ready()
     assert {shard[2] for shard in shards_of(cluster.client())} == {"w1"}
     cluster.restart_with("w1")
@@ -167,7 +176,7 @@ def test_backup_while_writes_run_and_restore_into_a_new_cluster(cluster: LocalCl
     assert new_id != old_id
     check_goes_on_from(backup, cluster.client(), new_id)
     check_old_master_is_refused(cluster, tmp_path / "old" / "m3", old_id)
-    check_worker_has_to_accept(cluster, new_id)
+    check_worker_has_to_accept(cluster, new_id, [id for id in backup.state.shards if id <= splitter.acknowledged])
 
 
 def test_leadership_is_handed_to_the_master_that_is_named(

@@ -212,14 +212,14 @@ class CopyControl:
         return is_latest and copy.node_id in shard.eligible and not _has_diverged(shard, copy)
 
     def _is_lost(self, shard: Shard) -> bool:
-        return bool(shard.in_sync) and all(self._reports.has_reported(name, shard, LOST) for name in shard.in_sync)
+        return bool(shard.in_sync) and all(self._reports.loss(name, shard) for name in shard.in_sync)
 
     def _unavailable_reason(self, shard: Shard) -> str:
         if not shard.is_initialized:
             return "it is not initialized yet"
         if not self._state.nodes[shard.primary].is_serving:
             return f"its primary {shard.primary} is not running"
-        report = self._reports.of(shard.primary, shard)
+        report = self._reports.loss(shard.primary, shard) or self._reports.of(shard.primary, shard)
         if report is not None and report.progress == LOST:
             return f"the copy on {shard.primary} is missing or corrupt ({report.reason})"
         if shard.restoring_from:

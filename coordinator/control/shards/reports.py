@@ -79,6 +79,12 @@ class Reports:
         said = self.of(node_id, shard)
         return said is not None and said.progress == progress
 
+    def loss(self, node_id: str, shard: Shard) -> ReplicaStatus | None:
+        """Return the worker's report that its copy is lost, if any. A recovery outdates it; a new epoch does not."""
+        status = self._said.get(node_id, {}).get(shard.id)
+        epoch_min = shard.recovery.epoch if shard.recovery is not None else 0
+        return status if status is not None and status.progress == LOST and status.epoch >= epoch_min else None
+
     def of_successor(self, node_id: str, shard: Shard) -> ReplicaStatus | None:
         """What the worker says of the epoch that is kept for it; None unless the old primary has handed over to it."""
         said = self._said.get(node_id, {}).get(shard.id)
