@@ -266,7 +266,7 @@ def test_a_directory_with_anything_in_it_is_refused(tmp_path: Path) -> None:
     (tmp_path / "lock").write_text("1\n")
     require_empty(tmp_path)
     (tmp_path / "vote.json").write_text("{}")
-    with pytest.raises(Refused, match=r"has state \(vote.json\); a restore never overwrites any"):
+    with pytest.raises(Refused, match=r"has state \(vote.json\); restore never overwrites data"):
         require_empty(tmp_path)
 
 
@@ -318,7 +318,7 @@ async def test_a_master_does_not_start_among_others(tmp_path: Path) -> None:
 
     alone, whole = node(masters[0]), node(*masters)
     with pytest.raises(
-        ConfigError, match=r"^the configuration's masters are m1, but .*/m1 belongs .* of m1, m2, m3, .*"
+        ConfigError, match=r"^the configuration's masters are m1, but .*/m1 belongs .* of m1, m2, m3; .*--masters-only"
     ):
         await alone.start()
     await whole.start()
@@ -420,7 +420,7 @@ class TestCommands:
         (tmp_path / "elsewhere" / "m3" / "snapshot").write_text("")
         arguments = ["restore", str(file), "--config", str(config), "--all"]
         assert cli_main.run([*arguments, "--into", str(tmp_path / "elsewhere")]) == 1
-        assert "a restore never overwrites any" in " ".join(capsys.readouterr().err.split())
+        assert "restore never overwrites data" in " ".join(capsys.readouterr().err.split())
         assert not (tmp_path / "elsewhere" / "m1").exists()
         assert cli_main.run(arguments) == 0
         assert "next: start all masters" in capsys.readouterr().out
