@@ -28,7 +28,7 @@ from worker_agent.session.interface import End
 
 LEAVE_S = 3.0
 """For what is left to end by itself, once the agent has."""
-COLLECT_AFTER_OBJECTS = 10_000
+GC_THRESHOLD_0 = 10_000
 """Python's own 700 has the collector run for every few requests."""
 
 _log = logging.getLogger(__name__)
@@ -93,7 +93,7 @@ async def _run_agent(config: ClusterConfig, settings: WorkerSettings, accept_clu
     # What the imports have made stays; and a worker's objects mostly go without the collector, which stops everything.
     gc.collect()
     gc.freeze()
-    gc.set_threshold(COLLECT_AFTER_OBJECTS)
+    gc.set_threshold(GC_THRESHOLD_0)
     agent = WorkerAgent(config, settings, accepted_cluster_id=accept_cluster)
     signals_seen = 0
 

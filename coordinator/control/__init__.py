@@ -1,1 +1,1 @@
-"""The leader's controllers: passive machines that turn what happened into commands and messages."""
+"""The leader's controllers: I/O-free state machines that turn events into commands and messages."""

@@ -1,7 +1,6 @@
-"""Many commands in few log entries: what goes into one batch. Pure.
+"""Pack commands into batches, preserving their order.
 
-A command that travels alone costs an append, a callback and a turn of every queue on its way; one in a batch costs its
-own bytes and its own apply. Batches keep the order of their commands.
+Each log entry costs an append, a callback and a pass through every queue. Batching shares that overhead.
 """
 
 from __future__ import annotations
@@ -11,36 +10,37 @@ from collections.abc import Iterator, Sequence
 from coordinator.api.v1 import command_pb2
 
 ENTRY_COMMANDS_MAX = 200
-"""Fewer than the machine takes. A master hears nobody while it applies an entry, some 70 us per command. Larger entries
-hardly gain: 200 share one append of about 0.1 ms."""
+"""Below the state machine's limit, because applying an entry blocks the event loop for about 70 us per command. Larger
+batches gain little: 200 commands already share one 0.1 ms append.
+"""
 FRAMING_BYTES = 16
-"""What a command costs in a batch beside its own bytes, at most: a tag and two lengths."""
+"""Maximum overhead per command in a batch: a tag and two lengths."""
 
 
 def batches(commands: Sequence[command_pb2.Command], bytes_max: int) -> Iterator[tuple[command_pb2.Command, int]]:
-    """The commands as few log entries of at most `bytes_max` bytes, each with the number of commands in it.
+    """Yield (entry, command count) pairs, with each entry at most `bytes_max` bytes.
 
-    A command that is alone stays as it is, also when it is too large: whoever proposes it says so.
+    A single command is yielded unwrapped, even if it is too large. Proposing it then reports the error.
     """
     group: list[command_pb2.Command] = []
     size = 0
     for command in commands:
-        own = command.ByteSize() + FRAMING_BYTES
-        if group and (len(group) == ENTRY_COMMANDS_MAX or size + own + FRAMING_BYTES > bytes_max):
-            yield _joined(group), len(group)
+        command_bytes = command.ByteSize() + FRAMING_BYTES
+        if group and (len(group) == ENTRY_COMMANDS_MAX or size + command_bytes + FRAMING_BYTES > bytes_max):
+            yield _to_entry(group), len(group)
             group, size = [], 0
         group.append(command)
-        size += own
+        size += command_bytes
     if group:
-        yield _joined(group), len(group)
+        yield _to_entry(group), len(group)
 
 
-def _joined(group: Sequence[command_pb2.Command]) -> command_pb2.Command:
+def _to_entry(group: Sequence[command_pb2.Command]) -> command_pb2.Command:
     return group[0] if len(group) == 1 else command_pb2.Command(batch=command_pb2.Batch(commands=group))
 
 
 def results_of(result: command_pb2.CommandResult, count: int) -> list[command_pb2.CommandResult]:
-    """What each of the `count` commands of an entry of `batches` answered."""
+    """Unpack the result of an entry from `batches` into one result per command."""
     if count == 1 or result.HasField("refusal"):
         return [result] * count
     return list(result.applied.results)

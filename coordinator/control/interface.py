@@ -1,8 +1,8 @@
-"""What goes into the leader's controllers and what comes out.
+"""The events that controllers receive and the actions that they return.
 
-A controller is made when this master becomes leader and dropped when it stops being that; it keeps soft state only.
-`on_event` and `on_advance` return actions and the time at which the controller wants to be called again; calls that
-come early, late or twice are harmless. `now` is monotonic; `wall` is wall time, for schedules and for people only.
+Controllers are created when a master becomes leader and discarded when it steps down, so they keep only soft state.
+`on_event` and `on_advance` return actions and the next wake time. Early, late and repeated calls are harmless. `now` is
+monotonic time; `wall` is used only for schedules and display.
 
     driver (server/leader.py)  -- events -->  LeaderControl  -- actions -->  driver
 """
@@ -24,7 +24,7 @@ from coordinator.model.errors import CoordinatorError
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """One or more log entries were applied. `state` is the new state; `changes` is what they did, in their order."""
+    """One or more log entries were applied. Carries the resulting state and the changes in order."""
 
     state: State
     changes: tuple[Change, ...]
@@ -49,7 +49,7 @@ class SessionClosed:
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatReceived:
-    """A heartbeat came in on a session."""
+    """A worker sent a heartbeat."""
 
     session: int
     node_id: str
@@ -58,7 +58,7 @@ class HeartbeatReceived:
 
 @dataclass(frozen=True, slots=True)
 class GoodbyeReceived:
-    """The worker stops."""
+    """A worker announced a clean shutdown."""
 
     session: int
     node_id: str
@@ -67,7 +67,7 @@ class GoodbyeReceived:
 
 @dataclass(frozen=True, slots=True)
 class ReplicasReported:
-    """A worker says how far it is with shards."""
+    """A worker reported the status of its replicas."""
 
     session: int
     node_id: str
@@ -76,7 +76,7 @@ class ReplicasReported:
 
 @dataclass(frozen=True, slots=True)
 class StatsReported:
-    """A worker says how much is in the shards that it is primary of."""
+    """A worker reported statistics for its primary shards, and its retained copies."""
 
     session: int
     node_id: str
@@ -86,7 +86,7 @@ class StatsReported:
 
 @dataclass(frozen=True, slots=True)
 class LaunchReported:
-    """A worker says what became of a launch."""
+    """A worker reported the status of a launch."""
 
     session: int
     node_id: str
@@ -95,7 +95,7 @@ class LaunchReported:
 
 @dataclass(frozen=True, slots=True)
 class DiscoveryReported:
-    """Workers that the discovery backend holds for healthy; None when the backend has no opinion or cannot be asked."""
+    """Discovery's set of healthy workers changed. It is None if the backend is unavailable or has no health data."""
 
     healthy: frozenset[str] | None
 
@@ -124,10 +124,9 @@ Event = (
 
 
 def queue(events: deque[Event], event: Event) -> None:
-    """Puts an event behind those that wait for the controllers.
+    """Append an event, coalescing consecutive `Applied` events.
 
-    What was applied in a row becomes one event, as if it had been a batch: each would go round all controllers, which
-    was a quarter of a leader's time with 64 callers.
+    Delivering each one to all controllers took a quarter of the leader's time with 64 concurrent clients.
     """
     if isinstance(event, Applied) and events and isinstance(last := events[-1], Applied):
         events[-1] = Applied(event.state, last.changes + event.changes)
@@ -140,10 +139,10 @@ def queue(events: deque[Event], event: Event) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Propose:
-    """Propose a command; its end comes back as ProposalEnded with the same token."""
+    """Propose a command. The outcome arrives as a ProposalEnded with the same token."""
 
     token: int
-    """Made by `Tokens.next()`: unique under this leader, so each controller knows its own."""
+    """From `Tokens.next()`. Unique within the term, so each controller can recognize its own proposals."""
     command: command_pb2.Command
 
 
@@ -188,31 +187,31 @@ Action = Propose | SendToNode | SendAssignment | Dispatch | CloseSession
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """What a controller wants: actions now, and to be called again at `next_wake` at the latest."""
+    """Actions to execute now, and the latest time at which to call the controller again."""
 
     actions: tuple[Action, ...] = ()
     next_wake: Monotonic | None = None
 
 
 class Controller(Protocol):
-    """One decision-maker of the leader."""
+    """A state machine that makes one kind of decision for the leader."""
 
     def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
-        """Takes an event in."""
+        """Handle an event."""
         ...
 
     def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
-        """Takes the passing of time in."""
+        """Handle expired timers."""
         ...
 
 
 class Tokens:
-    """Numbers for proposals, shared by the controllers of one leader."""
+    """Generates proposal tokens for all controllers of one term."""
 
     def __init__(self) -> None:
         self._last = 0
 
     def next(self) -> int:
-        """A number that was not given before."""
+        """Return a new unique token."""
         self._last += 1
         return self._last

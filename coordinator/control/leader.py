@@ -1,12 +1,11 @@
-"""All controllers of one leader as one machine.
+"""Combine all of a leader's controllers into one state machine.
 
-Order rules
-- A session speaks to the other controllers only once it is welcomed, so nothing is sent to a worker before its Welcome;
-  and only while it is the worker's current one, so a session that was replaced cannot speak for the new process.
-- Within a step, what membership wants comes first, assignments come before the dispatches of features.
-- A worker is sent its assignment after the Welcome and whenever it has become another one. Changes that come close
-  together are sent as one: the first at once, the next after a pause that grows with what the worker holds, since an
-  assignment is always whole.
+Ordering rules
+- Other controllers learn of a session only after its Welcome, so nothing is sent to a worker before that. They receive
+  its events only while it is the worker's current session, so a replaced session cannot act for a new process.
+- Within a step, membership's actions come first, and assignments precede feature dispatches.
+- A worker receives its assignment after the Welcome and after every change. Rapid changes are coalesced: the first is
+  sent immediately, the next after a delay proportional to the worker's shard count, since assignments are sent in full.
 
 Membership receives every event. Other controllers receive only the event types that they subscribe to, which matters
 most for heartbeats, by far the most frequent event.
@@ -18,7 +17,7 @@ import random
 
 from coordinator.api.v1 import session_pb2
 from coordinator.config.settings import ClusterConfig
-from coordinator.control.assignment import AssignmentIndex, build_assignment, is_awaited
+from coordinator.control.assignment import AssignmentIndex, build_assignment, is_urgent
 from coordinator.control.bootstrap import BootstrapControl
 from coordinator.control.feature import LeaderContext, Subscription, control_parts
 from coordinator.control.interface import (
@@ -57,18 +56,20 @@ from coordinator.model import Monotonic, Move, Shard, WallMs
 from coordinator.placement.plan import Plan
 
 BYTES_PER_SUCCESSOR = 256
-"""A wish for a new primary takes at most 75 bytes; so all of them together take a third of the largest command."""
+"""A successor hint takes at most 75 bytes, so all hints fit in a third of the maximum command size."""
 PAUSE_S_MIN = 0.005
 MOVES_PAUSE_S_MIN = 0.05
-"""Where nobody waits for it: several moves go on at once, and each worker takes in all its shards with every step."""
+"""Minimum interval between non-urgent assignments. Moves run concurrently, and a worker reprocesses all its shards for
+each assignment.
+"""
 PAUSE_S_PER_SHARD = 0.000_05
-"""An assignment costs some ten microseconds per shard to build and to send; so a fifth of the leader's time at most."""
+"""Building and sending costs about 10 us per shard, so this limits it to a fifth of the leader's time."""
 _SHARD_EVENTS = (Applied, ProposalEnded, SessionOpened, SessionClosed, ReplicasReported, StatsReported)
 """The shard controllers share replica reports, stats and stalls, so each must run after any event that updates them."""
 
 
 class LeaderControl:
-    """Every decision of one leader; made when it begins, from a state that shows all that was ever acknowledged."""
+    """The controllers of one term. The initial state must include every acknowledged write."""
 
     def __init__(
         self,
@@ -86,7 +87,7 @@ class LeaderControl:
         self._now = now
         self._index = AssignmentIndex(state)
         self._reports = Reports()
-        self._figures = StatsTracker()
+        self._stats = StatsTracker()
         self._membership = Membership(
             state,
             config.session,
@@ -100,7 +101,7 @@ class LeaderControl:
         )
         stalls = Stalls()
         memory_pressure = MemoryPressureControl(
-            state, config.placement, self._figures, self._membership.metrics, self._reports, tokens, now, stalls
+            state, config.placement, self._stats, self._membership.metrics, self._reports, tokens, now, stalls
         )
         self._throttle = MoveThrottle(config.placement)
         self._balance = BalanceControl(
@@ -118,11 +119,13 @@ class LeaderControl:
             tokens,
             now,
             config.raft.command_bytes_max,
-            self._membership.heard,
+            self._membership.responsive,
             config.placement.replica_wait_s,
         )
-        self.copies = CopyControl(state, self._reports, tokens, self._membership.heard, config.placement.replica_wait_s)
-        self._reshape = SplitMergeControl(state, config.placement, self._figures, tokens)
+        self.copies = CopyControl(
+            state, self._reports, tokens, self._membership.responsive, config.placement.replica_wait_s
+        )
+        self._split_merge = SplitMergeControl(state, config.placement, self._stats, tokens)
         context = LeaderContext(state, config, tokens, now, wall, rng)
         self._subscriptions = (
             Subscription(BootstrapControl(state, config, tokens, rng), (Applied, ProposalEnded)),
@@ -130,7 +133,7 @@ class LeaderControl:
             Subscription(self.copies, (Applied, ProposalEnded, SessionOpened, ReplicasReported, StatsReported)),
             Subscription(MoveControl(state, config.moves, self._reports, tokens, now, stalls), _SHARD_EVENTS),
             Subscription(self._balance, _SHARD_EVENTS, lambda: self._throttle.problems(self._now)),
-            Subscription(self._reshape, _SHARD_EVENTS, self._reshape.problems),
+            Subscription(self._split_merge, _SHARD_EVENTS, self._split_merge.problems),
             Subscription(memory_pressure, (Applied, ProposalEnded)),
             *(subscription for part in control_parts() for subscription in part.controllers(context)),
         )
@@ -143,54 +146,54 @@ class LeaderControl:
                 self._subscribers.setdefault(event_type, []).append(subscription.controller)
         self._unsent: set[str] = set()
         """Workers whose assignment changed since it was sent."""
-        self._awaited: set[str] = set()
-        """Those of them that are to have it soon: somebody may wait for it, or the others have theirs."""
+        self._urgent: set[str] = set()
+        """The subset to send promptly, because the change is urgent or their peers already have it."""
         self._sent_at: dict[str, Monotonic] = {}
-        self._rests_until = now
-        """No assignments before that, unless somebody waits for one."""
+        self._next_send_at = now
+        """Earliest time for the next non-urgent assignments."""
 
-    # What the API and the driver ask
+    # Queries from the API and the driver
 
     def live(self, node_id: str, now: Monotonic | None = None) -> NodeLive | None:
-        """What is seen of the worker; None when it never said Hello under this leader."""
+        """Return a worker's session status, or None if it has not connected in this term."""
         return self._membership.live(node_id, self._now if now is None else now)
 
     def sessions(self, now: Monotonic | None = None) -> dict[str, NodeLive]:
-        """What is seen of every worker that said Hello under this leader, by id."""
+        """Return the session status of every worker that has connected in this term, by id."""
         return self._membership.sessions(self._now if now is None else now)
 
     def metrics(self, node_id: str) -> session_pb2.NodeMetrics | None:
-        """The worker's latest figures; None before its first heartbeat under this leader."""
+        """Return a worker's latest metrics, or None before its first heartbeat in this term."""
         return self._membership.metrics(node_id)
 
     def plan(self) -> Plan | None:
-        """The latest plan with its refusals; None before the first one."""
+        """Return the latest placement plan, if any."""
         return self._balance.plan()
 
     def problems(self) -> tuple[str, ...]:
-        """What of the configuration could not be applied, and what waits for an operator; one sentence each."""
+        """Return the controllers' warnings for `clusterctl status`."""
         return tuple(problem for subscription in self._subscriptions for problem in subscription.problems())
 
-    def figure(self, shard: Shard) -> session_pb2.ShardStats | None:
-        """How much is in a shard; None while its primary has not said so."""
-        return self._figures.of(shard)
+    def shard_stats(self, shard: Shard) -> session_pb2.ShardStats | None:
+        """Return a shard's statistics, or None if its primary has not reported any."""
+        return self._stats.of(shard)
 
     def progress(self, move: Move) -> CopyProgress | None:
-        """How far the copy of a move is; None where nothing is copied, or nothing is known."""
-        return self._figures.progress(self._state, move)
+        """Return a move's copy progress, or None if it is not copying or has not reported."""
+        return self._stats.progress(self._state, move)
 
     def corrupt_copies(self) -> tuple[CorruptCopy, ...]:
-        """Shards whose last replica serves what is sound of its data."""
-        return self._figures.damaged(self._state)
+        """Return the corrupt last replicas that are still serving their intact data."""
+        return self._stats.corrupt_copies(self._state)
 
     def assignment(self, node_id: str) -> session_pb2.Assignment:
-        """The worker's assignment as of the last entry taken in; without a scan of all shards."""
+        """Build a worker's assignment as of the last applied entry, using the index."""
         return build_assignment(self._state, node_id, self._index)
 
     # Controller
 
     def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
-        """Takes an event in."""
+        """Handle an event."""
         self._now = now
         actions: list[Action] = []
         is_published = self._is_published(event)
@@ -198,24 +201,24 @@ class LeaderControl:
             self._throttle.take(now, event.node_id, event.heartbeat.metrics.write_ms)
         elif is_published:
             self._reports.take(event)
-            self._figures.take(now, event)
+            self._stats.take(now, event)
         if isinstance(event, Applied):
             self._state = event.state
-            concerned = self._index.take(event.state, event.changes)
-            self._unsent |= concerned
-            self._awaited |= concerned if is_awaited(event.changes) else set()
-        self._keep(actions, self._membership, self._membership.on_event(now, wall, event))
+            affected = self._index.take(event.state, event.changes)
+            self._unsent |= affected
+            self._urgent |= affected if is_urgent(event.changes) else set()
+        self._collect(actions, self._membership, self._membership.on_event(now, wall, event))
         if is_published:
             self._publish(now, wall, event, actions)
         return self._finish(now, wall, actions)
 
     def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
-        """Takes the passing of time in."""
+        """Handle expired timers."""
         self._now = now
         actions: list[Action] = []
         for controller, wake in self._wakes.items():
             if wake is not None and wake <= now:
-                self._keep(actions, controller, controller.on_advance(now, wall))
+                self._collect(actions, controller, controller.on_advance(now, wall))
         return self._finish(now, wall, actions)
 
     def _is_published(self, event: Event) -> bool:
@@ -237,49 +240,50 @@ class LeaderControl:
 
     def _publish(self, now: Monotonic, wall: WallMs, event: Event, actions: list[Action]) -> None:
         for controller in self._subscribers.get(type(event), ()):
-            self._keep(actions, controller, controller.on_event(now, wall, event))
+            self._collect(actions, controller, controller.on_event(now, wall, event))
 
-    def _keep(self, actions: list[Action], controller: Controller, step: Step) -> None:
+    def _collect(self, actions: list[Action], controller: Controller, step: Step) -> None:
         actions += step.actions
         self._wakes[controller] = step.next_wake
 
     def _finish(self, now: Monotonic, wall: WallMs, actions: list[Action]) -> Step:
         for opened in self._membership.take_welcomed():
             self._unsent.add(opened.hello.node.id)
-            self._awaited.add(opened.hello.node.id)
+            self._urgent.add(opened.hello.node.id)
             self._sent_at.pop(opened.hello.node.id, None)
             self._reports.take(opened)
             self._publish(now, wall, opened, actions)
         assignments, send_at = self._send_assignments(now)
-        orders = [action for action in actions if isinstance(action, Dispatch)]
+        dispatches = [action for action in actions if isinstance(action, Dispatch)]
         first = [action for action in actions if not isinstance(action, Dispatch)]
-        heard = [order for order in orders if self._membership.session_of(order.node_id) is not None]
-        return Step((*first, *assignments, *heard), earliest(*self._wakes.values(), send_at))
+        deliverable = [dispatch for dispatch in dispatches if self._membership.session_of(dispatch.node_id) is not None]
+        return Step((*first, *assignments, *deliverable), earliest(*self._wakes.values(), send_at))
 
     def _send_assignments(self, now: Monotonic) -> tuple[list[Action], Monotonic | None]:
-        """Sends what may be sent now; the time at which the next may be.
+        """Return the assignments that are due, and the time at which the next one is.
 
-        All go together: whoever has heard alone that a shard is no longer his would hold up the writes of its primary.
+        They are sent together: a replica that learned of its removal before its primary would block the primary's
+        writes.
         """
-        if self._unsent and not self._awaited and now < self._rests_until:
-            return [], self._rests_until
+        if self._unsent and not self._urgent and now < self._next_send_at:
+            return [], self._next_send_at
         actions: list[Action] = []
         next_at: Monotonic | None = None
         for node_id in sorted(self._unsent):
             session = self._membership.session_of(node_id)
             if session is None:
                 self._unsent.discard(node_id)
-                self._awaited.discard(node_id)
+                self._urgent.discard(node_id)
                 continue
             sent_at = self._sent_at.get(node_id)
             pause_s = max(PAUSE_S_MIN, PAUSE_S_PER_SHARD * len(self._index.shards_of(node_id)))
             if sent_at is not None and now < sent_at + pause_s:
                 next_at = earliest(next_at, Monotonic(sent_at + pause_s))
-                self._awaited.add(node_id)  # The others hear now.
+                self._urgent.add(node_id)  # Its peers receive theirs now.
                 continue
             self._unsent.discard(node_id)
-            self._awaited.discard(node_id)
+            self._urgent.discard(node_id)
             self._sent_at[node_id] = now
-            self._rests_until = Monotonic(now + MOVES_PAUSE_S_MIN)
+            self._next_send_at = Monotonic(now + MOVES_PAUSE_S_MIN)
             actions.append(SendAssignment(session, node_id))
         return actions, next_at

@@ -1,4 +1,4 @@
-"""What one leader has heard of its workers: soft state that a new leader builds anew."""
+"""Worker liveness records. This is soft state that each new leader rebuilds."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ REGISTERED = (NodeState.JOINING, NodeState.ACTIVE, NodeState.DRAINING)
 
 @dataclass(frozen=True, slots=True)
 class NodeLive:
-    """What the leader sees of a worker now, for people and for the API."""
+    """A worker's session status, as exposed through the API."""
 
     connected: bool
     """True while its session is open and welcomed."""
@@ -29,65 +29,65 @@ class NodeLive:
 
 @dataclass(slots=True)
 class LivenessRecord:
-    """One worker as this leader hears it. Invariant: `welcomed` only while `session` is open."""
+    """The leader's session state for one worker. Invariant: `welcomed` implies that `session` is open."""
 
     opened: SessionOpened
     """The Hello of the latest session."""
-    heard_at: Monotonic
-    """When anything came from it last."""
+    last_seen_at: Monotonic
+    """When its last message of any kind arrived."""
     granted_at: Monotonic | None = None
-    """When this leader last answered a heartbeat of the node, whichever its process was."""
+    """When this leader last granted a lease to any incarnation of the worker."""
     session: int | None = None
     """Number of the open session; None when it is closed."""
     welcomed: bool = False
     is_registering: bool = False
-    """A registration of this session is on its way."""
+    """True while this session's RegisterNode is in flight."""
     registered: bool = False
-    """A registration of this session was applied; what differs then is the machine's decision."""
+    """True once this session's RegisterNode was applied. Remaining differences from the Hello are intentional."""
     heartbeat_at: Monotonic | None = None
     """When the last heartbeat of this session came."""
     metrics: session_pb2.NodeMetrics = field(default_factory=session_pb2.NodeMetrics)
     applied_generation: int = 0
     goodbye: str | None = None
-    """Why it stops, once it has said so."""
+    """The reason in its Goodbye, if it sent one."""
     is_expiring: bool = False
-    """Its end is proposed: no lease may be granted any more."""
+    """True once its expiry or departure has been proposed. No more leases may be granted."""
 
     @property
     def incarnation(self) -> str:
-        """The process that said Hello last."""
+        """The incarnation in the latest Hello."""
         return self.opened.hello.node.incarnation
 
     @property
     def node(self) -> types_pb2.Node:
-        """What it says of itself."""
+        """The worker's self-description in the latest Hello."""
         return self.opened.hello.node
 
     def is_record_of(self, record: Node | None) -> bool:
-        """True when the agreed record speaks of the process that said Hello last."""
+        """Return whether the replicated record has this session's incarnation."""
         return record is not None and record.incarnation == self.incarnation
 
     def must_register(self, record: Node | None) -> bool:
-        """True when the agreed record is missing, of another process, ended, or says other things than the Hello."""
+        """Return whether the replicated record is missing, is DOWN or LEFT, or differs from the Hello."""
         if record is None or record.incarnation != self.incarnation or record.state not in REGISTERED:
             return True
-        said = node_from_proto(self.node)
+        reported = node_from_proto(self.node)
         if self.registered:
             return False
         return (record.grpc_address, record.http_address, record.zone, record.version, record.labels) != (
-            said.grpc_address,
-            said.http_address,
-            said.zone,
-            said.version,
-            said.labels,
-        ) or record.configured_weight != said.weight
+            reported.grpc_address,
+            reported.http_address,
+            reported.zone,
+            reported.version,
+            reported.labels,
+        ) or record.configured_weight != reported.weight
 
 
-def heard_now(records: Mapping[str, LivenessRecord], now: Monotonic, suspect_s: float) -> frozenset[str]:
-    """Workers that are known to live: their streams are open, and their heartbeats come in time.
+def responsive_workers(records: Mapping[str, LivenessRecord], now: Monotonic, suspect_s: float) -> frozenset[str]:
+    """Return the workers with an open session and a heartbeat in the last `suspect_s / 2`.
 
-    When one is suspected, another that stopped at the same moment has been silent for `suspect_s` less a heartbeat, and
-    that is half of `suspect_s` at least.
+    When one worker becomes suspect, another that stopped at the same moment has been silent for at least `suspect_s`
+    minus one heartbeat interval. That is at least `suspect_s / 2`, so it is excluded.
     """
     return frozenset(
         node_id
@@ -97,12 +97,12 @@ def heard_now(records: Mapping[str, LivenessRecord], now: Monotonic, suspect_s: 
 
 
 def hello_problem(now: Monotonic, older: LivenessRecord | None, hello: session_pb2.Hello, suspect_s: float) -> str:
-    """Why this Hello cannot be taken now, for people; empty when it can. (The servicer has checked its form.)"""
+    """Return an error message if another live process is using this worker id, otherwise an empty string."""
     node = hello.node
     if older is None or older.session is None or older.incarnation == node.incarnation:
         return ""
-    is_heard = now - older.heard_at < suspect_s
-    if is_heard and older.goodbye is None and older.node.grpc_address != node.grpc_address:
+    is_responsive = now - older.last_seen_at < suspect_s
+    if is_responsive and older.goodbye is None and older.node.grpc_address != node.grpc_address:
         return (
             f"worker id {node.id!r} is in use by a live process at {older.node.grpc_address}; give the one at "
             f"{node.grpc_address} an id of its own, or stop the other first"
@@ -110,8 +110,8 @@ def hello_problem(now: Monotonic, older: LivenessRecord | None, hello: session_p
     return ""
 
 
-def farewell(liveness: LivenessRecord, record: Node | None) -> tuple[str, bool]:
-    """Why a welcomed session must end, empty when it goes on; and whether the worker shall stay away."""
+def close_reason(liveness: LivenessRecord, record: Node | None) -> tuple[str, bool]:
+    """Return (reason, final) if a welcomed session must close. The reason is empty if it may continue."""
     if record is None:
         return "the worker was removed from the cluster", True
     if record.incarnation != liveness.incarnation:
@@ -121,13 +121,13 @@ def farewell(liveness: LivenessRecord, record: Node | None) -> tuple[str, bool]:
     if record.state is NodeState.DOWN:
         if liveness.goodbye is not None:
             return f"stopped: {liveness.goodbye}", False
-        return "the session lease ended; say Hello again", False
+        return "session lease expired; open a new session", False
     return "", False
 
 
-def describe_silence(now: Monotonic, began: Monotonic, record: Node, liveness: LivenessRecord | None) -> str:
-    """How long a worker has not been heard, for people."""
+def describe_silence(now: Monotonic, elected_at: Monotonic, record: Node, liveness: LivenessRecord | None) -> str:
+    """Describe how long a worker has been unresponsive."""
     if liveness is None or not liveness.is_record_of(record):
-        return f"not heard since a leader began {now - began:.1f} s ago"
+        return f"no heartbeat since the leader was elected {now - elected_at:.1f} s ago"
     stream = "its stream is open" if liveness.session is not None else "its stream is closed"
-    return f"not heard for {now - liveness.heard_at:.1f} s, {stream}"
+    return f"no heartbeat for {now - liveness.last_seen_at:.1f} s, {stream}"

@@ -1,27 +1,26 @@
-"""Who is in: sessions, leases, suspicion, admission and the end of workers.
+"""Worker membership: sessions, leases, admission and failure detection.
 
 Invariants
-1. A lease is granted only to the process that the agreed record names, while the record is JOINING, ACTIVE or DRAINING,
-   and never once its end has been proposed. `ExpireNode` is proposed no earlier than `session_lease_s * lease_margin`
-   after the last grant (the margin covers clocks that run at different rates), except when the worker itself said
-   Goodbye. So no worker holds a lease after it is DOWN. (Gray and Cheriton 1989: the holder counts from the sending,
-   the grantor from the answer.)
-2. A new leader does not know what its predecessor granted. It counts, for every worker, a grant at the moment when it
-   began. It suspects a worker that it has not heard at `2 * suspect_s` after it began: `suspect_s` for the worker to
-   notice that its stream is gone and to find the new leader, and `suspect_s` as ever.
-3. The leader's own stall is not the workers' silence. When this controller is called later than it asked for by more
-   than a quarter of `suspect_s`, heartbeats may lie unread; nobody is suspected or expired for another half of it.
-4. Discovery admits but never drops: where Consul is configured, a JOINING worker waits until Consul holds it for
-   healthy (also while Consul cannot be asked); a worker that is in stays in on its session alone.
+1. No worker holds a lease once it is DOWN. A lease is granted only to the incarnation in the replicated record, only
+   while it is JOINING, ACTIVE or DRAINING, and never after its expiry was proposed. Unless the worker sent a Goodbye,
+   `ExpireNode` is proposed no earlier than `session_lease_s * lease_margin` after the last grant. The margin covers
+   clock drift. As in Gray and Cheriton (1989), the holder counts from its request and the grantor from its response.
+2. A new leader does not know its predecessor's grants, so it assumes that every worker received one when it took over.
+   It suspects a worker that has not connected after `2 * suspect_s`: one interval to find the new leader, plus the
+   usual timeout.
+3. A leader stall is not a worker failure. If this controller wakes more than `suspect_s / 4` late, heartbeats may be
+   waiting unread, so it suspends failure detection for `suspect_s / 2`.
+4. Discovery gates admission but never evicts. With Consul, a JOINING worker waits until Consul is reachable and reports
+   it healthy. After admission, only the session matters.
 
-Two processes with one id: a restart must work at once, so the newest Hello wins, with one exception. While the older
-process is heard and the two name different gRPC addresses, both are alive and one is misconfigured: the newcomer is
-refused, and may try again. A restart on a new port is not refused, because the stream of the old process ends with it.
-(A half-open stream, after a power cut, delays such a newcomer by `suspect_s`.)
+If two processes use one id, the newest Hello wins, so restarts take effect immediately. The exception is an older
+process that is still responsive at a different gRPC address. That is a misconfiguration, so the newcomer is refused and
+may retry. A restart on a new port is accepted, because the old stream closes with its process. A half-open stream after
+a power failure delays it by `suspect_s`.
 
-What happens to a session, in order: Hello -> RegisterNode, when the record differs -> Welcome (and, by LeaderControl,
-the assignment) -> heartbeats and grants -> ActivateNode. When the record shows that the worker is DOWN, LEFT, removed
-or another process, the session ends with a Farewell; after DOWN the worker may say Hello again and registers anew.
+Session lifecycle: Hello -> RegisterNode if the record differs -> Welcome and assignment -> heartbeats and grants ->
+ActivateNode. The session ends with a Farewell when the record is DOWN, LEFT, removed, or has another incarnation. A
+DOWN worker may reconnect and register again.
 """
 
 from __future__ import annotations
@@ -52,10 +51,10 @@ from coordinator.control.liveness import (
     REGISTERED,
     LivenessRecord,
     NodeLive,
+    close_reason,
     describe_silence,
-    farewell,
-    heard_now,
     hello_problem,
+    responsive_workers,
 )
 from coordinator.control.proposals import Outcome, Proposals
 from coordinator.control.shards.reports import FailoverHints
@@ -63,12 +62,12 @@ from coordinator.control.timers import Timers, earliest
 from coordinator.machine.state import NodeChanged, State
 from coordinator.model import Monotonic, Node, NodeState, WallMs
 
-Wanted = tuple[command_pb2.Command | None, Monotonic | None]
-"""The command that a worker's situation asks for now, and when to look again."""
+Decision = tuple[command_pb2.Command | None, Monotonic | None]
+"""The command to propose for a worker, and when to reconcile it next."""
 
 
 class Membership:
-    """The membership controller of one leader. Each worker is looked at when something of it happens, and in time."""
+    """Reconciles each worker when an event affects it or its timer fires."""
 
     def __init__(
         self,
@@ -91,20 +90,20 @@ class Membership:
         self._needs_discovery = needs_discovery
         self._leader_id = leader_id
         self._term = term
-        self._began = now
+        self._elected_at = now
         self._healthy: frozenset[str] | None = None
         self._liveness: dict[str, LivenessRecord] = {}
         self._welcomed: list[SessionOpened] = []
         self._timers = Timers[str]()
         self._planned_wake: Monotonic | None = None
-        self._no_verdict_before = now
+        self._detection_resumes_at = now
         for node_id in state.nodes:
             self._timers.set(node_id, now)
 
-    # What others ask
+    # Queries
 
     def live(self, node_id: str, now: Monotonic) -> NodeLive | None:
-        """What is seen of the worker; None when it never said Hello under this leader."""
+        """Return a worker's session status, or None if it has not connected in this term."""
         liveness = self._liveness.get(node_id)
         if liveness is None:
             return None
@@ -117,39 +116,39 @@ class Membership:
         )
 
     def sessions(self, now: Monotonic) -> dict[str, NodeLive]:
-        """What is seen of every worker that said Hello under this leader."""
+        """Return the session status of every worker that has connected in this term."""
         views = {node_id: self.live(node_id, now) for node_id in sorted(self._liveness)}
         return {node_id: view for node_id, view in views.items() if view is not None}
 
-    def heard(self, now: Monotonic) -> frozenset[str]:
-        """Workers that are known to live now."""
-        return heard_now(self._liveness, now, self._settings.suspect_s)
+    def responsive(self, now: Monotonic) -> frozenset[str]:
+        """Return the workers with an open session and a recent heartbeat."""
+        return responsive_workers(self._liveness, now, self._settings.suspect_s)
 
     def metrics(self, node_id: str) -> session_pb2.NodeMetrics | None:
-        """The worker's latest figures; None before its first heartbeat under this leader."""
+        """Return a worker's latest metrics, or None before its first heartbeat in this term."""
         liveness = self._liveness.get(node_id)
         return liveness.metrics if liveness is not None and liveness.heartbeat_at is not None else None
 
     def session_of(self, node_id: str) -> int | None:
-        """The worker's session once it is welcomed; None otherwise."""
+        """Return the number of the worker's welcomed session, if any."""
         liveness = self._liveness.get(node_id)
         return liveness.session if liveness is not None and liveness.welcomed else None
 
     def is_current(self, node_id: str, session: int) -> bool:
-        """True for the session that speaks for the worker; what other sessions say is to be ignored."""
+        """Return whether this is the worker's current session. Messages from any other must be ignored."""
         liveness = self._liveness.get(node_id)
         return liveness is not None and liveness.session == session
 
     def take_welcomed(self) -> list[SessionOpened]:
-        """Sessions that were welcomed since the last call."""
+        """Return and clear the sessions welcomed since the last call."""
         welcomed, self._welcomed = self._welcomed, []
         return welcomed
 
     # Controller
 
     def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
-        """Takes an event in."""
-        self._notice_stall(now)
+        """Handle an event."""
+        self._detect_stall(now)
         actions: list[Action] = []
         match event:
             case Applied():
@@ -160,53 +159,53 @@ class Membership:
                 if self.is_current(event.node_id, event.session):
                     liveness = self._liveness[event.node_id]
                     liveness.session, liveness.welcomed = None, False
-                    actions += self._look(now, event.node_id)
+                    actions += self._reconcile(now, event.node_id)
             case HeartbeatReceived():
                 actions += self._on_heartbeat(now, event)
             case GoodbyeReceived():
                 if self.is_current(event.node_id, event.session):
                     liveness = self._liveness[event.node_id]
-                    liveness.heard_at, liveness.goodbye = now, event.reason or "it was stopped"
-                    actions += self._look(now, event.node_id)
+                    liveness.last_seen_at, liveness.goodbye = now, event.reason or "it was stopped"
+                    actions += self._reconcile(now, event.node_id)
             case ReplicasReported() | StatsReported() | LaunchReported():
                 if self.is_current(event.node_id, event.session):
-                    self._liveness[event.node_id].heard_at = now
+                    self._liveness[event.node_id].last_seen_at = now
             case DiscoveryReported():
                 if event.healthy != self._healthy:
                     self._healthy = event.healthy
-                    actions += self._look_at_all(now)
+                    actions += self._reconcile_all(now)
             case ProposalEnded():
                 actions += self._on_ended(now, event)
         return self._step(now, actions)
 
     def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
-        """Takes the passing of time in."""
-        self._notice_stall(now)
+        """Handle expired timers."""
+        self._detect_stall(now)
         return self._step(now, [])
 
     def _step(self, now: Monotonic, actions: list[Action]) -> Step:
         for node_id in self._timers.take_due(now):
-            actions += self._look(now, node_id)
+            actions += self._reconcile(now, node_id)
         self._planned_wake = self._timers.next_wake()
         return Step(tuple(actions), self._planned_wake)
 
-    def _notice_stall(self, now: Monotonic) -> None:
+    def _detect_stall(self, now: Monotonic) -> None:
         suspect_s = self._settings.suspect_s
         if self._planned_wake is not None and now - self._planned_wake > suspect_s / 4:
-            self._no_verdict_before = Monotonic(now + suspect_s / 2)
+            self._detection_resumes_at = Monotonic(now + suspect_s / 2)
 
     # Events
 
     def _on_applied(self, now: Monotonic, event: Applied) -> list[Action]:
-        was_founded = bool(self._state.cluster_id)
+        was_bootstrapped = bool(self._state.cluster_id)
         self._state = event.state
-        if not was_founded and event.state.cluster_id:
-            return self._look_at_all(now)
+        if not was_bootstrapped and event.state.cluster_id:
+            return self._reconcile_all(now)
         actions: list[Action] = []
         for change in event.changes:
             if isinstance(change, NodeChanged):
                 node = change.after or change.before
-                actions += self._look(now, node.id) if node is not None else []
+                actions += self._reconcile(now, node.id) if node is not None else []
         return actions
 
     def _on_opened(self, now: Monotonic, event: SessionOpened) -> list[Action]:
@@ -221,22 +220,22 @@ class Membership:
         same_process = older is not None and older.incarnation == event.hello.node.incarnation
         self._liveness[node_id] = LivenessRecord(
             opened=event,
-            heard_at=now,
+            last_seen_at=now,
             granted_at=older.granted_at if older is not None else None,
             session=event.session,
             metrics=older.metrics if older is not None else session_pb2.NodeMetrics(),
             applied_generation=event.hello.applied_generation,
-            # Its end may be in the log already; only the log can say that it is not.
+            # The expiry may already be in the log, so keep the flag until the outcome is known.
             is_expiring=older is not None and same_process and older.is_expiring,
         )
-        return actions + self._look(now, node_id)
+        return actions + self._reconcile(now, node_id)
 
     def _on_heartbeat(self, now: Monotonic, event: HeartbeatReceived) -> list[Action]:
         if not self.is_current(event.node_id, event.session):
             return []
         liveness = self._liveness[event.node_id]
         is_first = liveness.heartbeat_at is None
-        liveness.heard_at = liveness.heartbeat_at = now
+        liveness.last_seen_at = liveness.heartbeat_at = now
         liveness.applied_generation = event.heartbeat.applied_generation
         liveness.metrics = event.heartbeat.metrics
         record = self._state.nodes.get(event.node_id)
@@ -247,7 +246,7 @@ class Membership:
             actions.append(SendToNode(event.session, session_pb2.OpenResponse(lease_grant=grant)))
         is_settled = record is not None and record.state in ADMITTED and not record.is_suspect
         if is_first or not is_settled:
-            actions += self._look(now, event.node_id)
+            actions += self._reconcile(now, event.node_id)
         return actions
 
     def _may_grant(self, liveness: LivenessRecord, record: Node | None) -> bool:
@@ -261,7 +260,7 @@ class Membership:
             return []
         liveness = self._liveness.get(ended.subject)
         if liveness is None:
-            return self._look(now, ended.subject)
+            return self._reconcile(now, ended.subject)
         was_registering, liveness.is_registering = liveness.is_registering, False
         if ended.outcome in (Outcome.REFUSED, Outcome.STALE, Outcome.NOT_APPLIED):
             liveness.is_expiring = False
@@ -269,25 +268,25 @@ class Membership:
             liveness.registered = True
         if was_registering and ended.outcome is Outcome.REFUSED and liveness.session is not None:
             session, liveness.session = liveness.session, None
-            return [CloseSession(session, ended.reason), *self._look(now, ended.subject)]
-        return self._look(now, ended.subject)
+            return [CloseSession(session, ended.reason), *self._reconcile(now, ended.subject)]
+        return self._reconcile(now, ended.subject)
 
     # Decisions
 
-    def _look_at_all(self, now: Monotonic) -> list[Action]:
+    def _reconcile_all(self, now: Monotonic) -> list[Action]:
         known = sorted({*self._liveness, *self._state.nodes})
-        return [action for node_id in known for action in self._look(now, node_id)]
+        return [action for node_id in known for action in self._reconcile(now, node_id)]
 
-    def _look(self, now: Monotonic, node_id: str) -> list[Action]:
-        """Decides what the worker's situation asks for, and when to look again. Harmless at any time."""
+    def _reconcile(self, now: Monotonic, node_id: str) -> list[Action]:
+        """Return the actions that a worker needs now, and reset its timer. Safe to call at any time."""
         if not self._state.cluster_id:
             return []
         record = self._state.nodes.get(node_id)
         liveness = self._liveness.get(node_id)
         if liveness is not None and (record is None or record.state not in REGISTERED):
             liveness.is_expiring = False
-        actions = self._tend_session(liveness, record)
-        command, due = self._wanted(now, record, liveness)
+        actions = self._update_session(liveness, record)
+        command, due = self._decide(now, record, liveness)
         if command is not None:
             actions += self._propose(now, node_id, liveness, command)
             due = earliest(due, self._proposals.free_at(now, self._state.index, node_id))
@@ -304,15 +303,15 @@ class Membership:
             return []
         is_fault = liveness is None or liveness.goodbye is None
         held = self._index.shards_of(node_id)
-        self._losses.fill(command, self._state, held, node_id, self.heard(now), is_fault=is_fault)
+        self._losses.fill(command, self._state, held, node_id, self.responsive(now), is_fault=is_fault)
         proposed = self._proposals.propose(now, self._state.index, node_id, command)
         if proposed and liveness is not None:
             liveness.is_registering = command.HasField("register_node")
             liveness.is_expiring |= command.HasField("expire_node") or command.HasField("leave_node")
         return list(proposed)
 
-    def _tend_session(self, liveness: LivenessRecord | None, record: Node | None) -> list[Action]:
-        """Welcomes a session whose worker is registered; ends one whose worker is not any more."""
+    def _update_session(self, liveness: LivenessRecord | None, record: Node | None) -> list[Action]:
+        """Welcome a session once its worker is registered, and close it when the registration ends."""
         if liveness is None or liveness.session is None:
             return []
         session = liveness.session
@@ -329,13 +328,13 @@ class Membership:
                 cluster_id=self._state.cluster_id,
             )
             return [SendToNode(session, session_pb2.OpenResponse(welcome=welcome))]
-        reason, final = farewell(liveness, record)
+        reason, final = close_reason(liveness, record)
         if not reason:
             return []
         liveness.session, liveness.welcomed = None, False
         return [CloseSession(session, reason, final)]
 
-    def _wanted(self, now: Monotonic, record: Node | None, liveness: LivenessRecord | None) -> Wanted:
+    def _decide(self, now: Monotonic, record: Node | None, liveness: LivenessRecord | None) -> Decision:
         if liveness is not None and liveness.session is not None and not liveness.welcomed:
             if liveness.must_register(record):
                 return command_pb2.Command(register_node=command_pb2.RegisterNode(node=liveness.node)), None
@@ -343,16 +342,16 @@ class Membership:
             return None, None
         if liveness is not None and liveness.is_record_of(record):
             if liveness.goodbye is not None:
-                return self._farewell_command(record, liveness.goodbye), None
+                return self._shutdown_command(record, liveness.goodbye), None
             if liveness.is_expiring:
-                return _expire(record, "its session lease ended"), None
+                return _expire(record, "session lease expired"), None
             if self._may_activate(now, record, liveness):
                 activate = command_pb2.ActivateNode(node_id=record.id, incarnation=record.incarnation)
                 return command_pb2.Command(activate_node=activate), None
-        return self._verdict(now, record, liveness)
+        return self._detect_failure(now, record, liveness)
 
-    def _farewell_command(self, record: Node, reason: str) -> command_pb2.Command:
-        """A drained worker that holds nothing leaves for good; any other one is expired at once."""
+    def _shutdown_command(self, record: Node, reason: str) -> command_pb2.Command:
+        """Return LeaveNode for a fully drained worker, and an immediate ExpireNode for any other."""
         if record.state is NodeState.DRAINING and self._index.holds_nothing(record.id):
             leave = command_pb2.LeaveNode(node_id=record.id, incarnation=record.incarnation)
             return command_pb2.Command(leave_node=leave)
@@ -367,26 +366,26 @@ class Membership:
             return not self._needs_discovery or (self._healthy is not None and record.id in self._healthy)
         return record.is_suspect
 
-    def _verdicts(self, record: Node, liveness: LivenessRecord | None) -> tuple[Monotonic, Monotonic]:
-        """When the worker is to be suspected and when expired, if nothing more is heard of it."""
+    def _deadlines(self, record: Node, liveness: LivenessRecord | None) -> tuple[Monotonic, Monotonic]:
+        """Return the times at which a worker that stays silent becomes suspect and expires."""
         settings = self._settings
-        suspect_at = self._began + 2 * settings.suspect_s
-        leased_at: float = self._began
+        suspect_at = self._elected_at + 2 * settings.suspect_s
+        leased_at: float = self._elected_at
         if liveness is not None:
             if liveness.is_record_of(record):
-                suspect_at = liveness.heard_at + settings.suspect_s
-                leased_at = max(leased_at, liveness.heard_at)
+                suspect_at = liveness.last_seen_at + settings.suspect_s
+                leased_at = max(leased_at, liveness.last_seen_at)
             leased_at = max(leased_at, liveness.granted_at or leased_at)
         expire_at = leased_at + settings.session_lease_s * settings.lease_margin
-        suspect_at = max(suspect_at, self._no_verdict_before)
+        suspect_at = max(suspect_at, self._detection_resumes_at)
         return Monotonic(suspect_at), Monotonic(max(expire_at, suspect_at))
 
-    def _verdict(self, now: Monotonic, record: Node, liveness: LivenessRecord | None) -> Wanted:
-        """Suspicion or the end of a worker that is not heard."""
-        suspect_at, expire_at = self._verdicts(record, liveness)
-        silence = describe_silence(now, self._began, record, liveness)
+    def _detect_failure(self, now: Monotonic, record: Node, liveness: LivenessRecord | None) -> Decision:
+        """Suspect or expire a worker whose deadline has passed."""
+        suspect_at, expire_at = self._deadlines(record, liveness)
+        silence = describe_silence(now, self._elected_at, record, liveness)
         if now >= expire_at:
-            return _expire(record, f"its session lease ended; {silence}"), None
+            return _expire(record, f"session lease expired; {silence}"), None
         if record.state in ADMITTED and not record.is_suspect:
             if now < suspect_at:
                 return None, suspect_at

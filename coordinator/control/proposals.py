@@ -27,9 +27,9 @@ from coordinator.model import Monotonic
 from coordinator.model.errors import CoordinatorError
 from coordinator.runtime.backoff import backoff_s
 
-REST_S = 0.1
+BACKOFF_S = 0.1
 """The first backoff interval. It doubles with each consecutive refusal or failure."""
-REST_S_MAX = 5.0
+BACKOFF_S_MAX = 5.0
 
 Subject = TypeVar("Subject", bound=Hashable)
 
@@ -112,12 +112,12 @@ class Proposals:
         self._in_flight.discard(subject)
         ended = _read(subject, event.result, event.error)
         if ended.outcome is Outcome.APPLIED and event.result is not None:
-            self._waits[subject] = _Wait(Monotonic(now + REST_S), event.result.applied.index, 0)
+            self._waits[subject] = _Wait(Monotonic(now + BACKOFF_S), event.result.applied.index, 0)
         else:
             before = self._waits.get(subject)
-            in_a_row = before is not None and now < before.until + REST_S_MAX
+            in_a_row = before is not None and now < before.until + BACKOFF_S_MAX
             failures = before.failures + 1 if before is not None and in_a_row else 1
-            wait_s = backoff_s(failures, REST_S, REST_S_MAX)
+            wait_s = backoff_s(failures, BACKOFF_S, BACKOFF_S_MAX)
             self._waits[subject] = _Wait(Monotonic(now + wait_s), 0, failures)
         return ended
 
@@ -129,7 +129,7 @@ class Proposals:
 
     def next_free(self, now: Monotonic) -> Monotonic | None:
         """Return when the earliest backoff ends."""
-        for subject in [subject for subject, wait in self._waits.items() if now >= wait.until + REST_S_MAX]:
+        for subject in [subject for subject, wait in self._waits.items() if now >= wait.until + BACKOFF_S_MAX]:
             del self._waits[subject]
         return earliest(*(wait.until for wait in self._waits.values() if wait.until > now))
 

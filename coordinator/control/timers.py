@@ -1,7 +1,7 @@
-"""When a controller must look at each of its subjects again.
+"""Timers and batching for controllers.
 
-A timer that is set too early only costs a look; one that is set too late costs a deadline. So whoever sets one gives
-the earliest time at which something could be due, and renews it when it rings: a heartbeat never has to touch a timer.
+An early timer costs only a redundant check, but a late one misses a deadline. Controllers therefore set the earliest
+possible deadline and reset it when it fires. This keeps timer updates off the heartbeat path.
 """
 
 from __future__ import annotations
@@ -16,22 +16,22 @@ Subject = TypeVar("Subject", bound=Hashable)
 
 
 class Moment(NamedTuple):
-    """One reading of both clocks: `now` for what lasts, `wall` for schedules and for people."""
+    """A reading of both clocks: `now` for durations, `wall` for schedules and display."""
 
     now: Monotonic
     wall: WallMs
 
 
 def earliest(*times: Monotonic | None) -> Monotonic | None:
-    """The first of the times that are given; None when none is."""
+    """Return the earliest time that is not None, or None if there is none."""
     given = [time for time in times if time is not None]
     return min(given) if given else None
 
 
 class Timers(Generic[Subject]):
-    """One time for each subject; subjects can be sorted.
+    """One timer per subject. Subjects must be orderable.
 
-    Invariant: the first entry of the heap that is still meant is the earliest due.
+    Invariant: the first heap entry that still matches `_due` is the earliest deadline.
     """
 
     def __init__(self) -> None:
@@ -39,7 +39,7 @@ class Timers(Generic[Subject]):
         self._heap: list[tuple[Monotonic, Any]] = []
 
     def set(self, subject: Subject, due: Monotonic | None) -> None:
-        """Replaces the subject's time; None clears it."""
+        """Set the subject's timer, or clear it if `due` is None."""
         if due is None:
             self._due.pop(subject, None)
         elif self._due.get(subject) != due:
@@ -47,7 +47,7 @@ class Timers(Generic[Subject]):
             heapq.heappush(self._heap, (due, subject))
 
     def take_due(self, now: Monotonic) -> list[Subject]:
-        """Subjects whose time has come, in its order; their timers are cleared."""
+        """Clear the expired timers and return their subjects in deadline order."""
         due: list[Subject] = []
         while self._heap and self._heap[0][0] <= now:
             time, subject = heapq.heappop(self._heap)
@@ -57,38 +57,38 @@ class Timers(Generic[Subject]):
         return due
 
     def next_wake(self) -> Monotonic | None:
-        """The earliest time; None when no timer is set."""
+        """Return the earliest deadline, or None if no timer is set."""
         while self._heap and self._due.get(self._heap[0][1]) != self._heap[0][0]:
             heapq.heappop(self._heap)
         return self._heap[0][0] if self._heap else None
 
 
 class Batcher(Generic[Subject]):
-    """Subjects that are looked at together, `wait_s` after the first of them came at the latest."""
+    """Collects subjects into a batch that is due `wait_s` after the first was added."""
 
     def __init__(self, wait_s: float) -> None:
         self._wait_s = wait_s
         self._subjects: dict[Subject, None] = {}
         self.due_at: Monotonic | None = None
-        """When they are to be taken; None while there are none."""
+        """When the batch is due; None while it is empty."""
 
     def add(self, now: Monotonic, subject: Subject) -> None:
-        """Puts one to the others."""
+        """Add a subject to the batch."""
         self._subjects[subject] = None
         if self.due_at is None:
             self.due_at = Monotonic(now + self._wait_s)
 
     def hurry(self, now: Monotonic) -> None:
-        """Somebody waits for one of them."""
+        """Make a non-empty batch due immediately."""
         if self.due_at is not None:
             self.due_at = now
 
     def take_due(self, now: Monotonic) -> list[Subject]:
-        """All of them, in the order in which they came, once it is time; else none."""
+        """Take the batch if it is due; otherwise return an empty list."""
         return self.take() if self.due_at is not None and self.due_at <= now else []
 
     def take(self) -> list[Subject]:
-        """All of them now."""
+        """Clear the batch and return its subjects in insertion order."""
         subjects = list(self._subjects)
         self._subjects.clear()
         self.due_at = None

@@ -303,9 +303,11 @@ def _verify_move_order(events: Iterable[types_pb2.Event]) -> int:
             _require(not event.message.startswith("lost "), f"shard {event.subject}: {event.message}")
             if match := re.search(r" is in sync \(move (\d+)\)", event.message):
                 in_sync.add(match[1])
-        elif event.kind == "move" and event.message.startswith("surplus"):
+        elif event.kind == "move" and "(surplus)" in event.message:
             surplus.add(event.subject)  # Removes an extra replica, so it needs no replacement.
-        elif event.kind == "move" and event.message.endswith("gave the shard up") and event.subject not in surplus:
+        elif (
+            event.kind == "move" and event.message.startswith("done: removed replica") and event.subject not in surplus
+        ):
             _require(event.subject in in_sync, f"move {event.subject} finished before its new replica was in sync")
             finished += 1
     _require(finished > 0, "the event log contains no finished move")

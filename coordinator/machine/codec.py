@@ -1,6 +1,6 @@
-"""Between the vocabulary (coordinator/model) and the contract (proto): one pair of functions for each thing.
+"""Convert between model types and protobuf messages, for both snapshots and the API.
 
-Used by snapshots and by the API alike, so that both say the same. `x_from_proto(x_to_proto(v)) == v` for every v.
+Invariant: `x_from_proto(x_to_proto(v)) == v` for every v.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def sorted_pairs(table: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
 
 
 def node_to_proto(node: Node) -> types_pb2.Node:
-    """The worker's record as a message."""
+    """Encode a worker record."""
     return types_pb2.Node(
         id=node.id,
         zone=node.zone,
@@ -52,7 +52,7 @@ def node_to_proto(node: Node) -> types_pb2.Node:
 
 
 def node_from_proto(message: types_pb2.Node) -> Node:
-    """The worker's record from a message; an unspecified state becomes JOINING."""
+    """Decode a worker record. An unspecified state becomes JOINING."""
     return Node(
         id=message.id,
         zone=message.zone,
@@ -73,7 +73,7 @@ def node_from_proto(message: types_pb2.Node) -> Node:
 
 
 def shard_to_proto(shard: Shard) -> types_pb2.Shard:
-    """The shard as a message; the end of the hash space becomes 0."""
+    """Encode a shard. The end of the hash space becomes 0."""
     return types_pb2.Shard(
         id=shard.id,
         lo=shard.lo,
@@ -100,7 +100,7 @@ def shard_to_proto(shard: Shard) -> types_pb2.Shard:
 
 
 def shard_from_proto(message: types_pb2.Shard) -> Shard:
-    """The shard from a message."""
+    """Decode a shard."""
     return Shard(
         id=message.id,
         lo=message.lo,
@@ -142,7 +142,7 @@ def recovery_from_proto(message: types_pb2.Recovery) -> Recovery | None:
 
 
 def move_to_proto(move: Move) -> types_pb2.Move:
-    """The move as a message."""
+    """Encode a move."""
     return types_pb2.Move(
         id=move.id,
         shard_id=move.shard_id,
@@ -162,7 +162,7 @@ def move_to_proto(move: Move) -> types_pb2.Move:
 
 
 def move_from_proto(message: types_pb2.Move) -> Move:
-    """The move from a message."""
+    """Decode a move."""
     return Move(
         id=message.id,
         shard_id=message.shard_id,
@@ -182,7 +182,7 @@ def move_from_proto(message: types_pb2.Move) -> Move:
 
 
 def settings_to_proto(settings: ClusterSettings) -> types_pb2.Settings:
-    """The settings as a message."""
+    """Encode the settings."""
     return types_pb2.Settings(
         replicas=settings.replicas,
         rebalance_paused=settings.rebalance_paused,
@@ -194,7 +194,7 @@ def settings_to_proto(settings: ClusterSettings) -> types_pb2.Settings:
 
 
 def settings_from_proto(message: types_pb2.Settings) -> ClusterSettings:
-    """The settings from a message; a number that is left out takes its default."""
+    """Decode the settings. Unset numbers take their defaults."""
     default = ClusterSettings()
     return ClusterSettings(
         replicas=message.replicas or default.replicas,
@@ -207,7 +207,7 @@ def settings_from_proto(message: types_pb2.Settings) -> ClusterSettings:
 
 
 def event_to_proto(record: LogRecord) -> types_pb2.Event:
-    """The line of the story as a message."""
+    """Encode an event."""
     return types_pb2.Event(
         sequence=record.sequence,
         index=record.index,
@@ -220,7 +220,7 @@ def event_to_proto(record: LogRecord) -> types_pb2.Event:
 
 
 def event_from_proto(message: types_pb2.Event) -> LogRecord:
-    """The line of the story from a message."""
+    """Decode an event."""
     return LogRecord(
         sequence=message.sequence,
         index=message.index,

@@ -1,9 +1,8 @@
-"""One command's change in the making.
+"""The mutable working copy of the state for one command.
 
-A handler reads and writes a `Draft`; when it returns, `finish` gives the new State, and when it raises `Refused` the
-draft is thrown away and what was before stands: a State, or inside a batch the draft of the command before, since a
-State for each would be a tenth of what a command costs. The draft keeps the derived maps true and the bounded ones
-bounded.
+A handler reads and writes a `Draft`. On success, `finish` returns the new State. If the handler raises `Refused`, the
+draft is discarded. Within a batch each draft builds on the previous one, because creating a State would add a tenth to
+the cost of each command. The draft maintains derived maps and enforces retention limits.
 """
 
 from __future__ import annotations
@@ -17,13 +16,13 @@ from coordinator.model import ClusterSettings, LogRecord, Move, MovePhase, Node,
 from coordinator.model.errors import RefusalReason, Refused
 
 EVENTS_KEPT = 10_000
-"""Lines of the story in the state; about 2 MiB."""
+"""Event log retention; about 2 MiB."""
 ENDED_MOVES_KEPT = 500
 _state_fields = attrgetter(*(field.name for field in fields(State)))
 
 
 class Draft:
-    """The state as one command is changing it, and what it changed."""
+    """The state being modified by one command, and the changes made so far."""
 
     def __init__(self, before: State | Draft, index: int, time_ms: WallMs, cause: str) -> None:
         # A draft has the fields of a state, under the same names.
@@ -60,23 +59,23 @@ class Draft:
         return State(*_state_fields(self))
 
     def record(self, kind: str, subject: str | int, message: str) -> None:
-        """Adds a line to the story."""
-        line = LogRecord(self.next_event_sequence, self.index, self.time_ms, kind, str(subject), message, self.cause)
-        self.records.append(line)
-        self.events = self.events.set(line.sequence, line)
+        """Append an event to the event log."""
+        event = LogRecord(self.next_event_sequence, self.index, self.time_ms, kind, str(subject), message, self.cause)
+        self.records.append(event)
+        self.events = self.events.set(event.sequence, event)
         self.next_event_sequence += 1
         if len(self.events) > EVENTS_KEPT:
-            self.events = self.events.delete(line.sequence - EVENTS_KEPT)
+            self.events = self.events.delete(event.sequence - EVENTS_KEPT)
 
     def node(self, node_id: str) -> Node:
-        """The worker, or a refusal."""
+        """Return a worker. Raises Refused if it does not exist."""
         node = self.nodes.get(node_id)
         if node is None:
             raise Refused(RefusalReason.NOT_FOUND, f"there is no worker {node_id!r}; see `clusterctl nodes list`")
         return node
 
     def put_node(self, node: Node) -> None:
-        """Makes or replaces a worker's record; a new state is stamped with the time."""
+        """Insert or replace a worker, and timestamp a state change."""
         before = self.nodes.get(node.id)
         if before is None or before.state is not node.state:
             node = replace(node, state_since_ms=self.time_ms)
@@ -85,19 +84,19 @@ class Draft:
             self.changes.append(NodeChanged(before, node))
 
     def drop_node(self, node: Node) -> None:
-        """Forgets a worker."""
+        """Delete a worker."""
         self.nodes = self.nodes.delete(node.id)
         self.changes.append(NodeChanged(node, None))
 
     def shard(self, shard_id: int) -> Shard:
-        """The shard, or a refusal."""
+        """Return a shard. Raises Refused if it does not exist."""
         shard = self.shards.get(shard_id)
         if shard is None:
             raise Refused(RefusalReason.NOT_FOUND, f"there is no shard {shard_id}; see `clusterctl shards list`")
         return shard
 
     def put_shard(self, shard: Shard) -> Shard:
-        """Makes or replaces a shard; stamps its generation. Returns it as stored."""
+        """Insert or replace a shard, update its generation, and return the stored value."""
         if shard.eligible:
             # Eligibility ends as soon as any possible primary could acknowledge a write.
             is_writable = any(len(shard.in_sync) >= self.nodes[name].min_in_sync for name in shard.in_sync)
@@ -112,22 +111,22 @@ class Draft:
         return shard
 
     def next_epoch(self, shard: Shard) -> int:
-        """The epoch that a change makes, to be asked before its move is changed.
+        """Return the epoch for a change to the shard. Call this before updating the shard's move.
 
-        Where a primary is to cede, the next one belongs to the move's target, which may have begun it already
-        (worker_agent/replication/handoff.py): all but the cutover leave it out.
+        During a handoff, epoch + 1 is reserved for the successor, which may already be serving in it
+        (worker_agent/replication/handoff.py). Every change except the cutover skips that epoch.
         """
         move = self.move_on(shard.id)
-        is_kept = move is not None and move.phase is MovePhase.HANDOFF and not move.kind.is_split_or_merge
-        return shard.epoch + (2 if is_kept else 1)
+        is_reserved = move is not None and move.phase is MovePhase.HANDOFF and not move.kind.is_split_or_merge
+        return shard.epoch + (2 if is_reserved else 1)
 
     def drop_shard(self, shard: Shard) -> None:
-        """Ends a shard."""
+        """Delete a shard."""
         self.shards = self.shards.delete(shard.id)
         self.changes.append(ShardChanged(shard, None))
 
     def move(self, move_id: int) -> Move:
-        """The move in progress, or a refusal."""
+        """Return a running move. Raises Refused if it has ended or does not exist."""
         move = self.moves.get(move_id)
         if move is None:
             known = move_id in self.ended_moves
@@ -137,12 +136,12 @@ class Draft:
         return move
 
     def move_on(self, shard_id: int) -> Move | None:
-        """The move in progress of a shard."""
+        """Return the shard's running move, if any."""
         move_id = self.move_of_shard.get(shard_id)
         return None if move_id is None else self.moves[move_id]
 
     def put_move(self, move: Move) -> None:
-        """Makes or replaces a move; stamps a new phase; files it under the ended ones when it has ended."""
+        """Insert or replace a move, timestamp a phase change, and archive the move if it has ended."""
         before = self.moves.get(move.id)
         if before is None or before.phase is not move.phase:
             move = replace(move, phase_since_ms=self.time_ms)
@@ -163,7 +162,7 @@ class Draft:
         self.changes.append(MoveChanged(before, move))
 
     def put_settings(self, settings: ClusterSettings) -> None:
-        """Replaces the settings."""
+        """Replace the settings."""
         if settings != self.settings:
             self.changes.append(SettingsChanged(self.settings, settings))
             self.settings = settings

@@ -1,32 +1,32 @@
-"""What faults do to shards and their moves: roles of lost workers go to others, replicas that fail are taken out.
+"""Failover: update shards and their moves when a worker or replica fails.
 
 Invariants
-1. A shard that was ever assigned keeps a replica: one that nobody else can stand in for stays with its worker, and its
-   data comes back with it.
-2. A process never serves in an epoch of its predecessor: when the worker of a shard that nobody takes over restarts or
-   is given up, the epoch grows. Two records of one sequence and epoch are then one record, also when the first one was
-   lost with an unsynced disk. An epoch that is kept for a hand-over ends with any process that may have begun it.
-3. A shard in quarantine gets no further primary. What puts it there (quarantine.py) is decided with the loss itself, so
-   that the one that is too many is not followed by one more promotion.
+1. An assigned shard always has a replica. If no other replica can take over, the shard stays with the failed worker and
+   becomes available when it returns.
+2. A process never serves in its predecessor's epoch. If a primary restarts or expires and nothing takes over, the epoch
+   still increases. (sequence, epoch) thus identifies one record, even if an unsynced disk lost records. An epoch
+   reserved for a handoff is skipped once any process that may have used it is gone.
+3. A quarantined shard gets no new primary. Quarantine (quarantine.py) is evaluated in the same command as the loss, so
+   the loss that triggers it does not cause one more promotion.
 
-The leader says in the command what it wishes and what the configuration allows (`LossRules`): who of the in-sync
-replicas should follow as primary, who must not, and what quarantine takes. Wishes that do not fit are passed over.
+The command's `LossRules` carry the leader's preferred successors, the workers that must not take over, and the
+quarantine thresholds. A preference that is no longer valid is ignored.
 
-When all workers stop at once, the first that is taken out leaves the others in the state as if they served. Were they
-to take over, each shard would end with one replica in sync, and users' state would hang on its disk alone. So nobody
-takes over whom the leader has not heard lately: all stay in sync until one is back and says that it has its copy. Then
-the leader takes out the primary that does not serve (control/replicas.py).
+When all workers stop at once, the others still look healthy in the state when the first is marked as failed. Failing
+over to them would shrink every in-sync set to one replica, leaving user state dependent on a single disk. The leader
+therefore excludes workers without a recent heartbeat. All replicas stay in sync until one returns and reports its copy.
+The leader then drops the failed primary (control/shards/replicas.py).
 
-What becomes of a shard's move from A to B when one of them is lost and another replica serves:
+The outcome of a move from A to B when one of them is lost and another replica is serving:
 
-    lost   COPYING                         HANDOFF                         REMOVING
-    B      ABORTED, A goes on              ABORTED, A goes on             ABORTED, A keeps its copy
-    A      goes on as a REPAIR             DONE, B is primary             DONE, nothing is left to remove
+    lost   COPYING                  HANDOFF                 REMOVING
+    B      ABORTED, A continues     ABORTED, A continues    ABORTED, A keeps its copy
+    A      continues as a REPAIR    DONE, B is primary      DONE, nothing is left to remove
 
-So after the cutover (REMOVING) only the loss of B keeps A, which is in sync until it is removed: without both the shard
-would have a copy too few. The role goes forward all the same, to another replica, and to A only where no other serves.
-The move does not wait for B, which may never return: the planner looks at where copies are and not at old moves, so it
-moves the shard anew if it still should, to whoever can take it by then. Both lost are two losses, one after the other.
+After the cutover, A stays in sync until it is removed. It is kept only if B is lost, since the shard would otherwise be
+under-replicated. Even then, A becomes primary only if no other replica is serving. The move does not wait for B, which
+may never return: the planner works from the current placement and starts a new move if needed. Losing both is handled
+as two consecutive losses.
 """
 
 from __future__ import annotations
@@ -42,36 +42,36 @@ from coordinator.model import Move, MoveKind, MovePhase, Shard
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """One worker is taken out."""
+    """The failure of one worker or replica."""
 
     node_id: str
     why: str
-    """In a word or a few, as in "w1 is suspect"."""
+    """A short description that completes "w1 is ...", such as "suspect"."""
     rules: command_pb2.LossRules = field(default_factory=command_pb2.LossRules)
     is_process_gone: bool = False
-    """True when this process will never serve again, also where nobody takes over."""
-    is_known: bool = False
-    """True when the process was suspected already: its loss is counted once."""
+    """True if this process will never serve again, even where no replica takes over."""
+    is_counted: bool = False
+    """True if the process was already suspect, so the loss has been counted."""
     is_data_lost: bool = False
 
 
 def lose_replicas(draft: Draft, loss: Loss) -> None:
-    """Takes every role away from a worker that may be gone, wherever another in-sync worker serves.
+    """Remove a failed worker from every shard that has another serving in-sync replica.
 
-    A shard of which it has the only good copy is left to it: its data comes back with the worker.
+    Shards whose only good copy is on the worker stay assigned to it.
     """
-    if not loss.is_known:
+    if not loss.is_counted:
         count_loss(draft, loss.node_id, loss.rules)
     for shard in sorted(draft.shards.values(), key=lambda shard: shard.id):
         if loss.node_id in shard.joining:
             _lose_joining(draft, shard, loss)
         elif loss.node_id in shard.in_sync:
-            # An earlier one of this loop may have changed it: a join holds on to two.
+            # Reload the shard: rolling back a merge in an earlier iteration changes both of its shards.
             _lose_in_sync(draft, draft.shard(shard.id), loss)
 
 
-def end_kept_epochs(draft: Draft, node_id: str) -> None:
-    """A worker that was down is another process now; the one before may have taken over, unheard by the masters."""
+def skip_reserved_epochs(draft: Draft, node_id: str) -> None:
+    """Skip the epochs reserved for a restarted worker. Its previous process may have used them without reporting."""
     for _, move in sorted(draft.moves.items()):
         shard = draft.shard(move.shard_id)
         if move.target == node_id and draft.next_epoch(shard) > shard.epoch + 1:
@@ -79,32 +79,34 @@ def end_kept_epochs(draft: Draft, node_id: str) -> None:
 
 
 def drop_replica(draft: Draft, command: command_pb2.DropReplica) -> None:
-    """A replica does not follow, or lost its data: it leaves the in-sync set, and its place is kept."""
+    """Move a lagging or lost replica from `in_sync` to `absent`."""
     shard = draft.shard(command.shard_id)
     require_epoch(shard, command.expected_epoch)
     node_id = command.node_id
     if node_id not in shard.in_sync:
         raise precondition(f"worker {node_id} is not in sync with shard {shard.id}")
-    if not _others_that_serve(draft, shard, node_id):
+    if not _serving_peers(draft, shard, node_id):
         raise precondition(f"worker {node_id} has the last copy of shard {shard.id} that can serve")
     if shard.quarantine and node_id == shard.primary:
-        raise precondition(f"shard {shard.id} is in quarantine and gets no other primary: {shard.quarantine}")
+        raise precondition(
+            f"cannot change the primary of shard {shard.id} while it is in quarantine: {shard.quarantine}"
+        )
     rules = command_pb2.LossRules(successors={shard.id: command.successor} if command.successor else {})
-    _lose_in_sync(draft, shard, Loss(node_id, command.reason or "taken out", rules, is_data_lost=command.is_lost))
+    _lose_in_sync(draft, shard, Loss(node_id, command.reason or "dropped", rules, is_data_lost=command.is_lost))
 
 
 def release_shard(draft: Draft, command: command_pb2.ReleaseShard) -> None:
-    """Ends a quarantine; a shard whose primary is gone goes to whom it can go."""
+    """Release a shard from quarantine, and fail over if its primary is not serving."""
     shard = draft.shard(command.shard_id)
     if not shard.quarantine:
         raise precondition(f"shard {shard.id} is not in quarantine")
     shard = draft.put_shard(replace(shard, quarantine="", lost_primaries=()))
-    draft.record("shard", shard.id, "is released from quarantine")
+    draft.record("shard", shard.id, "released from quarantine")
     if not draft.node(shard.primary).is_serving:
         _lose_in_sync(draft, shard, Loss(shard.primary, "not serving"))
 
 
-def _others_that_serve(draft: Draft, shard: Shard, node_id: str) -> list[str]:
+def _serving_peers(draft: Draft, shard: Shard, node_id: str) -> list[str]:
     return [name for name in shard.in_sync if name != node_id and draft.node(name).is_serving]
 
 
@@ -116,12 +118,12 @@ def _lose_joining(draft: Draft, shard: Shard, loss: Loss) -> None:
 
 def _lose_in_sync(draft: Draft, shard: Shard, loss: Loss) -> None:
     node_id = loss.node_id
-    others = [name for name in _others_that_serve(draft, shard, node_id) if name not in loss.rules.excluded]
+    others = [name for name in _serving_peers(draft, shard, node_id) if name not in loss.rules.excluded]
     move = draft.move_on(shard.id)
     if not others or (shard.quarantine and shard.primary == node_id):
-        _leave_alone(draft, shard, move, loss)
+        _keep_replica(draft, shard, move, loss)
         return
-    primary = _heir(shard, others, move, loss) if shard.primary == node_id else shard.primary
+    primary = _choose_successor(shard, others, move, loss) if shard.primary == node_id else shard.primary
     is_leaving = move is not None and move.source == node_id and move.phase in (MovePhase.HANDOFF, MovePhase.REMOVING)
     is_leaving = is_leaving and move is not None and move.kind is not MoveKind.TRANSFER
     shard = draft.put_shard(
@@ -139,18 +141,18 @@ def _lose_in_sync(draft: Draft, shard: Shard, loss: Loss) -> None:
         _adjust_move(draft, move, loss, shard)
 
 
-def _heir(shard: Shard, others: list[str], move: Move | None, loss: Loss) -> str:
-    """The next primary: who was to become it anyway, else whom the leader wishes, else the first by name."""
+def _choose_successor(shard: Shard, others: list[str], move: Move | None, loss: Loss) -> str:
+    """Choose the new primary: the move's target, else the leader's preference, else the first by name."""
     leaving = move.source if move is not None else ""
     staying = [name for name in others if name != leaving] or others
     if move is not None and move.target in others:
         return move.target
-    wished = loss.rules.successors.get(shard.id, "")
-    return wished if wished in staying else staying[0]
+    preferred = loss.rules.successors.get(shard.id, "")
+    return preferred if preferred in staying else staying[0]
 
 
-def _leave_alone(draft: Draft, shard: Shard, move: Move | None, loss: Loss) -> None:
-    """Nobody takes over. What cannot go on without the worker is rolled back."""
+def _keep_replica(draft: Draft, shard: Shard, move: Move | None, loss: Loss) -> None:
+    """Handle a loss without failover, and roll back a move that cannot continue."""
     node_id = loss.node_id
     if shard.quarantine and move is not None:
         why = f"shard {shard.id} is in quarantine"
@@ -168,7 +170,7 @@ def _leave_alone(draft: Draft, shard: Shard, move: Move | None, loss: Loss) -> N
 
 
 def _adjust_move(draft: Draft, move: Move, loss: Loss, shard: Shard) -> None:
-    """What becomes of a shard's move when a worker has left its in-sync set by a fault; the table is above."""
+    """Update a move after a replica was lost. See the table in the module docstring."""
     node_id, why = loss.node_id, loss.why
     if move.kind.is_split_or_merge:
         roll_back(draft, move, f"its replica {node_id} is {why}")
@@ -178,12 +180,12 @@ def _adjust_move(draft: Draft, move: Move, loss: Loss, shard: Shard) -> None:
         end_move(draft, move, MovePhase.ABORTED, outcome)
     elif move.source == node_id:
         if move.phase is MovePhase.COPYING:
-            # Nothing is left to take away: what remains is a repair that has already begun.
+            # There is no source left to remove, so the copy continues as a repair.
             draft.put_move(replace(move, source="", kind=MoveKind.REPAIR))
         else:
             end_move(draft, move, MovePhase.DONE, f"its source {node_id} is {why}; {shard.primary} is primary")
     elif move.phase is MovePhase.REMOVING and shard.primary == move.source:
-        # The source had to take over as the last one that serves, so it must cede before it may go.
+        # The source took over as the last serving replica, so it must hand off again before it is removed.
         if move.target in shard.in_sync:
             draft.put_move(replace(move, phase=MovePhase.HANDOFF))
         else:

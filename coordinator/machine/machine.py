@@ -1,20 +1,18 @@
 """The replicated state machine: (state, command, index, time) -> transition. Pure and deterministic.
 
-Theory of operation. Every master applies the same log entries in the same order, so everything here depends on the
-arguments alone: no clock, no randomness, no iteration in map order. Time is the largest time of any entry so far; it
-never runs backwards. A command that is refused changes nothing but index and time. A request id that was answered
-before is answered the same again, without being applied (exactly once for clients that retry): results are remembered
-for RESULTS_KEPT requests and RESULT_AGE_MS_MAX, whichever ends first.
+Every master applies the same entries in the same order, so results must depend only on the arguments: no clock, no
+randomness, no iteration in map order. Time is the highest timestamp of any entry so far and never decreases. A refused
+command changes only the index, the time and the result cache. A repeated request id returns the cached result, which
+gives retrying clients exactly-once semantics. The cache is bounded by RESULTS_KEPT and RESULT_AGE_MS_MAX.
 
-A batch is its commands one after another, at one index and one time: whatever holds for each of them alone
-(refusals, remembered results, faults) holds inside it, and nothing else does. So a batch that is proposed again
-after an unknown outcome is as safe as its commands' request ids make it; it has none of its own, which would make
-one request's result as large as a thousand.
+A batch applies its commands in order, at one index and time. Refusals, deduplication and errors work per command; a
+batch adds no guarantees. Retrying it is therefore as safe as its commands' request ids make it. A batch has no request
+id, because its cached result could be a thousand times the usual size.
 
-A bug in a handler is deterministic, so it is logged and becomes a refusal: an exception would stop every master at the
-same entry for ever. The one exception is UpgradeRequired, for a command or cluster version from a newer release. Newer
-masters apply that entry, so this one must stop or its state would diverge. The replicated cluster version keeps such
-commands out of the log until every master supports them.
+A bug in a handler is logged and becomes a refusal. Raising would stop every master at the same entry forever. The
+exception is UpgradeRequired, for a command or cluster version from a newer release. Newer masters apply that entry, so
+this one must stop or its state would diverge. The replicated cluster version keeps such commands out of the log until
+every master supports them.
 """
 
 from __future__ import annotations
@@ -31,26 +29,28 @@ from coordinator.api.v1 import command_pb2
 from coordinator.machine import losses, masters, moves, nodes, ranges, recovery, restoring, split_merge
 from coordinator.machine.draft import Draft
 from coordinator.machine.feature import Handler, MachinePart, machine_parts
-from coordinator.machine.state import Change, RememberedResult, State, Transition
+from coordinator.machine.state import CachedResult, Change, State, Transition
 from coordinator.model import LogRecord, WallMs
 from coordinator.model.errors import RefusalReason, Refused, UpgradeRequired
 
 logger = logging.getLogger(__name__)
 
 RESULTS_KEPT = 65_536
-"""At 5,000 commands per second, more than the masters commit, 13 s: longer than a client goes on asking by default."""
+"""Covers 13 s at 5,000 commands per second, which exceeds both peak throughput and the default client timeout."""
 RESULT_AGE_MS_MAX = 600_000
-FORGOTTEN_AT_ONCE_MAX = 1_000
-"""Results that one command makes the machine forget at most: after a busy and then a quiet time all are too old, and to
-drop them together would hold the masters up for a quarter of a second."""
+EVICTIONS_PER_COMMAND_MAX = 1_000
+"""Results evicted per command. After an idle period the whole cache may have expired, and evicting it at once would
+stall the masters for 0.25 s.
+"""
 REQUEST_ID_LENGTH_MAX = 200
 BATCH_COMMANDS_MAX = 1_000
-"""A master hears nobody while it applies an entry. A command takes 30 to 70 us: 70 ms at most, a quarter of the
-shortest election timeout."""
+"""Applying an entry blocks the event loop. At 30 to 70 us per command this is at most 70 ms, a quarter of the shortest
+election timeout.
+"""
 
 
 def _barrier(draft: Draft, command: command_pb2.Barrier) -> None:
-    """Changes nothing."""
+    """Do nothing."""
 
 
 def _set_cluster_version(draft: Draft, command: command_pb2.SetClusterVersion) -> None:
@@ -139,21 +139,21 @@ def refusal_if_disabled(command: command_pb2.Command, cluster_version: int) -> R
 
 
 def apply_bytes(state: State, payload: bytes, index: int, time_ms: WallMs) -> Transition:
-    """Applies one log entry as it stands on disk. Bytes that are no command are refused like a bad command."""
+    """Apply a serialized log entry. An undecodable entry is refused."""
     try:
         command = command_pb2.Command.FromString(payload)
     except DecodeError:
         time_ms = max(state.time_ms, time_ms)
-        result = _refusal(Refused(RefusalReason.INVALID, "the log entry is no command"))
+        result = _refusal(Refused(RefusalReason.INVALID, "the log entry is not a valid command"))
         return Transition(replace(state, index=index, time_ms=time_ms), result)
     return apply(state, command, index, time_ms)
 
 
 def apply(state: State, command: command_pb2.Command, index: int, time_ms: WallMs) -> Transition:
-    """The state after `command` at log position `index`, the command's result, and what it changed.
+    """Apply `command` at log position `index`, and return the new state, the result and the changes.
 
-    `index` must be larger than that of every entry before; `time_ms` is the wall clock of the leader that proposed it.
-    Raises only UpgradeRequired.
+    `index` must exceed that of every earlier entry. `time_ms` is the proposing leader's wall clock. Raises only
+    UpgradeRequired.
     """
     time_ms = max(state.time_ms, time_ms)
     if command.WhichOneof("operation") == "batch":
@@ -163,14 +163,14 @@ def apply(state: State, command: command_pb2.Command, index: int, time_ms: WallM
 
 
 def _apply_batch(state: State, command: command_pb2.Command, index: int, time_ms: WallMs) -> Transition:
-    """The commands of a batch, one after another. A batch that is none is refused whole."""
+    """Apply a batch's commands in order. A malformed batch is refused as a whole."""
     commands = command.batch.commands
     if not 1 <= len(commands) <= BATCH_COMMANDS_MAX:
-        problem = f"a batch of {len(commands)} commands; use 1 to {BATCH_COMMANDS_MAX}"
+        problem = f"invalid batch of {len(commands)} commands; use 1 to {BATCH_COMMANDS_MAX}"
     elif any(inner.WhichOneof("operation") == "batch" for inner in commands):
-        problem = "a batch inside a batch; put its commands into the outer one"
+        problem = "batches cannot be nested; put the commands into the outer batch"
     elif command.request_id:
-        problem = "a batch with a request id; give one to each of its commands instead"
+        problem = "a batch cannot have a request id; set one on each command instead"
     else:
         results: list[command_pb2.CommandResult] = []
         changes: list[Change] = []
@@ -189,15 +189,15 @@ def _apply_batch(state: State, command: command_pb2.Command, index: int, time_ms
 def _apply_one(
     before: State | Draft, command: command_pb2.Command, index: int, time_ms: WallMs, cause: str
 ) -> tuple[Draft, command_pb2.CommandResult]:
-    """A command that is no batch: what it made of `before`, and its result; `time_ms` is not before the state's."""
+    """Apply one non-batch command and return its draft and result. `time_ms` must not precede the state's time."""
     draft = Draft(before, index, time_ms, cause)
-    remembered = before.results.get(command.request_id) if command.request_id else None
-    if remembered is not None:
-        return draft, remembered.result
+    cached = before.results.get(command.request_id) if command.request_id else None
+    if cached is not None:
+        return draft, cached.result
     try:
         _run(draft, command)
         result = command_pb2.CommandResult()
-        applied = result.applied  # Filled in place: a message that is handed in is copied.
+        applied = result.applied  # Fill in place, because the constructor would copy the message.
         applied.index = index
         applied.created_ids.extend(draft.created_ids)
         applied.scheduled_at_unix_ms = draft.scheduled_at_ms
@@ -210,9 +210,9 @@ def _apply_one(
     except Exception as error:
         logger.exception("the handler of %s failed at index %d", command.WhichOneof("operation"), index)
         draft = Draft(before, index, time_ms, cause)
-        result = _refusal(Refused(RefusalReason.PRECONDITION, f"internal fault, please report it: {error!r}"))
+        result = _refusal(Refused(RefusalReason.PRECONDITION, f"internal error, please report it: {error!r}"))
     if 0 < len(command.request_id) <= REQUEST_ID_LENGTH_MAX:
-        _remember(draft, command.request_id, result)
+        _cache_result(draft, command.request_id, result)
     return draft, result
 
 
@@ -220,7 +220,7 @@ def _run(draft: Draft, command: command_pb2.Command) -> None:
     if len(command.request_id) > REQUEST_ID_LENGTH_MAX:
         raise Refused(
             RefusalReason.INVALID,
-            f"the request id has {len(command.request_id)} characters, {REQUEST_ID_LENGTH_MAX} at most are allowed",
+            f"the request id has {len(command.request_id)} characters; use at most {REQUEST_ID_LENGTH_MAX}",
         )
     operation = command.WhichOneof("operation")
     known = handlers().get(operation or "")
@@ -242,12 +242,12 @@ def _refusal(refusal: Refused) -> command_pb2.CommandResult:
     return command_pb2.CommandResult(refusal=command_pb2.Refusal(code=code, message=str(refusal)))
 
 
-def _remember(draft: Draft, request_id: str, result: command_pb2.CommandResult) -> None:
-    """Remembers a result, and forgets the oldest ones beyond count or age."""
-    results = draft.results.set(request_id, RememberedResult(request_id, draft.index, draft.time_ms, result))
+def _cache_result(draft: Draft, request_id: str, result: command_pb2.CommandResult) -> None:
+    """Cache a result, and evict the oldest results that exceed the count or age limit."""
+    results = draft.results.set(request_id, CachedResult(request_id, draft.index, draft.time_ms, result))
     order = draft.result_order.set(draft.next_result_position, request_id)
     next_position = draft.next_result_position + 1
-    for _ in range(FORGOTTEN_AT_ONCE_MAX):
+    for _ in range(EVICTIONS_PER_COMMAND_MAX):
         oldest = next_position - len(order)
         kept = results[order[oldest]]
         if len(order) <= RESULTS_KEPT and draft.time_ms - kept.at_ms <= RESULT_AGE_MS_MAX:

@@ -1,5 +1,4 @@
-"""Commands about the masters themselves. What they mean for elections and commits is
-coordinator/raft/protocol/voters.py's."""
+"""Commands that change the masters. See coordinator/raft/protocol/voters.py for their effect on quorums."""
 
 from __future__ import annotations
 
@@ -12,23 +11,23 @@ from coordinator.model.errors import RefusalReason, Refused
 
 
 def admit_master(draft: Draft, command: command_pb2.AdmitMaster) -> None:
-    """Another disk takes a master's place. Refused only where `admission` finds nothing either."""
+    """Replace a master's voting disk. This must refuse only commands for which `admission` returns None."""
     if not (command.master_id and command.disk_id):
-        raise Refused(RefusalReason.INVALID, "an admission names the master and its disk")
+        raise Refused(RefusalReason.INVALID, "AdmitMaster requires master_id and disk_id")
     draft.masters = draft.masters.set(
         command.master_id,
         AdmittedMaster(command.master_id, command.disk_id, command.peer_address, draft.time_ms),
     )
     where = f" at {command.peer_address}" if command.peer_address else ""
-    draft.record("master", command.master_id, f"votes with disk {command.disk_id}{where}; none before it counts")
+    draft.record("master", command.master_id, f"promoted to voter (disk {command.disk_id}){where}")
 
 
 _TAG = bytes((0x82, 0x05))
-"""How the field `admit_master`, number 80, begins in a serialized Command; a test compares."""
+"""The wire tag of `Command.admit_master` (field 80), verified by a test."""
 
 
 def admission(payload: bytes) -> tuple[str, str] | None:
-    """Master and disk of a serialized AdmitMaster, None for any other command; cheap for those."""
+    """Return (master id, disk id) of a serialized AdmitMaster. Other commands return None, usually without parsing."""
     if _TAG not in payload:
         return None
     try:

@@ -1,14 +1,13 @@
-"""Commands about moves: where a move changes its phase, and a shard its replica set as planned.
+"""Commands that advance moves and make planned changes to replica sets.
 
-losses.py has what faults do to both, reshape.py cuts and joins.
+Failures are handled in losses.py, splits and merges in split_merge.py.
 
-Every change of a replica set makes a higher epoch of the shard (`Draft.next_epoch`), and every command compares the one
-on which it was decided (PacificA, section 4.2: the configuration manager is a compare-and-set on the configuration
-number).
+Every change to a replica set increases the shard's epoch (`Draft.next_epoch`), and every command checks the epoch that
+it was based on. This is the compare-and-set on the configuration number in PacificA, section 4.2.
 
-Order rule (DESIGN.md section 7): the set whose answers the primary needs grows before the command and shrinks after it.
-Here that shows as: promotion follows the target's report, cutover follows the source's report that it has ceded,
-removal comes last.
+Ordering rule: the set of replicas whose acks the primary requires grows before the command and shrinks after it. So
+promotion follows the report that the target has caught up, cutover follows the report of the handoff, and removal comes
+last.
 """
 
 from __future__ import annotations
@@ -23,40 +22,42 @@ from coordinator.model.errors import RefusalReason, Refused
 
 
 def with_name(names: tuple[str, ...], name: str) -> tuple[str, ...]:
-    """The names and one more, sorted."""
+    """Return the sorted names with `name` added."""
     return tuple(sorted({*names, name}))
 
 
 def without_name(names: tuple[str, ...], name: str) -> tuple[str, ...]:
-    """The names but one."""
+    """Return the names with `name` removed."""
     return tuple(other for other in names if other != name)
 
 
 def require_epoch(shard: Shard, expected: int) -> None:
-    """Refuses what was decided on another epoch."""
+    """Raise a STALE refusal unless the shard is at the expected epoch."""
     if shard.epoch != expected:
         raise Refused(
-            RefusalReason.STALE, f"shard {shard.id} is at epoch {shard.epoch}, the command was decided at {expected}"
+            RefusalReason.STALE, f"shard {shard.id} is at epoch {shard.epoch}, but the command expected {expected}"
         )
 
 
 def precondition(message: str) -> Refused:
-    """A refusal because of how things stand."""
+    """Build a PRECONDITION refusal."""
     return Refused(RefusalReason.PRECONDITION, message)
 
 
 def start_move(draft: Draft, command: command_pb2.StartMove) -> None:
-    """Starts a move; its target joins the shard at once."""
+    """Start a move. A target that needs a copy joins the shard immediately."""
     shard = draft.shard(command.shard_id)
     require_epoch(shard, command.expected_epoch)
     running = draft.move_on(shard.id)
     if running is not None:
         raise precondition(f"shard {shard.id} is already moving (move {running.id})")
     if not command.kind:
-        raise Refused(RefusalReason.INVALID, f"the move of shard {shard.id} names no kind")
+        raise Refused(RefusalReason.INVALID, f"the move of shard {shard.id} has no kind")
     kind = MoveKind(command.kind)
     if kind.is_split_or_merge:
-        raise Refused(RefusalReason.INVALID, f"a {kind.name.lower()} is started by a command of its own")
+        raise Refused(
+            RefusalReason.INVALID, f"StartMove cannot start a {kind.name.lower()}; use SplitShard or MergeShards"
+        )
     _check_move(draft, shard, kind, command.source, command.target)
     if kind is MoveKind.TRANSFER:
         phase = MovePhase.HANDOFF
@@ -86,27 +87,35 @@ def start_move(draft: Draft, command: command_pb2.StartMove) -> None:
     draft.next_move_id += 1
     draft.created_ids.append(move.id)
     draft.put_move(move)
-    where = f"from {move.source or 'nowhere'} to {move.target or 'nowhere'}"
-    draft.record("move", move.id, f"{kind.name.lower()} of shard {shard.id} {where} started: {move.reason}")
+    draft.record("move", move.id, f"shard {shard.id}: {_describe(move)} ({kind.name.lower()}): {move.reason}")
+
+
+def _describe(move: Move) -> str:
+    if not move.source:
+        return f"adding replica on {move.target}"
+    if not move.target:
+        return f"removing replica on {move.source}"
+    role = "primary" if move.kind is MoveKind.TRANSFER else "replica"
+    return f"moving {role} from {move.source} to {move.target}"
 
 
 def _check_move(draft: Draft, shard: Shard, kind: MoveKind, source: str, target: str) -> None:
-    """Refuses a move that does not fit its kind, the shard or the workers."""
+    """Raise Refused unless the move is valid for its kind, the shard and the workers."""
     if not shard.in_sync:
         raise precondition(f"shard {shard.id} has never been assigned, so there is nothing to move")
     if not shard.is_initialized or shard.recovery is not None:
-        raise precondition(f"shard {shard.id} is still being made by {', '.join(shard.in_sync)}; wait for that")
-    # Who had a copy may have it again: else a restart would cost one for as long as the quarantine lasts.
+        raise precondition(f"shard {shard.id} is still initializing on {', '.join(shard.in_sync)}; try again later")
+    # Allow a former replica to rejoin. Otherwise a restart would cost a replica for the rest of the quarantine.
     if shard.quarantine and not (kind is MoveKind.REPAIR and target in shard.absent):
         raise precondition(
-            f"shard {shard.id} is in quarantine: {shard.quarantine}; `clusterctl shards release {shard.id}` ends that"
+            f"shard {shard.id} is in quarantine: {shard.quarantine}; run `clusterctl shards release {shard.id}` first"
         )
     if bool(source) == (kind is MoveKind.REPAIR):
         wanted = "no source" if kind is MoveKind.REPAIR else "a source"
-        raise Refused(RefusalReason.INVALID, f"a {kind.name.lower()} move has {wanted}, not {source!r}")
+        raise Refused(RefusalReason.INVALID, f"a {kind.name.lower()} move must have {wanted}, got {source!r}")
     if bool(target) == (kind is MoveKind.SURPLUS):
         wanted = "no target" if kind is MoveKind.SURPLUS else "a target"
-        raise Refused(RefusalReason.INVALID, f"a {kind.name.lower()} move has {wanted}, not {target!r}")
+        raise Refused(RefusalReason.INVALID, f"a {kind.name.lower()} move must have {wanted}, got {target!r}")
     if source and source not in shard.in_sync:
         raise precondition(f"worker {source} does not hold shard {shard.id}")
     if kind is MoveKind.SURPLUS:
@@ -119,8 +128,8 @@ def _check_move(draft: Draft, shard: Shard, kind: MoveKind, source: str, target:
     if kind is MoveKind.TRANSFER:
         if source != shard.primary or target == source or target not in shard.in_sync:
             raise precondition(
-                f"shard {shard.id} cannot hand its primary role from {source} to {target}: the primary is "
-                f"{shard.primary}, in sync are {', '.join(shard.in_sync)}"
+                f"cannot transfer the primary of shard {shard.id} from {source} to {target}: the primary is "
+                f"{shard.primary} and the in-sync replicas are {', '.join(shard.in_sync)}"
             )
         if not node.is_serving:
             raise precondition(f"worker {target} is {node.state.name.lower()} and cannot become primary")
@@ -133,28 +142,28 @@ def _check_move(draft: Draft, shard: Shard, kind: MoveKind, source: str, target:
 
 
 def promote_replica(draft: Draft, command: command_pb2.PromoteReplica) -> None:
-    """The target has caught up: joining becomes in sync."""
+    """Add a target that has caught up to the in-sync set."""
     move = draft.move(command.move_id)
     shard = draft.shard(move.shard_id)
     require_epoch(shard, command.expected_epoch)
     if move.phase is not MovePhase.COPYING:
-        raise precondition(f"move {move.id} is {move.phase.name.lower()}, its target is already in sync")
+        raise precondition(f"move {move.id} is in phase {move.phase.name.lower()}; its target is already in sync")
     in_sync = with_name(shard.in_sync, move.target)
-    # A place is kept only until the shard is whole: afterwards the worker that was away is one candidate among others.
+    # Once the shard is fully replicated, absent workers lose their claim and become ordinary candidates.
     leaving = 1 if move.source in in_sync else 0
-    whole = len(in_sync) - leaving >= draft.settings.replicas
+    is_replicated = len(in_sync) - leaving >= draft.settings.replicas
     shard = draft.put_shard(
         replace(
             shard,
             epoch=draft.next_epoch(shard),
             in_sync=in_sync,
             joining=without_name(shard.joining, move.target),
-            absent=() if whole else shard.absent,
+            absent=() if is_replicated else shard.absent,
         )
     )
     draft.record("shard", shard.id, f"{move.target} is in sync (move {move.id}), epoch {shard.epoch}")
     if not move.source:
-        end_move(draft, move, MovePhase.DONE, f"{move.target} holds the shard")
+        end_move(draft, move, MovePhase.DONE, f"added replica on {move.target}")
     elif move.source == shard.primary:
         draft.put_move(replace(move, phase=MovePhase.HANDOFF))
     else:
@@ -162,14 +171,14 @@ def promote_replica(draft: Draft, command: command_pb2.PromoteReplica) -> None:
 
 
 def cut_over(draft: Draft, command: command_pb2.CutOver) -> None:
-    """The old primary has ceded: the target becomes primary."""
+    """Make the target the primary after the old primary has handed off."""
     move = draft.move(command.move_id)
     shard = draft.shard(move.shard_id)
     require_epoch(shard, command.expected_epoch)
     if move.phase is not MovePhase.HANDOFF or move.kind.is_split_or_merge:
         what = f"a {move.kind.name.lower()}" if move.kind.is_split_or_merge else move.phase.name.lower()
-        raise precondition(f"move {move.id} is {what}, not ceding")
-    # The epoch that was kept for the target, which may serve in it since the source has ceded.
+        raise precondition(f"move {move.id} is {what}, not in a primary handoff")
+    # Use the reserved epoch, in which the target may have been serving since the handoff.
     shard = draft.put_shard(replace(shard, epoch=shard.epoch + 1, primary=move.target))
     draft.record("shard", shard.id, f"{move.target} is primary, was {move.source} (move {move.id})")
     if move.kind is MoveKind.TRANSFER:
@@ -182,12 +191,12 @@ def cut_over(draft: Draft, command: command_pb2.CutOver) -> None:
 
 
 def remove_replica(draft: Draft, command: command_pb2.RemoveReplica) -> None:
-    """The source gives its copy up; the move ends."""
+    """Remove the source replica and end the move."""
     move = draft.move(command.move_id)
     shard = draft.shard(move.shard_id)
     require_epoch(shard, command.expected_epoch)
     if move.phase is not MovePhase.REMOVING:
-        raise precondition(f"move {move.id} is {move.phase.name.lower()}, not removing")
+        raise precondition(f"move {move.id} is in phase {move.phase.name.lower()}, not removing")
     if move.source == shard.primary or without_name(shard.in_sync, move.source) == ():
         raise precondition(f"worker {move.source} is still needed by shard {shard.id}")
     if not draft.node(shard.primary).is_serving:
@@ -196,19 +205,19 @@ def remove_replica(draft: Draft, command: command_pb2.RemoveReplica) -> None:
 
 
 def _release_source(draft: Draft, move: Move, shard: Shard) -> None:
-    """Ends a move that has its target in its place."""
-    is_there = draft.node(move.source).state in (NodeState.ACTIVE, NodeState.DRAINING)
-    is_wanted = move.kind is not MoveKind.SURPLUS and is_there
-    if is_wanted and len(shard.in_sync) <= draft.settings.replicas:
-        # Another replica was lost meanwhile: this one takes its place, and nothing need be copied.
-        end_move(draft, move, MovePhase.DONE, f"{move.source} keeps its copy: the shard has none to spare")
+    """Complete a move, removing its source unless the shard still needs it."""
+    is_admitted = draft.node(move.source).state in (NodeState.ACTIVE, NodeState.DRAINING)
+    can_stay = move.kind is not MoveKind.SURPLUS and is_admitted
+    if can_stay and len(shard.in_sync) <= draft.settings.replicas:
+        # Another replica was lost during the move. Keeping the source avoids a new copy.
+        end_move(draft, move, MovePhase.DONE, f"{move.source} keeps its copy to maintain the replica count")
         return
     draft.put_shard(replace(shard, epoch=draft.next_epoch(shard), in_sync=without_name(shard.in_sync, move.source)))
-    end_move(draft, move, MovePhase.DONE, f"{move.source} gave the shard up")
+    end_move(draft, move, MovePhase.DONE, f"removed replica on {move.source}")
 
 
 def abort_move(draft: Draft, command: command_pb2.AbortMove) -> None:
-    """Rolls a move back; after its cutover it can only go forward."""
+    """Roll back a move. Refused after the cutover."""
     move = draft.move(command.move_id)
     if move.phase is MovePhase.REMOVING:
         raise precondition(f"move {move.id} has only the copy on {move.source} left to remove; it cannot be aborted")
@@ -216,9 +225,9 @@ def abort_move(draft: Draft, command: command_pb2.AbortMove) -> None:
 
 
 def roll_back(draft: Draft, move: Move, why: str) -> None:
-    """Takes the target out again; one that is in sync stays where the shard would have too few replicas without it.
+    """Abort a move and remove its target, unless the target is in sync and needed for the replica count.
 
-    The epoch grows in any case, so that a primary that has ceded serves again.
+    The epoch always increases, so that a primary that has stopped for a handoff resumes serving.
     """
     if move.kind.is_split_or_merge:
         for shard_id in move.shard_ids:
@@ -243,17 +252,17 @@ def roll_back(draft: Draft, move: Move, why: str) -> None:
 
 
 def end_move(draft: Draft, move: Move, phase: MovePhase, outcome: str) -> None:
-    """Files the move under the ended ones."""
+    """Put a move into a terminal phase and log the outcome."""
     draft.put_move(replace(move, phase=phase, outcome=outcome))
     shard = draft.shard(move.shard_id)
-    # The dwell time protects a placement that was chosen; a repair fills a hole and says nothing of what is best.
+    # The dwell time protects deliberate placements. A repair only restores redundancy, so it starts none.
     if phase is MovePhase.DONE and move.kind is not MoveKind.REPAIR:
         draft.put_shard(replace(shard, moved_ms=draft.time_ms))
     draft.record("move", move.id, f"{phase.name.lower()}: {outcome}")
 
 
 def assign_shards(draft: Draft, command: command_pb2.AssignShards) -> None:
-    """First replicas of shards that never had one; all or none."""
+    """Assign the initial replicas of shards atomically."""
     for assignment in command.assignments:
         shard = draft.shard(assignment.shard_id)
         replicas = list(assignment.replicas)
@@ -268,11 +277,11 @@ def assign_shards(draft: Draft, command: command_pb2.AssignShards) -> None:
         if shard.restoring_from:
             shard = replace(shard, base_sequence=base_sequence_at(draft.time_ms))
         draft.put_shard(replace(shard, epoch=1, primary=replicas[0], in_sync=tuple(sorted(replicas))))
-    draft.record("shard", "all", f"{len(command.assignments)} shards got their first workers")
+    draft.record("shard", "all", f"assigned initial replicas to {len(command.assignments)} shards")
 
 
 def initialize_shards(draft: Draft, command: command_pb2.InitializeShards) -> None:
-    """Every replica of these shards has made its store: they are served, or need their parents no longer."""
+    """Mark shards as initialized and clear their parents, after every replica has created its store."""
     initialized = 0
     for report in command.shards:
         shard = draft.shards.get(report.shard_id)
@@ -283,6 +292,4 @@ def initialize_shards(draft: Draft, command: command_pb2.InitializeShards) -> No
         epoch = shard.epoch + (shard.recovery is not None)
         draft.put_shard(replace(shard, epoch=epoch, is_initialized=True, parents=(), recovery=None))
     if initialized:
-        draft.record(
-            "shard", "all", f"{initialized} {'shard is' if initialized == 1 else 'shards are'} formed and served"
-        )
+        draft.record("shard", "all", f"initialized {initialized} {'shard' if initialized == 1 else 'shards'}")

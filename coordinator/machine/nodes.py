@@ -1,7 +1,7 @@
-"""Commands about workers.
+"""Commands for the worker lifecycle.
 
-A worker that may be gone gives up its roles in the same command that says so (`lose_replicas`), so no state between the
-two is ever seen. What it held stays in `absent`: its place, should it come back.
+The command that marks a worker as failed also fails over its replicas (`lose_replicas`), so no intermediate state is
+visible. The worker stays in each shard's `absent` set so that it can rejoin.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from dataclasses import replace
 from coordinator.api.v1 import command_pb2
 from coordinator.machine.codec import node_from_proto
 from coordinator.machine.draft import Draft
-from coordinator.machine.losses import Loss, end_kept_epochs, lose_replicas
+from coordinator.machine.losses import Loss, lose_replicas, skip_reserved_epochs
 from coordinator.machine.moves import without_name
-from coordinator.machine.quarantine import forgive
+from coordinator.machine.quarantine import retract_loss
 from coordinator.model import NEVER_MS, LostPrimary, Node, NodeState
 from coordinator.model.errors import RefusalReason, Refused
 
@@ -22,17 +22,17 @@ NAME_LENGTH_MAX = 63
 
 
 def check_name(what: str, name: str) -> None:
-    """Refuses a name that is empty, too long, or has characters other than letters, digits, `-`, `_` and `.`."""
+    """Refuse a name that is empty, too long, or has characters other than letters, digits, `-`, `_` and `.`."""
     allowed = name.replace("-", "").replace("_", "").replace(".", "")
     if not (1 <= len(name) <= NAME_LENGTH_MAX and name.isascii() and allowed.isalnum()):
         raise Refused(
             RefusalReason.INVALID,
-            f"{what} {name!r} is no name; use 1 to {NAME_LENGTH_MAX} letters, digits, '-', '_' and '.'",
+            f"{what} {name!r} is not a valid name; use 1 to {NAME_LENGTH_MAX} letters, digits, '-', '_' and '.'",
         )
 
 
 def check_weight(weight: float) -> None:
-    """Refuses a weight that is not a number between 0.001 and 1,000."""
+    """Refuse a weight outside the range 0.001 to 1,000."""
     if not (math.isfinite(weight) and 0.001 <= weight <= 1_000):
         raise Refused(RefusalReason.INVALID, f"weight {weight} is out of range; use 0.001 to 1000")
 
@@ -42,45 +42,45 @@ def _require_incarnation(draft: Draft, node_id: str, incarnation: str) -> Node:
     if incarnation and node.incarnation != incarnation:
         raise Refused(
             RefusalReason.STALE,
-            f"worker {node_id} runs as {node.incarnation}, no longer as {incarnation}",
+            f"worker {node_id} has incarnation {node.incarnation}, but the command expected {incarnation}",
         )
     return node
 
 
 def register_node(draft: Draft, command: command_pb2.RegisterNode) -> None:
-    """A worker opened a session: makes or renews its record."""
-    said = node_from_proto(command.node)
-    check_name("worker id", said.id)
-    check_weight(said.weight)
-    if not said.incarnation:
-        raise Refused(RefusalReason.INVALID, f"worker {said.id} names no incarnation; upgrade its software")
-    before = draft.nodes.get(said.id)
+    """Create or update the record of a worker that opened a session."""
+    reported = node_from_proto(command.node)
+    check_name("worker id", reported.id)
+    check_weight(reported.weight)
+    if not reported.incarnation:
+        raise Refused(RefusalReason.INVALID, f"worker {reported.id} sent no incarnation; upgrade the worker")
+    before = draft.nodes.get(reported.id)
     if before is None or before.state is NodeState.LEFT:
         node = replace(
-            said,
+            reported,
             state=NodeState.JOINING,
             drain_requested=False,
             suspect_since_ms=NEVER_MS,
             registered_ms=draft.time_ms,
-            configured_weight=said.weight,
+            configured_weight=reported.weight,
         )
         draft.put_node(node)
-        zone = f" in zone {said.zone}" if said.zone else ""
-        draft.record("node", said.id, f"registered{zone}, weight {said.weight:g}, at {said.grpc_address}")
+        zone = f" in zone {reported.zone}" if reported.zone else ""
+        draft.record("node", reported.id, f"registered{zone}, weight {reported.weight:g}, at {reported.grpc_address}")
         return
-    restarted = before.incarnation != said.incarnation
+    restarted = before.incarnation != reported.incarnation
     if restarted and before.state is not NodeState.DOWN:
-        # Also one that was not admitted yet: it may have served what nobody took over.
-        loss = Loss(before.id, "restarted", command.loss, is_process_gone=True, is_known=before.is_suspect)
+        # This includes JOINING workers, which may have served shards that never failed over.
+        loss = Loss(before.id, "restarted", command.loss, is_process_gone=True, is_counted=before.is_suspect)
         lose_replicas(draft, loss)
     elif restarted:
-        end_kept_epochs(draft, before.id)
+        skip_reserved_epochs(draft, before.id)
     keeps_state = not restarted and before.state is not NodeState.DOWN
     draft.put_node(
         replace(
-            said,
-            weight=before.weight if said.weight == before.configured_weight else said.weight,
-            configured_weight=said.weight,
+            reported,
+            weight=before.weight if reported.weight == before.configured_weight else reported.weight,
+            configured_weight=reported.weight,
             state=before.state if keeps_state else NodeState.JOINING,
             state_since_ms=before.state_since_ms,
             drain_requested=before.drain_requested,
@@ -88,15 +88,15 @@ def register_node(draft: Draft, command: command_pb2.RegisterNode) -> None:
             registered_ms=before.registered_ms,
         )
     )
-    if said.min_in_sync < before.min_in_sync:
+    if reported.min_in_sync < before.min_in_sync:
         for shard in sorted(draft.shards.values(), key=lambda shard: shard.id):
             draft.put_shard(shard)  # Ends eligibility where the shard is writable now.
     if not keeps_state:
-        draft.record("node", said.id, "registered again" + (" after a restart" if restarted else ""))
+        draft.record("node", reported.id, "registered again" + (" after a restart" if restarted else ""))
 
 
 def activate_node(draft: Draft, command: command_pb2.ActivateNode) -> None:
-    """A registered worker is admitted, or a suspected one is heard again."""
+    """Admit a registered worker, or clear its suspect flag."""
     node = _require_incarnation(draft, command.node_id, command.incarnation)
     if node.state in (NodeState.DOWN, NodeState.LEFT):
         raise Refused(
@@ -106,13 +106,13 @@ def activate_node(draft: Draft, command: command_pb2.ActivateNode) -> None:
     if node.state is NodeState.JOINING:
         draft.record("node", node.id, f"is {state.name.lower()}")
     elif node.is_suspect:
-        draft.record("node", node.id, "is heard again")
-        forgive(draft, LostPrimary(node.id, node.suspect_since_ms))
+        draft.record("node", node.id, "is responsive again")
+        retract_loss(draft, LostPrimary(node.id, node.suspect_since_ms))
     draft.put_node(replace(node, state=state, suspect_since_ms=NEVER_MS))
 
 
 def suspect_node(draft: Draft, command: command_pb2.SuspectNode) -> None:
-    """A worker is not heard: its roles go to others where there are others."""
+    """Mark a worker as suspect and fail over its replicas where possible."""
     node = _require_incarnation(draft, command.node_id, command.incarnation)
     if node.state not in (NodeState.ACTIVE, NodeState.DRAINING):
         raise Refused(
@@ -121,22 +121,22 @@ def suspect_node(draft: Draft, command: command_pb2.SuspectNode) -> None:
     if node.is_suspect:
         return
     draft.put_node(replace(node, suspect_since_ms=draft.time_ms))
-    draft.record("node", node.id, f"is suspect: {command.reason or 'not heard'}")
+    draft.record("node", node.id, f"is suspect: {command.reason or 'no heartbeat'}")
     lose_replicas(draft, Loss(node.id, "suspect", command.loss))
 
 
 def expire_node(draft: Draft, command: command_pb2.ExpireNode) -> None:
-    """A worker's session ended without a leave."""
+    """Mark a worker as down and fail over its replicas where possible."""
     node = _require_incarnation(draft, command.node_id, command.incarnation)
     if node.state in (NodeState.DOWN, NodeState.LEFT):
         return
     draft.put_node(replace(node, state=NodeState.DOWN, suspect_since_ms=NEVER_MS))
-    draft.record("node", node.id, f"is down: {command.reason or 'its session lease ended'}")
-    lose_replicas(draft, Loss(node.id, "down", command.loss, is_process_gone=True, is_known=node.is_suspect))
+    draft.record("node", node.id, f"is down: {command.reason or 'session lease expired'}")
+    lose_replicas(draft, Loss(node.id, "down", command.loss, is_process_gone=True, is_counted=node.is_suspect))
 
 
 def drain_node(draft: Draft, command: command_pb2.DrainNode) -> None:
-    """Asks for a worker to be emptied."""
+    """Request a drain of a worker."""
     node = draft.node(command.node_id)
     if node.state is NodeState.LEFT:
         raise Refused(RefusalReason.PRECONDITION, f"worker {node.id} has left; there is nothing to drain")
@@ -144,21 +144,21 @@ def drain_node(draft: Draft, command: command_pb2.DrainNode) -> None:
         return
     state = NodeState.DRAINING if node.state is NodeState.ACTIVE else node.state
     draft.put_node(replace(node, drain_requested=True, state=state))
-    draft.record("node", node.id, "is to be drained")
+    draft.record("node", node.id, "drain requested")
 
 
 def undrain_node(draft: Draft, command: command_pb2.UndrainNode) -> None:
-    """Takes a drain back."""
+    """Cancel a drain."""
     node = draft.node(command.node_id)
     if not node.drain_requested:
         return
     state = NodeState.ACTIVE if node.state is NodeState.DRAINING else node.state
     draft.put_node(replace(node, drain_requested=False, state=state))
-    draft.record("node", node.id, "is no longer to be drained")
+    draft.record("node", node.id, "drain cancelled")
 
 
 def set_node_weight(draft: Draft, command: command_pb2.SetNodeWeight) -> None:
-    """Changes a worker's share of the load."""
+    """Change a worker's share of the load."""
     check_weight(command.weight)
     node = draft.node(command.node_id)
     if node.weight != command.weight:
@@ -167,7 +167,7 @@ def set_node_weight(draft: Draft, command: command_pb2.SetNodeWeight) -> None:
 
 
 def leave_node(draft: Draft, command: command_pb2.LeaveNode) -> None:
-    """A worker leaves for good."""
+    """Mark a worker that holds no shards as permanently gone."""
     node = _require_incarnation(draft, command.node_id, command.incarnation)
     if node.state is NodeState.LEFT:
         return
@@ -175,15 +175,15 @@ def leave_node(draft: Draft, command: command_pb2.LeaveNode) -> None:
     if held:
         raise Refused(
             RefusalReason.PRECONDITION,
-            f"worker {node.id} still holds {len(held)} shards (shard {held[0]} is one); drain it first",
+            f"worker {node.id} still holds {len(held)} shards (including shard {held[0]}); drain it first",
         )
-    _forget_places(draft, node.id)
+    _clear_shard_references(draft, node.id)
     draft.put_node(replace(node, state=NodeState.LEFT, suspect_since_ms=NEVER_MS, drain_requested=False))
     draft.record("node", node.id, "has left")
 
 
 def remove_node(draft: Draft, command: command_pb2.RemoveNode) -> None:
-    """Forgets a worker that is down or has left."""
+    """Delete a worker that is down or has left."""
     node = draft.node(command.node_id)
     if node.state not in (NodeState.DOWN, NodeState.LEFT):
         raise Refused(
@@ -192,24 +192,24 @@ def remove_node(draft: Draft, command: command_pb2.RemoveNode) -> None:
             f"drain it and stop it first",
         )
     held = sorted(shard.id for shard in draft.shards.values() if node.id in shard.replicas)
-    if kept := [shard_id for shard_id in held if draft.shard(shard_id).quarantine]:
+    if quarantined := [shard_id for shard_id in held if draft.shard(shard_id).quarantine]:
         raise Refused(
             RefusalReason.PRECONDITION,
-            f"worker {node.id} keeps its place in {len(kept)} shards that are in quarantine (shard {kept[0]} is one); "
-            f"end that first with `clusterctl shards release {kept[0]}`",
+            f"worker {node.id} holds {len(quarantined)} shards in quarantine (including shard {quarantined[0]}); run "
+            f"`clusterctl shards release {quarantined[0]}` first",
         )
     if held:
         raise Refused(
             RefusalReason.PRECONDITION,
-            f"worker {node.id} has the last copy of {len(held)} shards (shard {held[0]} is one); "
+            f"worker {node.id} has the last copy of {len(held)} shards (including shard {held[0]}); "
             f"start it again, or if its disk is lost run `clusterctl shards recover {held[0]}` first",
         )
-    _forget_places(draft, node.id)
+    _clear_shard_references(draft, node.id)
     draft.drop_node(node)
     draft.record("node", node.id, "is removed")
 
 
-def _forget_places(draft: Draft, node_id: str) -> None:
+def _clear_shard_references(draft: Draft, node_id: str) -> None:
     for shard in sorted(draft.shards.values(), key=lambda shard: shard.id):
         absent, eligible = without_name(shard.absent, node_id), without_name(shard.eligible, node_id)
         draft.put_shard(replace(shard, absent=absent, eligible=eligible))

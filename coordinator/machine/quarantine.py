@@ -1,17 +1,16 @@
-"""Which shard takes workers down: it gets no further primary.
+"""Detect a shard that crashes its primaries, and stop it from failing over to more workers.
 
-Workers are lost for many reasons, and each of them was primary of many shards. Of any few that are lost, some shard was
-nearly always with three. So a shard is blamed only when it alone explains what happened:
+Workers fail for many reasons, and each is primary of many shards. After a few unrelated failures, some shard has nearly
+always lost three primaries. A shard is therefore quarantined only if it alone explains the failures:
 
-- every worker that was lost as a primary within the window was its own then, and so many different ones were,
-- and every other shard had another primary at two of these losses at least.
+- every primary lost within the window was its primary, and enough distinct workers were lost; and
+- every other shard had a different primary in at least two of those losses.
 
-A shard that does take its workers down is there each time, while the others are spread anew after each loss, and drop
-out. So the more shards a worker had, the less its loss says of each, and the more losses it takes. After one that had
-nothing to do with the shard it takes until the window has passed over that.
+A harmful shard is present at every loss, while the others are redistributed each time and drop out. The more shards a
+worker holds, the more losses detection takes. An unrelated loss delays detection until it leaves the window.
 
-Not counted are clean stops, the loss of a worker that was primary of nothing, and one that already has its reason: a
-shard in quarantine.
+Clean shutdowns are not counted. Neither is the loss of a worker with no primaries, or of the primary of a shard that is
+already quarantined.
 """
 
 from __future__ import annotations
@@ -24,16 +23,19 @@ from coordinator.machine.draft import Draft
 from coordinator.model import LostPrimary, Shard
 
 LOSSES_KEPT = 16
-"""Per shard, and looked at in all. To tell one shard from 256 takes twelve with three workers, and five with ten."""
+"""Losses retained per shard, and evaluated in total. Isolating one shard of 256 takes twelve losses with three workers,
+and five with ten.
+"""
 ELSEWHERE_MIN = 2
-"""At how many losses every other shard was elsewhere. With five workers a dozen random losses blame a shard in one case
-of thirty; were it one loss, in every second."""
+"""Number of losses that every other shard must have been absent from. With five workers and a dozen random losses, the
+false positive rate is 1 in 30; a value of 1 would make it 1 in 2.
+"""
 
 
 def culprit(losses: Mapping[int, Collection[LostPrimary]], workers_min: int) -> int | None:
-    """The shard that alone explains why workers were lost, if there is one.
+    """Return the id of the shard that alone explains the losses, if any.
 
-    `losses` are, by shard, those of its primaries. One worker's loss has the same value in every shard that it hit.
+    `losses` maps shard ids to their lost primaries. One loss has an equal value in every shard that it affected.
     """
     latest = set(_latest({lost for of_shard in losses.values() for lost in of_shard}))
     if len({lost.node_id for lost in latest}) < workers_min:
@@ -44,8 +46,8 @@ def culprit(losses: Mapping[int, Collection[LostPrimary]], workers_min: int) -> 
     return shard_id if most == len(latest) and others <= most - ELSEWHERE_MIN else None
 
 
-def losses_of_both(lower: Shard, upper: Shard) -> tuple[LostPrimary, ...]:
-    """What a shard that is joined from these takes over."""
+def merge_losses(lower: Shard, upper: Shard) -> tuple[LostPrimary, ...]:
+    """Return the loss history for the shard that results from a merge."""
     return tuple(_latest({*lower.lost_primaries, *upper.lost_primaries}))
 
 
@@ -54,7 +56,7 @@ def _latest(losses: Collection[LostPrimary]) -> list[LostPrimary]:
 
 
 def count_loss(draft: Draft, node_id: str, rules: command_pb2.LossRules) -> None:
-    """Notes the loss of a worker with every shard whose primary it is; one of them may end in quarantine by it."""
+    """Record a worker's loss on each of its primary shards, and quarantine one if it is the culprit."""
     held = [shard for shard in draft.shards.values() if shard.primary == node_id]
     if not rules.quarantine_workers or any(shard.quarantine for shard in held):
         return
@@ -69,15 +71,15 @@ def count_loss(draft: Draft, node_id: str, rules: command_pb2.LossRules) -> None
         if not shard.quarantine
     }
     blamed = culprit(losses, rules.quarantine_workers)
-    # Where the window passed over other losses, a shard may stand alone that has nothing to do with this one.
+    # When older losses expire, the only remaining candidate may be unrelated to this loss.
     if blamed is not None and new in losses[blamed]:
         names = ", ".join(lost.node_id for lost in losses[blamed])
         window_s = rules.quarantine_window_ms / 1_000
-        _blame(draft, blamed, f"each primary that was lost within {window_s:g} s was its own: {names}")
+        _quarantine(draft, blamed, f"every primary lost within {window_s:g} s was serving this shard: {names}")
 
 
-def _blame(draft: Draft, blamed: int, why: str) -> None:
-    """Puts one shard in quarantine, and clears the others of what has its reason now."""
+def _quarantine(draft: Draft, blamed: int, why: str) -> None:
+    """Quarantine a shard, and clear the losses that it explains from the others."""
     for shard in sorted(draft.shards.values(), key=lambda shard: shard.id):
         if shard.id == blamed:
             draft.put_shard(replace(shard, quarantine=why))
@@ -86,8 +88,8 @@ def _blame(draft: Draft, blamed: int, why: str) -> None:
             draft.put_shard(replace(shard, lost_primaries=()))
 
 
-def forgive(draft: Draft, lost: LostPrimary) -> None:
-    """A worker that was suspected is heard again: nothing was lost, and a quarantine that came of it is lifted."""
+def retract_loss(draft: Draft, lost: LostPrimary) -> None:
+    """Retract the loss of a suspect worker that responded again, and lift any quarantine that it caused."""
     for shard in sorted(draft.shards.values(), key=lambda shard: shard.id):
         if lost not in shard.lost_primaries:
             continue
@@ -95,4 +97,4 @@ def forgive(draft: Draft, lost: LostPrimary) -> None:
         is_lifted = bool(shard.quarantine) and shard.primary == lost.node_id
         draft.put_shard(replace(shard, lost_primaries=rest, quarantine="" if is_lifted else shard.quarantine))
         if is_lifted:
-            draft.record("shard", shard.id, f"its quarantine is lifted: {lost.node_id} is heard again")
+            draft.record("shard", shard.id, f"quarantine lifted: {lost.node_id} is responsive again")

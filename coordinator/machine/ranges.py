@@ -1,4 +1,4 @@
-"""Commands about the cluster as a whole: its first cut, and its settings. Shard ids are never reused."""
+"""Commands that bootstrap the cluster and change its settings. Shard ids are never reused."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ def _put_settings(draft: Draft, settings: ClusterSettings) -> None:
 
 
 def bootstrap_cluster(draft: Draft, command: command_pb2.BootstrapCluster) -> None:
-    """Gives the cluster its identity and cuts the hash space into equal ranges."""
+    """Set the cluster id and divide the hash space into equal ranges."""
     if draft.cluster_id:
-        raise Refused(RefusalReason.ALREADY_EXISTS, f"the cluster exists already, its id is {draft.cluster_id}")
+        raise Refused(RefusalReason.ALREADY_EXISTS, f"the cluster already exists with id {draft.cluster_id}")
     if not command.cluster_id:
         raise Refused(RefusalReason.INVALID, "the new cluster has no id")
     if not 1 <= command.shards <= SHARDS_MAX:
@@ -46,7 +46,9 @@ def bootstrap_cluster(draft: Draft, command: command_pb2.BootstrapCluster) -> No
             )
         )
     draft.next_shard_id += command.shards
-    draft.record("cluster", command.cluster_id, f"made with {command.shards} shards of {settings.replicas} replicas")
+    draft.record(
+        "cluster", command.cluster_id, f"bootstrapped with {command.shards} shards of {settings.replicas} replicas"
+    )
 
 
 def change_settings(draft: Draft, command: command_pb2.ChangeSettings) -> None:

@@ -2,8 +2,7 @@
 
 A recovery has two steps. `RecoverShard` makes one worker the only replica and names the copies to build its store from.
 `InitializeShards` ends the recovery once that store exists. The shard serves nothing in between, so a worker that
-crashes can
-simply build the store again.
+crashes can simply build the store again.
 """
 
 from __future__ import annotations

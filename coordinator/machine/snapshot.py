@@ -1,7 +1,7 @@
-"""The state as bytes and back. Equal states make equal bytes, on every master.
+"""Encode and decode snapshots. Equal states encode to equal bytes on every master.
 
-`decode_snapshot(encode_snapshot(state))` is the same state, and encoding that gives the same bytes. A snapshot of an
-older format version still loads; one of a newer version is refused as `CorruptData`, since guessing would lose data.
+A round trip preserves both the state and its encoding. Older format versions still load. A newer one raises
+`CorruptData`, because guessing could lose data.
 """
 
 from __future__ import annotations
@@ -28,27 +28,26 @@ from coordinator.machine.codec import (
 )
 from coordinator.machine.feature import machine_parts
 from coordinator.machine.machine import require_supported
-from coordinator.machine.state import RememberedResult, State
+from coordinator.machine.state import CachedResult, State
 from coordinator.model import AdmittedMaster, WallMs
 from coordinator.model.errors import CorruptData
 
 FORMAT_VERSION = 1
 PIECE_ITEMS = 100
-"""About a millisecond."""
+"""Items encoded at a time: about a millisecond of work."""
 PIECE_BYTES = 1 << 16
-"""The same for reading."""
+"""Bytes decoded at a time: about a millisecond of work."""
 _VARINT, _LENGTH_DELIMITED = 0, 2
-"""The wire types of protobuf that a Snapshot has."""
+"""The protobuf wire types used by Snapshot's fields."""
 
 Item = TypeVar("Item")
 
 
 def encode_snapshot(state: State, pause: Callable[[], None] | None = None) -> bytes:
-    """The whole state as a `Snapshot` message.
+    """Serialize the state as a `Snapshot` message.
 
-    It is made in pieces, which together are one message, with a `pause` after each: whoever waits for the interpreter
-    meanwhile, as a leader's event loop does, gets it between two of them. In one piece the loop stood still for up to
-    0.6 s with a full table of results, longer than an election timeout.
+    The message is encoded in pieces, and `pause` is called after each to release the GIL. Encoding a full result cache
+    in one call blocked the event loop for up to 0.6 s, longer than an election timeout.
     """
     encoded: list[bytes] = []
     for piece in _pieces(state):
@@ -100,7 +99,7 @@ def _pieces(state: State) -> Iterator[snapshot_pb2.Snapshot]:
         kept = [state.results[state.result_order[position]] for position in positions]
         yield snapshot_pb2.Snapshot(
             results=[
-                snapshot_pb2.RememberedResult(
+                snapshot_pb2.CachedResult(
                     request_id=one.request_id, index=one.index, at_unix_ms=one.at_ms, result=one.result
                 )
                 for one in kept
@@ -137,27 +136,27 @@ def decode_snapshot(data: bytes) -> State:
 
 
 def _read(data: bytes) -> snapshot_pb2.Snapshot:
-    """The message, taken in by pieces of whole fields.
+    """Parse the message in pieces that end at field boundaries.
 
-    In one call a follower that installs 10 MB would hold the interpreter for 0.15 s, and answer nobody meanwhile.
+    Parsing 10 MB in one call would hold the GIL for 0.15 s and make the follower unresponsive.
     """
     message = snapshot_pb2.Snapshot()
     start = position = 0
     while position < len(data):
-        key, position = _read_number(data, position)
-        value, position = _read_number(data, position)
+        key, position = _read_varint(data, position)
+        value, position = _read_varint(data, position)
         if key & 7 == _LENGTH_DELIMITED:
             position += value
         elif key & 7 != _VARINT:
-            raise DecodeError(f"a field of wire type {key & 7}")
+            raise DecodeError(f"unexpected wire type {key & 7}")
         if position >= min(start + PIECE_BYTES, len(data)):
             message.MergeFromString(data[start:position])
             start = position
     return message
 
 
-def _read_number(data: bytes, position: int) -> tuple[int, int]:
-    """A varint of the wire format, and where it ends. Raises IndexError when the data ends before."""
+def _read_varint(data: bytes, position: int) -> tuple[int, int]:
+    """Return a varint and the position after it. Raises IndexError if the data is truncated."""
     number = shift = 0
     while (byte := data[position]) > 0x7F:
         number |= (byte & 0x7F) << shift
@@ -169,7 +168,7 @@ def _read_number(data: bytes, position: int) -> tuple[int, int]:
 def _build(message: snapshot_pb2.Snapshot) -> State:
     moves = [move_from_proto(move) for move in message.moves]
     kept = [
-        RememberedResult(result.request_id, result.index, WallMs(result.at_unix_ms), result.result)
+        CachedResult(result.request_id, result.index, WallMs(result.at_unix_ms), result.result)
         for result in message.results
     ]
     masters = [

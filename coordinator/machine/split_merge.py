@@ -1,13 +1,13 @@
-"""Cuts and joins of ranges, in their place. Shard ids are never reused.
+"""Split and merge shards in place. Shard ids are never reused.
 
-A shard that was never formed holds nothing and is cut at once. One that is formed goes through a move of its own kind:
+An uninitialized shard has no data and is changed immediately. An initialized shard goes through a move:
 
-    SplitShard, MergeShards  -> HANDOFF: the primaries stop and have every replica apply everything (the seal)
-    FinishSplitMerge                  -> DONE: the new shards take the old ones' place, in one command
-    AbortMove, or any fault  -> ABORTED: the epochs grow, and the primaries serve again
+    SplitShard, MergeShards    -> HANDOFF: the primaries stop, and every replica applies the whole log (the seal)
+    FinishSplitMerge           -> DONE: the new shards replace the old ones atomically
+    AbortMove, or any failure  -> ABORTED: the epochs increase, and the primaries resume
 
-The new shards name the old ones as their parents. Sealed stores are equal on every replica, so each makes the new ones
-from its own, and no row travels. The replica set is the same before and after; no other move of the shards runs.
+The new shards list the old ones as parents. Sealed stores are identical on all replicas, so each builds the new stores
+locally and no rows cross the network. The replica set does not change, and no other move of these shards can run.
 """
 
 from __future__ import annotations
@@ -17,66 +17,68 @@ from dataclasses import replace
 from coordinator.api.v1 import command_pb2
 from coordinator.machine.draft import Draft
 from coordinator.machine.moves import precondition, require_epoch
-from coordinator.machine.quarantine import losses_of_both
+from coordinator.machine.quarantine import merge_losses
 from coordinator.model import Move, MoveKind, MovePhase, Shard
 from coordinator.model.errors import RefusalReason, Refused
 from coordinator.model.shard import FORKS_MAX
 
 
 def split_shard(draft: Draft, command: command_pb2.SplitShard) -> None:
-    """Cuts a shard in two, or starts to; both halves will have its replicas and new ids."""
+    """Start splitting a shard. Both halves get new ids and keep its replicas."""
     shard = draft.shard(command.shard_id)
     if command.expected_epoch:
         require_epoch(shard, command.expected_epoch)
-    _require_still(draft, shard)
+    _require_idle(draft, shard)
     at = command.at or (shard.lo + shard.hi) // 2
     if not shard.lo < at < shard.hi:
         raise Refused(
             RefusalReason.INVALID,
-            f"shard {shard.id} cannot be cut at {at}; use more than {shard.lo} and less than {shard.hi}",
+            f"shard {shard.id} cannot be split at {at}; use more than {shard.lo} and less than {shard.hi}",
         )
     if shard.is_initialized:
         move = Move(draft.next_move_id, shard.id, "", "", MoveKind.SPLIT, MovePhase.HANDOFF, at=at)
         _start(draft, move, command.reason)
     else:
-        _cut(draft, shard, at, ())
+        _split(draft, shard, at, ())
 
 
 def merge_shards(draft: Draft, command: command_pb2.MergeShards) -> None:
-    """Joins two neighbours with the same replicas into a new shard, or starts to."""
+    """Start merging two adjacent shards that have the same replicas."""
     lower, upper = draft.shard(command.lower_shard_id), draft.shard(command.upper_shard_id)
     if upper.hi == lower.lo:
         raise precondition(f"shard {upper.id} is the lower one; name it before {lower.id}")
     if lower.hi != upper.lo:
-        above = next((f"above {lower.id} comes {one.id}" for one in draft.shards.values() if one.lo == lower.hi), "")
-        raise precondition(
-            f"shards {lower.id} and {upper.id} are no neighbours; {above or f'{lower.id} is the last one'}"
+        above = next(
+            (f"the shard after {lower.id} is {one.id}" for one in draft.shards.values() if one.lo == lower.hi), ""
         )
-    _require_still(draft, lower)
-    _require_still(draft, upper)
+        raise precondition(
+            f"shards {lower.id} and {upper.id} are not adjacent; {above or f'{lower.id} is the last one'}"
+        )
+    _require_idle(draft, lower)
+    _require_idle(draft, upper)
     if lower.in_sync != upper.in_sync:
         raise precondition(
             f"shard {lower.id} is on {', '.join(lower.in_sync) or 'no worker'}, shard {upper.id} on "
-            f"{', '.join(upper.in_sync) or 'no worker'}; only shards on the same workers can be joined"
+            f"{', '.join(upper.in_sync) or 'no worker'}; only shards on the same workers can be merged"
         )
     if lower.is_initialized != upper.is_initialized:
-        unformed = upper if lower.is_initialized else lower
-        raise precondition(f"shard {unformed.id} is still being made; wait for that")
+        uninitialized = upper if lower.is_initialized else lower
+        raise precondition(f"shard {uninitialized.id} is still initializing; try again later")
     if lower.is_initialized:
         move = Move(draft.next_move_id, lower.id, "", "", MoveKind.MERGE, MovePhase.HANDOFF, other_shard_id=upper.id)
         _start(draft, move, command.reason)
     else:
-        _join(draft, lower, upper, ())
+        _merge(draft, lower, upper, ())
 
 
 def finish_split_merge(draft: Draft, command: command_pb2.FinishSplitMerge) -> None:
-    """The shards of a move are sealed: the new ones take their place."""
+    """Replace the sealed shards of a move with the new ones."""
     move = draft.move(command.move_id)
     if not move.kind.is_split_or_merge:
-        raise precondition(f"move {move.id} is a {move.kind.name.lower()}; it changes no range")
+        raise precondition(f"move {move.id} is a {move.kind.name.lower()}, not a split or merge")
     shards = [draft.shard(shard_id) for shard_id in move.shard_ids]
     if len(command.expected_epochs) != len(shards):
-        raise Refused(RefusalReason.INVALID, f"move {move.id} holds on to {len(shards)} shards; name an epoch for each")
+        raise Refused(RefusalReason.INVALID, f"move {move.id} covers {len(shards)} shards; give an epoch for each")
     for shard, epoch in zip(shards, command.expected_epochs, strict=True):
         require_epoch(shard, epoch)
     if move.kind is MoveKind.SPLIT:
@@ -85,22 +87,22 @@ def finish_split_merge(draft: Draft, command: command_pb2.FinishSplitMerge) -> N
     else:
         created = (draft.next_shard_id,)
         outcome = f"shards {shards[0].id} and {shards[1].id} are now shard {created[0]}"
-    # Before its shards are gone: a move in progress holds on to shards that exist.
+    # End the move first, because a running move must refer to existing shards.
     draft.put_move(replace(move, phase=MovePhase.DONE, outcome=outcome, created_shard_ids=created))
     draft.record("move", move.id, f"done: {outcome}")
     if move.kind is MoveKind.SPLIT:
-        _cut(draft, shards[0], move.at, move.shard_ids)
+        _split(draft, shards[0], move.at, move.shard_ids)
     else:
-        _join(draft, shards[0], shards[1], move.shard_ids)
+        _merge(draft, shards[0], shards[1], move.shard_ids)
 
 
 def _start(draft: Draft, move: Move, reason: str) -> None:
     for shard_id in move.shard_ids:
         shard = draft.shard(shard_id)
         if shard.parents or shard.recovery is not None:
-            raise precondition(f"shard {shard.id} has only just been made; wait a moment")
+            raise precondition(f"shard {shard.id} is still initializing; try again later")
         if not draft.node(shard.primary).is_serving:
-            raise precondition(f"the primary {shard.primary} of shard {shard.id} does not answer")
+            raise precondition(f"the primary {shard.primary} of shard {shard.id} is not serving")
     move = replace(move, reason=reason, cause=draft.cause, started_ms=draft.time_ms)
     draft.next_move_id += 1
     draft.started_move_id = move.id
@@ -110,20 +112,20 @@ def _start(draft: Draft, move: Move, reason: str) -> None:
     draft.record("move", move.id, f"{move.kind.name.lower()} of shard {what} started{why}")
 
 
-def _cut(draft: Draft, shard: Shard, at: int, parents: tuple[int, ...]) -> None:
+def _split(draft: Draft, shard: Shard, at: int, parents: tuple[int, ...]) -> None:
     lower_id = draft.next_shard_id
     draft.next_shard_id += 2
     draft.drop_shard(shard)
-    # Epoch 0 means "never assigned"; the halves of such a shard stay so.
+    # Epoch 0 means "never assigned", which the halves inherit.
     epoch = shard.epoch + 1 if shard.in_sync else 0
     draft.put_shard(replace(shard, id=lower_id, hi=at, epoch=epoch, parents=parents))
     draft.put_shard(replace(shard, id=lower_id + 1, lo=at, epoch=epoch, parents=parents))
     draft.created_ids += [lower_id, lower_id + 1]
-    draft.record("shard", shard.id, f"is cut into {lower_id} and {lower_id + 1}")
+    draft.record("shard", shard.id, f"split into {lower_id} and {lower_id + 1}")
 
 
-def _join(draft: Draft, lower: Shard, upper: Shard, parents: tuple[int, ...]) -> None:
-    joined = replace(
+def _merge(draft: Draft, lower: Shard, upper: Shard, parents: tuple[int, ...]) -> None:
+    merged = replace(
         lower,
         id=draft.next_shard_id,
         hi=upper.hi,
@@ -131,19 +133,19 @@ def _join(draft: Draft, lower: Shard, upper: Shard, parents: tuple[int, ...]) ->
         absent=tuple(sorted({*lower.absent, *upper.absent})),
         moved_ms=max(lower.moved_ms, upper.moved_ms),
         parents=parents,
-        lost_primaries=losses_of_both(lower, upper),
+        lost_primaries=merge_losses(lower, upper),
         eligible=(),
         forks=tuple(sorted(dict.fromkeys(lower.forks + upper.forks), key=lambda fork: fork.epoch))[-FORKS_MAX:],
     )
     draft.next_shard_id += 1
     draft.drop_shard(lower)
     draft.drop_shard(upper)
-    draft.put_shard(joined)
-    draft.created_ids.append(joined.id)
-    draft.record("shard", joined.id, f"is joined from {lower.id} and {upper.id}")
+    draft.put_shard(merged)
+    draft.created_ids.append(merged.id)
+    draft.record("shard", merged.id, f"merged from {lower.id} and {upper.id}")
 
 
-def _require_still(draft: Draft, shard: Shard) -> None:
+def _require_idle(draft: Draft, shard: Shard) -> None:
     move = draft.move_on(shard.id)
     if move is not None:
         raise precondition(f"shard {shard.id} is moving (move {move.id}); wait for it, or abort it")
@@ -151,5 +153,5 @@ def _require_still(draft: Draft, shard: Shard) -> None:
         raise precondition(f"shard {shard.id} is being restored; finish with `clusterctl restore FILE --load` first")
     if shard.quarantine:
         raise precondition(
-            f"shard {shard.id} is in quarantine: {shard.quarantine}; `clusterctl shards release {shard.id}` ends that"
+            f"shard {shard.id} is in quarantine: {shard.quarantine}; run `clusterctl shards release {shard.id}` first"
         )

@@ -1,11 +1,11 @@
 """The replicated state as one immutable value.
 
-Every change makes a new `State` that shares all it can with the old one (the maps are hash array mapped tries, from the
-library `immutables`), so a refused or failed command cannot leave half a change behind, and a snapshot can be written
-from a state while the machine goes on.
+Each change creates a new `State` that shares structure with the old one, using the hash array mapped tries of
+`immutables`. A failed command therefore cannot leave a partial change, and a snapshot can be written while later
+commands are applied.
 
-Maps have no order that two masters agree on: whoever iterates sorts first. `move_of_shard` is derived from the other
-fields and is not part of a snapshot. Features keep their rows in `tables` (table.py).
+Map order differs between masters, so sort before iterating. `move_of_shard` is derived and is not saved in snapshots.
+Features keep their rows in `tables` (table.py).
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ Row = TypeVar("Row")
 
 
 @dataclass(frozen=True, slots=True)
-class RememberedResult:
-    """What a request answered, so that a retry answers the same."""
+class CachedResult:
+    """The result of a request, cached to deduplicate retries."""
 
     request_id: str
     index: int
@@ -33,7 +33,7 @@ class RememberedResult:
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """Everything that the masters agree on, after the log entry at `index`."""
+    """The replicated state after applying the log entry at `index`."""
 
     cluster_id: str = ""
     index: int = 0
@@ -48,11 +48,11 @@ class State:
     masters: Map[str, AdmittedMaster] = field(default_factory=Map)
     """Masters whose disk was replaced, by id."""
     events: Map[int, LogRecord] = field(default_factory=Map)
-    """The cluster's story by sequence; bounded, without gaps."""
-    results: Map[str, RememberedResult] = field(default_factory=Map)
-    """Remembered results by request id; bounded by count and age (machine.py)."""
+    """The event log by sequence number; bounded, without gaps."""
+    results: Map[str, CachedResult] = field(default_factory=Map)
+    """Cached results by request id; bounded by count and age (machine.py)."""
     result_order: Map[int, str] = field(default_factory=Map)
-    """Request ids by the order in which they were remembered, without gaps; the last is next_result_position - 1."""
+    """Request ids by insertion position, without gaps. The last position is next_result_position - 1."""
     next_result_position: int = 1
     next_shard_id: int = 1
     next_move_id: int = 1
@@ -67,7 +67,7 @@ class State:
 
 @dataclass(frozen=True, slots=True)
 class NodeChanged:
-    """A worker's record was made (`before` is None), changed, or forgotten (`after` is None)."""
+    """A worker was created (`before` is None), updated, or deleted (`after` is None)."""
 
     before: Node | None
     after: Node | None
@@ -75,7 +75,7 @@ class NodeChanged:
 
 @dataclass(frozen=True, slots=True)
 class ShardChanged:
-    """A shard was made, changed, or ended."""
+    """A shard was created, updated or deleted."""
 
     before: Shard | None
     after: Shard | None
@@ -83,7 +83,7 @@ class ShardChanged:
 
 @dataclass(frozen=True, slots=True)
 class MoveChanged:
-    """A move started, went on, or ended (`after.has_ended`)."""
+    """A move started, advanced, or ended (`after.has_ended`)."""
 
     before: Move | None
     after: Move
@@ -106,15 +106,15 @@ class RowChanged(Generic[Row]):
 
 
 Change = NodeChanged | ShardChanged | MoveChanged | RowChanged[Any] | SettingsChanged
-"""What a command did to one thing."""
+"""A command's effect on one object."""
 
 
 @dataclass(frozen=True, slots=True)
 class Transition:
-    """What applying one log entry gave."""
+    """The outcome of applying one log entry."""
 
     state: State
     result: command_pb2.CommandResult
     changes: tuple[Change, ...] = ()
     records: tuple[LogRecord, ...] = ()
-    """The lines that it added to the story."""
+    """The events that it appended to the event log."""

@@ -1,4 +1,4 @@
-"""What must hold in every state, checked. Every state-machine test ends with it; the cost is linear in the state."""
+"""Check the state machine's invariants, in time linear in the state. Every state machine test runs these checks."""
 
 from __future__ import annotations
 
@@ -8,53 +8,53 @@ from coordinator.model import HASH_SPACE, Move, MoveKind, MovePhase, NodeState, 
 
 
 def validate(state: State) -> None:
-    """Raises AssertionError, naming what is wrong, unless every invariant of the state holds."""
+    """Raise AssertionError if the state violates an invariant."""
     _check_ranges(state)
     for shard in state.shards.values():
         _check_shard(state, shard)
     _check_moves(state)
     _check_nodes(state)
     _check_features(state)
-    _check_story(state)
+    _check_events_and_results(state)
 
 
 def validate_step(before: State, after: State) -> None:
-    """Raises AssertionError unless what may only grow has not shrunk."""
+    """Raise AssertionError if a transition violates an invariant, such as a monotonic counter decreasing."""
     assert after.index > before.index, (before.index, after.index)
     assert after.cluster_version >= before.cluster_version, "the cluster version decreased"
     assert after.time_ms >= before.time_ms, (before.time_ms, after.time_ms)
     for shard_id, shard in after.shards.items():
         old = before.shards.get(shard_id)
         if old is None:
-            assert shard_id >= before.next_shard_id, f"shard id {shard_id} is used again"
+            assert shard_id >= before.next_shard_id, f"shard id {shard_id} was reused"
             continue
         assert shard.epoch >= old.epoch, f"the epoch of shard {shard_id} went from {old.epoch} to {shard.epoch}"
         changed = (shard.primary, shard.in_sync, shard.joining) != (old.primary, old.in_sync, old.joining)
         assert not changed or shard.epoch > old.epoch, f"shard {shard_id} changed its replicas within {shard.epoch}"
-        assert shard.is_initialized or not old.is_initialized, f"shard {shard_id} is no longer formed"
+        assert shard.is_initialized or not old.is_initialized, f"shard {shard_id} is no longer initialized"
     _check_children(before, after)
     for move_id in after.moves:
-        assert move_id in before.moves or move_id >= before.next_move_id, f"move id {move_id} is used again"
+        assert move_id in before.moves or move_id >= before.next_move_id, f"move id {move_id} was reused"
     for part in machine_parts():
         part.validate_step(before, after)
 
 
 def _check_children(before: State, after: State) -> None:
-    """Shards that are new in `after` stand where those that they were made of stood, with what those held."""
+    """Check that new shards inherit the ranges, replicas and data of their parents."""
     for shard in after.shards.values():
         if shard.id in before.shards or not before.shards:
             continue
         old = [other for other in before.shards.values() if other.lo < shard.hi and shard.lo < other.hi]
-        assert all(other.id not in after.shards for other in old), f"shard {shard.id} overlaps one that stays"
+        assert all(other.id not in after.shards for other in old), f"shard {shard.id} overlaps a surviving shard"
         if not shard.is_initialized:
-            assert not any(other.is_initialized for other in old), f"shard {shard.id} forgets what {old} held"
+            assert not any(other.is_initialized for other in old), f"shard {shard.id} loses the data of {old}"
             continue
         assert set(shard.parents) == {other.id for other in old}, f"shard {shard.id} has the parents {shard.parents}"
         for other in old:
-            # The same batch may take a worker out after the cut; its place is kept then.
-            is_there = {*shard.in_sync} <= {*other.in_sync} <= {*shard.in_sync, *shard.absent}
-            assert is_there, f"shard {shard.id} is not where {other} was"
-            assert not other.joining, f"shard {shard.id} was made of {other}"
+            # The same batch may drop a replica after the split, which moves it to `absent`.
+            has_same_replicas = {*shard.in_sync} <= {*other.in_sync} <= {*shard.in_sync, *shard.absent}
+            assert has_same_replicas, f"shard {shard.id} has different replicas from its parent {other}"
+            assert not other.joining, f"the parent of shard {shard.id} had joining replicas: {other}"
             assert shard.epoch > other.epoch, f"shard {shard.id} begins at epoch {shard.epoch}, after {other.epoch}"
 
 
@@ -82,11 +82,11 @@ def _check_shard(state: State, shard: Shard) -> None:
     if shard.epoch == 0:
         assert names == (), f"shard {shard.id} has workers at epoch 0: {names}"
         assert shard.primary == "", f"shard {shard.id} has the primary {shard.primary} at epoch 0"
-        assert not shard.is_initialized, f"shard {shard.id} is formed at epoch 0"
+        assert not shard.is_initialized, f"shard {shard.id} is initialized at epoch 0"
         assert not shard.quarantine, f"shard {shard.id} is in quarantine at epoch 0"
     else:
         assert shard.primary in shard.in_sync, f"shard {shard.id}: {shard.primary} is not in sync: {shard.in_sync}"
-    assert shard.is_initialized or not shard.parents, f"shard {shard.id} has parents and is not formed"
+    assert shard.is_initialized or not shard.parents, f"shard {shard.id} has parents but is not initialized"
     assert all(parent < shard.id for parent in shard.parents), f"shard {shard.id} is older than {shard.parents}"
     lost = shard.lost_primaries
     assert len(set(lost)) == len(lost), f"shard {shard.id} has one loss twice: {lost}"
@@ -100,39 +100,41 @@ def _check_moves(state: State) -> None:
     expected = set()
     for move in state.moves.values():
         assert not move.has_ended, f"move {move.id} has ended and is in progress"
-        assert move.shard_id in state.shards, f"move {move.id} is of shard {move.shard_id}, which is gone"
+        assert move.shard_id in state.shards, f"move {move.id} refers to missing shard {move.shard_id}"
         shard = state.shards[move.shard_id]
         is_allowed = not shard.quarantine or move.kind is MoveKind.REPAIR
-        assert is_allowed, f"move {move.id} is of shard {shard.id}, which is in quarantine"
+        assert is_allowed, f"move {move.id} refers to quarantined shard {shard.id}"
         if move.kind.is_split_or_merge:
-            _check_reshape(state, move)
+            _check_split_merge(state, move)
         elif move.phase is MovePhase.COPYING:
             expected.add((move.shard_id, move.target))
             assert not move.source or move.source in shard.in_sync, f"move {move.id}: the source is not in sync"
         elif move.phase is MovePhase.HANDOFF:
             assert move.target in shard.in_sync, f"move {move.id}: the target is not in sync"
-            assert move.source == shard.primary, f"move {move.id}: {move.source} cedes and is not primary"
+            assert move.source == shard.primary, f"move {move.id}: {move.source} is handing off but is not primary"
         else:
             assert move.source in shard.in_sync, f"move {move.id}: the source is gone already"
             assert move.source != shard.primary, f"move {move.id}: the primary is to be removed"
         assert move.kind is not MoveKind.REPAIR or not move.source, f"move {move.id} repairs and has a source"
-    assert joining == expected, f"joining without a move, or the other way round: {joining ^ expected}"
+    assert joining == expected, f"joining replicas do not match copying moves: {joining ^ expected}"
     for move in state.ended_moves.values():
-        assert move.has_ended, f"move {move.id} is filed as ended"
+        assert move.has_ended, f"move {move.id} is archived but has not ended"
 
 
-def _check_reshape(state: State, move: Move) -> None:
+def _check_split_merge(state: State, move: Move) -> None:
     assert move.phase is MovePhase.HANDOFF, f"move {move.id} is a {move.kind} and {move.phase}"
     assert (move.source, move.target) == ("", ""), f"move {move.id} goes from {move.source!r} to {move.target!r}"
     shards = [state.shards[shard_id] for shard_id in move.shard_ids]
-    assert all(shard.is_initialized and not shard.parents for shard in shards), f"move {move.id} of {shards}"
-    assert all(shard.in_sync == shards[0].in_sync for shard in shards), f"move {move.id}: other replicas: {shards}"
+    assert all(shard.is_initialized and not shard.parents for shard in shards), (
+        f"move {move.id} covers initializing shards: {shards}"
+    )
+    assert all(shard.in_sync == shards[0].in_sync for shard in shards), f"move {move.id}: replicas differ: {shards}"
     if move.kind is MoveKind.SPLIT:
-        assert shards[0].lo < move.at < shards[0].hi, f"move {move.id} cuts at {move.at}"
-        assert len(shards) == 1, f"move {move.id} cuts {move.shard_ids}"
+        assert shards[0].lo < move.at < shards[0].hi, f"move {move.id} splits out of range at {move.at}"
+        assert len(shards) == 1, f"move {move.id} splits several shards: {move.shard_ids}"
     else:
         lower, upper = shards
-        assert lower.hi == upper.lo, f"move {move.id} joins {lower} and {upper}, which are no neighbours"
+        assert lower.hi == upper.lo, f"move {move.id} merges {lower} and {upper}, which are not adjacent"
 
 
 def _check_nodes(state: State) -> None:
@@ -140,17 +142,17 @@ def _check_nodes(state: State) -> None:
         if node.state in (NodeState.DOWN, NodeState.LEFT, NodeState.JOINING):
             assert not node.is_suspect, f"worker {node.id} is {node.state} and suspect"
         if node.state is NodeState.DRAINING:
-            assert node.drain_requested, f"worker {node.id} drains and nobody asked"
+            assert node.drain_requested, f"worker {node.id} is draining without a request"
         if node.state is NodeState.ACTIVE:
-            assert not node.drain_requested, f"worker {node.id} is to be drained and active"
+            assert not node.drain_requested, f"worker {node.id} is active despite a drain request"
 
 
-def _check_story(state: State) -> None:
+def _check_events_and_results(state: State) -> None:
     first = state.next_event_sequence - len(state.events)
-    assert sorted(state.events) == list(range(first, state.next_event_sequence)), "the story has gaps"
+    assert sorted(state.events) == list(range(first, state.next_event_sequence)), "the event log has gaps"
     first = state.next_result_position - len(state.result_order)
     assert sorted(state.result_order) == list(range(first, state.next_result_position)), "result_order has gaps"
-    assert set(state.results) <= set(state.result_order.values()), "a result that is never forgotten"
+    assert set(state.results) <= set(state.result_order.values()), "a cached result is missing from result_order"
 
 
 def _check_features(state: State) -> None:

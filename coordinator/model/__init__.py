@@ -1,4 +1,4 @@
-"""The vocabulary: frozen dataclasses and the exception tree. Imports nothing else of this project."""
+"""Shared data types and exceptions. This package imports nothing else from the project."""
 
 from coordinator.model.clock import NEVER_MS, Clock, ManualClock, Monotonic, SystemClock, WallMs
 from coordinator.model.cluster import ClusterSettings, LogRecord

@@ -1,4 +1,4 @@
-"""What operators change while the cluster runs, and the lines of the cluster's story."""
+"""Replicated settings and event log entries."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class ClusterSettings:
 
 @dataclass(frozen=True, slots=True)
 class LogRecord:
-    """One line of the cluster's story. Fields as in `Event` of types.proto."""
+    """An entry in the event log. See `Event` in types.proto for the fields."""
 
     sequence: int
     index: int

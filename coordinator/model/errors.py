@@ -1,30 +1,29 @@
-"""Every exception that crosses a module boundary, in one tree.
+"""Exceptions that cross module boundaries.
 
     CoordinatorError
     ├── DefiniteError             nothing was changed; a retry is safe
-    │   ├── Refused               the state machine said no (carries a RefusalReason)
-    │   ├── InvalidRequest        a request that can never be right
-    │   ├── ConfigError           a configuration that cannot be used
-    │   ├── Unauthenticated       a caller that shows no certificate of this cluster
-    │   ├── Forbidden             a caller whose role may not make the call
-    │   ├── NotLeader             the asked master does not lead; names the leader where known
-    │   ├── NoLeader              nobody leads at the moment
-    │   ├── NotPrimary            the asked worker does not answer for the shard; names who does where known
-    │   ├── TooFewReplicas        a shard has fewer in-sync replicas than writes are allowed with
-    │   ├── VersionConflict       a key has another version than the one that the write was for
-    │   ├── Expired               the deadline came before the request was begun
+    │   ├── Refused               the state machine refused the command (carries a RefusalReason)
+    │   ├── InvalidRequest        the request is malformed
+    │   ├── ConfigError           the configuration is invalid
+    │   ├── Unauthenticated       the caller has no certificate from this cluster
+    │   ├── Forbidden             the caller's role does not permit the call
+    │   ├── NotLeader             this master is not the leader; names the leader if known
+    │   ├── NoLeader              the cluster has no leader
+    │   ├── NotPrimary            this worker is not the shard's primary; names the primary if known
+    │   ├── TooFewReplicas        the shard has too few in-sync replicas to accept writes
+    │   ├── VersionConflict       a key does not have the expected version
+    │   ├── Expired               the deadline passed before the request started
     │   ├── Overloaded            a queue is full
-    │   └── Unreachable           no connection was made
-    │       └── WorkerUnreachable not to the worker that alone has what was asked for; masters answered
-    ├── IndefiniteError           it may or may not have been applied; retry only with the same request id
-    │   ├── OutcomeUnknown        the leader changed while the command was on its way
-    │   └── TimedOut              no answer within the deadline
+    │   └── Unreachable           the connection failed
+    │       └── WorkerUnreachable the masters responded, but the worker with the data did not
+    ├── IndefiniteError           it may have been applied; retry only with the same request id
+    │   ├── OutcomeUnknown        the leader changed while the command was in flight
+    │   └── TimedOut              no response before the deadline
     ├── UpgradeRequired           the log or a snapshot needs newer software; the daemon must stop
-    └── CorruptData                   data on disk cannot be trusted; the daemon must not go on
+    └── CorruptData               data on disk is corrupt and must not be used
 
-Each class maps to exactly one gRPC status, given by `GRPC_STATUS` and, for `Refused`, by its reason (Maelstrom's
-division into definite and indefinite errors). The message is one line for people: what was wrong, the value, what to
-do.
+The division into definite and indefinite errors follows Maelstrom. Each error maps to one gRPC status, through
+`GRPC_STATUS` or, for `Refused`, its reason. A message is one line that states what failed, the value, and what to do.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ from typing import ClassVar
 
 
 class CoordinatorError(Exception):
-    """Base of all; `GRPC_STATUS` is the name of a grpc.StatusCode."""
+    """The base class. `GRPC_STATUS` is the name of a grpc.StatusCode."""
 
     GRPC_STATUS = "INTERNAL"
     DEFINITE = False
@@ -57,7 +56,7 @@ class RefusalReason(enum.Enum):
 
 
 class Refused(DefiniteError):
-    """The state machine refused a command, deterministically, on every master alike."""
+    """The state machine refused a command. Every master reaches the same result."""
 
     STATUS_BY_REASON: ClassVar[dict[RefusalReason, str]] = {
         RefusalReason.NOT_FOUND: "NOT_FOUND",
@@ -78,13 +77,13 @@ class Refused(DefiniteError):
 
 
 class InvalidRequest(DefiniteError):
-    """A request has a field that can never be right."""
+    """A request field is invalid regardless of the cluster's state."""
 
     GRPC_STATUS = "INVALID_ARGUMENT"
 
 
 class ConfigError(DefiniteError):
-    """A configuration cannot be used; `problems` has one line per fault."""
+    """The configuration is invalid. `problems` has one line per error."""
 
     GRPC_STATUS = "INVALID_ARGUMENT"
 
@@ -94,7 +93,7 @@ class ConfigError(DefiniteError):
 
 
 class Unauthenticated(DefiniteError):
-    """The caller showed no certificate of this cluster."""
+    """The caller did not present a certificate from this cluster."""
 
     GRPC_STATUS = "UNAUTHENTICATED"
 
@@ -106,7 +105,7 @@ class Forbidden(DefiniteError):
 
 
 class NotLeader(DefiniteError):
-    """The asked master does not lead."""
+    """This master is not the leader."""
 
     GRPC_STATUS = "UNAVAILABLE"
 
@@ -117,46 +116,46 @@ class NotLeader(DefiniteError):
 
 
 class NoLeader(DefiniteError):
-    """Nobody leads at the moment."""
+    """The cluster currently has no leader."""
 
     GRPC_STATUS = "UNAVAILABLE"
 
 
 class NotPrimary(DefiniteError):
-    """The asked worker does not answer for the shard."""
+    """This worker is not serving as the shard's primary."""
 
     GRPC_STATUS = "UNAVAILABLE"
 
     def __init__(self, message: str, primary_id: str = "", primary_address: str = "", shard_id: int = 0) -> None:
         super().__init__(message)
         self.primary_id = primary_id
-        """Empty where the asked worker does not know."""
+        """Empty if unknown."""
         self.primary_address = primary_address
         self.shard_id = shard_id
-        """0 where the asked worker does not know."""
+        """0 if unknown."""
 
 
 class TooFewReplicas(DefiniteError):
-    """A shard has fewer in-sync replicas than `state.min_in_sync` asks for; reads go on."""
+    """A shard has fewer than `state.min_in_sync` in-sync replicas. Reads still work."""
 
     GRPC_STATUS = "UNAVAILABLE"
 
 
 class VersionConflict(DefiniteError):
-    """A key has another version than the write was for; nothing of the write was done."""
+    """A key does not have the expected version. No part of the write was applied."""
 
     GRPC_STATUS = "ABORTED"
 
     def __init__(self, message: str, key: str = "", found_version: int = 0) -> None:
         super().__init__(message)
         self.key = key
-        """The first key of the write for which that is so."""
+        """The first conflicting key."""
         self.found_version = found_version
-        """The version that it has; 0 when it does not exist."""
+        """Its current version; 0 if it does not exist."""
 
 
 class Expired(DefiniteError):
-    """The deadline came before the request was begun, so nothing was changed."""
+    """The deadline passed before the request started, so nothing was changed."""
 
     GRPC_STATUS = "DEADLINE_EXCEEDED"
 
@@ -174,23 +173,23 @@ class Unreachable(DefiniteError):
 
 
 class WorkerUnreachable(Unreachable):
-    """The masters answered, but the one worker that has what was asked for accepts no connection."""
+    """The masters responded, but the only worker with the requested data is unreachable."""
 
 
 class IndefiniteError(CoordinatorError):
-    """It may or may not have been applied."""
+    """The request may or may not have been applied."""
 
     GRPC_STATUS = "UNKNOWN"
 
 
 class OutcomeUnknown(IndefiniteError):
-    """The leader changed while the command was on its way."""
+    """The leader changed while the command was in flight."""
 
     GRPC_STATUS = "UNKNOWN"
 
 
 class TimedOut(IndefiniteError):
-    """No answer came within the deadline."""
+    """No response arrived before the deadline."""
 
     GRPC_STATUS = "DEADLINE_EXCEEDED"
 
@@ -200,6 +199,6 @@ class UpgradeRequired(CoordinatorError):
 
 
 class CorruptData(CoordinatorError):
-    """Data on disk cannot be trusted: which file, where, and what to do."""
+    """Data on disk is corrupt. The message gives the file, the position and the remedy."""
 
     GRPC_STATUS = "DATA_LOSS"

@@ -1,7 +1,7 @@
-"""Keys and their hashes: what a shard's range is made of.
+"""Validate and hash the keys that map users to shards.
 
-A key is a user id of 1 to 512 bytes of UTF-8. Its hash is XXH3-64 of those bytes, an unsigned 64-bit integer; the same
-in every process, on every machine and in every version of this software.
+A key is a user id of 1 to 512 bytes of UTF-8. Its hash is the unsigned XXH3-64 of those bytes, and must be stable
+across processes, hosts and releases.
 """
 
 from __future__ import annotations
@@ -16,8 +16,11 @@ HASH_SPACE = 1 << 64
 
 
 def check_key(key: str, what: str = "key") -> bytes:
-    """The key's UTF-8 bytes. Raises InvalidRequest, which calls it `what`, when it is empty, too long, or has lone
-    surrogates."""
+    """Return the key as UTF-8.
+
+    Raises:
+        InvalidRequest: The key is empty, too long, or has lone surrogates. The message refers to it as `what`.
+    """
     try:
         encoded = key.encode("utf-8")
     except UnicodeEncodeError:
@@ -28,5 +31,5 @@ def check_key(key: str, what: str = "key") -> bytes:
 
 
 def key_hash(key: str) -> int:
-    """XXH3-64 of the key, 0 <= hash < 2^64. Raises InvalidRequest as `check_key` does."""
+    """Return the key's XXH3-64 hash, in [0, 2^64). Raises InvalidRequest for an invalid key."""
     return xxh3_64_intdigest(check_key(key))

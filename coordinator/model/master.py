@@ -1,4 +1,4 @@
-"""A master whose disk took the place of an older one."""
+"""The record of a master whose disk was replaced."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from coordinator.model.clock import WallMs
 
 @dataclass(frozen=True, slots=True)
 class AdmittedMaster:
-    """Which disk counts for a master. A master that is not listed has the one that it was founded with."""
+    """The disk that votes for a master. A master without a record still uses its disk from bootstrap."""
 
     id: str
     disk_id: str
-    """Random name of its data directory."""
+    """Random id of its data directory."""
     peer_address: str
-    """host:port of its peer port; empty for the configuration's."""
+    """Its peer host:port; empty for the configured address."""
     admitted_ms: WallMs

@@ -9,7 +9,7 @@
     any, before REMOVING      -> ABORTED: rolled back
     REMOVING, target lost     -> ABORTED: the source keeps its copy
 
-DESIGN.md section 7. coordinator/machine/moves.py makes these transitions, and losses.py those that come of faults.
+Planned transitions are in coordinator/machine/moves.py. Those caused by failures are in losses.py.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ class MoveKind(enum.Enum):
 
     @property
     def is_split_or_merge(self) -> bool:
-        """True for those that change ranges where they are, and no replica set."""
+        """Whether the move changes key ranges in place instead of changing a replica set."""
         return self in (MoveKind.SPLIT, MoveKind.MERGE)
 
 
 class MovePhase(enum.Enum):
-    """What a move waits for; the value is the number in types.proto."""
+    """The phase of a move. Values match types.proto."""
 
     COPYING = 1
     HANDOFF = 2
@@ -66,16 +66,16 @@ class Move:
     at: int = 0
     """SPLIT: first key hash of the upper half."""
     other_shard_id: int = 0
-    """MERGE: the upper neighbour."""
+    """MERGE: the upper shard."""
     created_shard_ids: tuple[int, ...] = ()
-    """SPLIT and MERGE: the shards that it made, by range."""
+    """SPLIT and MERGE: the resulting shards, in key order."""
 
     @property
     def shard_ids(self) -> tuple[int, ...]:
-        """The shards that it holds on to, by range."""
+        """The shards that the move locks, in key order."""
         return (self.shard_id, self.other_shard_id) if self.other_shard_id else (self.shard_id,)
 
     @property
     def has_ended(self) -> bool:
-        """True when nothing more will happen."""
+        """Whether the move is in a terminal phase."""
         return self.phase in (MovePhase.DONE, MovePhase.ABORTED)

@@ -1,4 +1,4 @@
-"""A worker as the masters have agreed on it."""
+"""The replicated record of a worker."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from coordinator.model.clock import NEVER_MS, WallMs
 
 
 class NodeState(enum.Enum):
-    """Where a worker stands; the value is the number in types.proto."""
+    """The lifecycle state of a worker. Values match types.proto."""
 
     JOINING = 1
     ACTIVE = 2
@@ -37,13 +37,13 @@ class Node:
     labels: tuple[tuple[str, str], ...] = ()
     """Sorted pairs of name and value."""
     configured_weight: float = 1.0
-    """What the worker's own configuration said last: `weight` follows it when it changes, or an operator's word."""
+    """The last weight from the worker's configuration. A change to it overwrites a `weight` set by an operator."""
     min_in_sync: int = 0
     """The worker acknowledges no write of a shard with fewer in-sync replicas; 0 if unknown."""
 
     @property
     def is_suspect(self) -> bool:
-        """True while the masters do not hear it."""
+        """Whether the leader has marked it as unresponsive."""
         return self.suspect_since_ms != NEVER_MS
 
     @property
@@ -53,7 +53,7 @@ class Node:
 
     @property
     def is_serving(self) -> bool:
-        """True when it can answer for what it holds: admitted, and heard."""
+        """Whether it is admitted and not suspect."""
         return self.state in (NodeState.ACTIVE, NodeState.DRAINING) and not self.is_suspect
 
     def has_labels(self, required: tuple[tuple[str, str], ...]) -> bool:

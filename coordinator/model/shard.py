@@ -60,7 +60,7 @@ class Shard:
     """One shard.
 
     Invariant: 0 <= lo < hi <= 2^64; primary is in `in_sync` or both are empty; `in_sync`, `joining` and `absent` are
-    sorted and share no worker; only a formed shard has parents.
+    sorted and disjoint; only an initialized shard has parents.
     """
 
     id: int
@@ -71,18 +71,20 @@ class Shard:
     in_sync: tuple[str, ...] = ()
     joining: tuple[str, ...] = ()
     absent: tuple[str, ...] = ()
-    """Workers that fell out of `in_sync` by a fault; their place is kept until the shard is whole without them."""
+    """Workers that dropped out of `in_sync` after a failure. Cleared once the shard is fully replicated without them.
+    """
     generation: int = 0
     moved_ms: WallMs = NEVER_MS
     is_initialized: bool = False
-    """True once every first replica has made its store: nothing is served before, a store that is missing after is a
-    loss."""
+    """True once every initial replica has created its store. Nothing is served until then. Afterwards, a missing store
+    means data loss.
+    """
     parents: tuple[int, ...] = ()
-    """Shards that it was cut or joined from, by range, until every replica has made its store of theirs."""
+    """Shards that it was split or merged from, in key order. Cleared once every replica has built its store."""
     lost_primaries: tuple[LostPrimary, ...] = ()
-    """Losses of workers while they were its primary, the latest last; bounded."""
+    """Workers that were lost while primary of this shard, oldest first; bounded."""
     quarantine: str = ""
-    """Why it is neither moved nor given to further workers; empty when it is not in quarantine."""
+    """Why it is quarantined, or empty. A quarantined shard is not moved or placed on new workers."""
     eligible: tuple[str, ...] = ()
     """Workers that left `in_sync` and still have every acknowledged write, because too few replicas have been in sync
     since then to acknowledge any. These are Kafka's eligible leader replicas (KIP-966)."""

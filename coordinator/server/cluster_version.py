@@ -25,7 +25,7 @@ async def raise_cluster_version(master: MasterContext, channels: MasterChannels)
     others = [other.id for other in master.config.masters if other.id != master.self_id]
     while master.raft.state.cluster_version < supported_version():
         try:
-            reports = await asyncio.gather(*map(channels.figures, others))
+            reports = await asyncio.gather(*map(channels.get_master, others))
             version = min([supported_version(), *(report.cluster_version_max for report in reports)])
             if version > master.raft.state.cluster_version:
                 operation = command_pb2.SetClusterVersion(version=version)

@@ -1,8 +1,8 @@
-"""One master: wires Raft, the leader's controllers, the servicers, HTTP and discovery together, and takes them down.
+"""Assemble, start and stop one master: Raft, controllers, gRPC services, HTTP and discovery.
 
-Order of the start: what can be wrong for this process alone comes first (directory, ports), so that it fails before it
-touches the log or is seen by anybody. Then Raft, then the callers, then discovery. The stop goes the other way: a
-leader hands its leadership on while it still answers, so that workers and clients lose nobody.
+Startup acquires the data directory and ports first, so a local problem fails before the master touches its log or
+becomes visible. It then starts Raft, gRPC and discovery. Shutdown runs in reverse. A leader transfers leadership while
+it is still serving, so workers and clients are not left without one.
 """
 
 from __future__ import annotations
@@ -50,10 +50,10 @@ from coordinator.server.telemetry.metrics import MasterMetrics
 from coordinator.serving import MetricsContext, server_parts
 
 WATCH_PERIOD_S = 0.1
-"""How often the master's own standing is compared with what it shows of itself."""
+"""How often the health service and the discovery registration are checked against the Raft status."""
 TRANSFER_TIMEOUT_S = 1.0
 GRACE_S = 0.5
-"""Time for calls in progress when the daemon stops."""
+"""Grace period for in-flight calls at shutdown."""
 STOP_TIMEOUT_S = 3.0
 
 SERVICES = (
@@ -66,10 +66,10 @@ _log = logging.getLogger(__name__)
 
 
 class Master:
-    """One master of the cluster, in this process and on this event loop."""
+    """One master, running on the current event loop."""
 
     def __init__(self, config: ClusterConfig, self_id: str, clock: Clock | None = None) -> None:
-        """Reads this master's certificate. Raises ConfigError when that, or `self_id`, is not as it must be."""
+        """Load this master's certificate. Raises ConfigError if it or `self_id` is invalid."""
         self._config = config
         self._settings = master_settings(config, self_id)
         self._clock = clock or SystemClock()
@@ -118,31 +118,31 @@ class Master:
         self._server: aio.Server | None = None
         self._watcher: asyncio.Task[None] | None = None
         self._failure: asyncio.Future[None] | None = None
-        self._shown: tuple[bool, bool, str] | None = None
-        """What is shown of this master: ready, leading, leader's id."""
-        self._leader_shown = "", 0
-        """The leader that was told last, and its term."""
+        self._published: tuple[bool, bool, str] | None = None
+        """The last published (is_ready, is_leader, leader_id)."""
+        self._logged_leader = "", 0
+        """The last logged (leader_id, term)."""
 
-    # Life
+    # Lifecycle
 
     async def start(self) -> None:
-        """Listens and takes part. Raises a CoordinatorError or OSError with one line; then nothing is left running."""
+        """Start serving and join the cluster. On CoordinatorError or OSError, nothing is left running."""
         self._failure = asyncio.get_running_loop().create_future()
         try:
             self._lock.acquire()
             self._server = self._make_server()
             await self._http.start()
             await self._raft.start()
-            self._raft.fatal.add_done_callback(self._on_end_of_work)
+            self._raft.fatal.add_done_callback(self._on_task_done)
             await self._server.start()
             await self._discovery.start()
             self._watcher = asyncio.create_task(self._watch())
-            self._watcher.add_done_callback(self._on_end_of_work)
+            self._watcher.add_done_callback(self._on_task_done)
         except BaseException:
-            await self._take_down()
+            await self._shut_down()
             raise
         _log.info(
-            "master %s of cluster %s listens: gRPC %s, peers %s, HTTP %s",
+            "master %s of cluster %s listening: gRPC %s, peers %s, HTTP %s",
             self._settings.id,
             self._config.name,
             self._settings.grpc_address,
@@ -151,7 +151,7 @@ class Master:
         )
 
     def _make_server(self) -> aio.Server:
-        """The gRPC server with its port taken; calls are answered once it is started."""
+        """Create the gRPC server and bind its port, without starting it."""
         guards = () if self._credentials is None else (AuthorizationInterceptor(self._config.name),)
         interceptors = (ErrorInterceptor(self._metrics.count_call), *guards)
         server = aio.server(interceptors=interceptors, options=server_options())
@@ -176,28 +176,28 @@ class Master:
         address = self._settings.grpc_address
         require_free(address)
         if add_port(server, address, self._credentials) == 0:
-            raise CoordinatorError(_unusable(address, "gRPC cannot bind it"))
+            raise CoordinatorError(_bind_error(address, "gRPC cannot bind it"))
         return server
 
     async def wait_failed(self) -> None:
-        """Waits until this master cannot go on, and raises why."""
+        """Wait for a fatal error and raise it."""
         if self._failure is None:
             raise AssertionError("wait_failed before start")
         await asyncio.shield(self._failure)
 
     async def stop(self) -> None:
-        """Leaves cleanly, within STOP_TIMEOUT_S: hands the leadership on, ends sessions and streams, closes the log."""
+        """Transfer leadership, close sessions and streams, and close the log, within STOP_TIMEOUT_S."""
         self._stopping.set()
         self._event_log.wake()
         try:
             async with asyncio.timeout(STOP_TIMEOUT_S):
                 await self._health.enter_graceful_shutdown()
-                await self._hand_over()
-                await self._take_down()
+                await self._transfer_leadership()
+                await self._shut_down()
         except TimeoutError:
             _log.warning("master %s did not stop cleanly within %g s", self._settings.id, STOP_TIMEOUT_S)
 
-    async def _hand_over(self) -> None:
+    async def _transfer_leadership(self) -> None:
         if not self._raft.is_leader or len(self._config.masters) == 1:
             return
         try:
@@ -205,22 +205,22 @@ class Master:
                 await self._raft.transfer_leadership(None)
                 await self._master.wait_for_leader(TRANSFER_TIMEOUT_S)
         except (CoordinatorError, TimeoutError) as error:
-            _log.info("the leadership could not be handed on: %s", str(error) or f"not within {TRANSFER_TIMEOUT_S:g} s")
+            _log.info("leadership transfer failed: %s", str(error) or (f"timed out after {TRANSFER_TIMEOUT_S:g} s"))
 
-    async def _take_down(self) -> None:
+    async def _shut_down(self) -> None:
         if self._watcher is not None:
             self._watcher.cancel()
             await asyncio.gather(self._watcher, return_exceptions=True)
         self._driver.stop()
-        # Deregistration may wait for Consul; nobody else needs to wait for that.
-        leaving = asyncio.create_task(self._discovery.stop())
+        # Deregistration may block on Consul, so run it concurrently with the rest of the shutdown.
+        deregistration = asyncio.create_task(self._discovery.stop())
         if self._server is not None:
             await self._server.stop(GRACE_S)
         await self._channels.close()
         await self._http.stop()
         await self._raft.stop()
         with contextlib.suppress(CoordinatorError, OSError):
-            await leaving
+            await deregistration
         self._lock.release()
 
     # Failures
@@ -229,16 +229,16 @@ class Master:
         if self._failure is not None and not self._failure.done():
             self._failure.set_exception(error)
 
-    def _on_end_of_work(self, work: asyncio.Future[None]) -> None:
-        """Background work has no end but the daemon's; one that fails takes the daemon with it."""
+    def _on_task_done(self, work: asyncio.Future[None]) -> None:
+        """Treat the failure of a background task as fatal."""
         if not work.cancelled() and (error := work.exception()) is not None:
             self._on_fatal(error)
 
-    # What is shown of this master
+    # Health and discovery
 
     @property
     def leads(self) -> bool:
-        """True while it is the leader, by what it knows."""
+        """Whether this master believes that it is the leader."""
         return self._raft.is_leader
 
     def _health_document(self) -> tuple[int, Mapping[str, Any]]:
@@ -251,28 +251,30 @@ class Master:
             masters=len(self._config.masters),
             discovery=self._config.discovery.backend,
         )
-        machine = health_view.read_machine(Path(self._config.data_directory))
-        return health_view.health_document(view, self._raft.status(), self._raft.state, machine, self._clock.wall_ms())
+        host_stats = health_view.read_host_stats(Path(self._config.data_directory))
+        return health_view.health_document(
+            view, self._raft.status(), self._raft.state, host_stats, self._clock.wall_ms()
+        )
 
     async def _watch(self) -> None:
-        """Keeps the health service and discovery in step with where this master stands."""
+        """Publish changes of readiness and leadership to the health service and discovery."""
         while True:
             leader_id = self._master.leader_id
-            standing = (self._raft.is_ready and bool(leader_id), self._raft.is_leader, leader_id)
-            if standing != self._shown:
-                await self._show(*standing)
+            status = (self._raft.is_ready and bool(leader_id), self._raft.is_leader, leader_id)
+            if status != self._published:
+                await self._publish_status(*status)
             await asyncio.sleep(WATCH_PERIOD_S)
 
-    async def _show(self, is_ready: bool, is_leader: bool, leader_id: str) -> None:
-        before, self._shown = self._shown, (is_ready, is_leader, leader_id)
+    async def _publish_status(self, is_ready: bool, is_leader: bool, leader_id: str) -> None:
+        before, self._published = self._published, (is_ready, is_leader, leader_id)
         serving = health_pb2.HealthCheckResponse.SERVING if is_ready else health_pb2.HealthCheckResponse.NOT_SERVING
         for service in ("", *SERVICES):
             await self._health.set(service, serving)
-        if leader_id and (leader_id, self._raft.term) != self._leader_shown:
-            # A follower that was cut off from its leader for a moment finds the same one again.
-            self._leader_shown = leader_id, self._raft.term
+        if leader_id and (leader_id, self._raft.term) != self._logged_leader:
+            # Reconnecting to the same leader in the same term is not a leader change.
+            self._logged_leader = leader_id, self._raft.term
             self._metrics.count_leader_change()
-            _log.info("%s leads in term %d", leader_id, self._raft.term)
+            _log.info("%s is the leader in term %d", leader_id, self._raft.term)
         if before is None or before[1] != is_leader:
             await self._discovery.register(self._registration(is_leader))
 
@@ -296,23 +298,21 @@ class Master:
 
 
 def require_free(address: str) -> None:
-    """Raises CoordinatorError with the system's reason when nothing can listen at "host:port".
+    """Raise CoordinatorError with the operating system's reason if "host:port" cannot be bound.
 
-    gRPC itself would say only that it failed, and write a line of its own to standard error.
+    gRPC's own bind error gives no reason and also prints to standard error.
     """
     host, port = split_address(address)
     try:
-        family, kind, protocol, _, place = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+        family, kind, protocol, _, socket_address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
         with socket.socket(family, kind, protocol) as probe:
             if os.name == "posix":  # Elsewhere it would let two listeners share the port.
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            probe.bind(place)
+            probe.bind(socket_address)
             probe.listen(1)
     except OSError as error:
-        raise CoordinatorError(_unusable(address, error.strerror or str(error))) from None
+        raise CoordinatorError(_bind_error(address, error.strerror or str(error))) from None
 
 
-def _unusable(address: str, reason: str) -> str:
-    return (
-        f"gRPC address {address} cannot be used ({reason}); stop what listens there or configure another grpc_address"
-    )
+def _bind_error(address: str, reason: str) -> str:
+    return f"gRPC address {address} cannot be used ({reason}); free the port or configure another grpc_address"

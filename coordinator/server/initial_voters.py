@@ -32,7 +32,7 @@ async def admit_initial_voters(master: MasterContext) -> None:
                 _log.info("%s was present at bootstrap but is still a learner: admitting it", other.id)
                 admit = command_pb2.AdmitMaster(master_id=other.id, disk_id=progress.disk_id)
                 try:
-                    await raft.propose(command_pb2.Command(cause="founding", admit_master=admit))
+                    await raft.propose(command_pb2.Command(cause="bootstrap", admit_master=admit))
                 except CoordinatorError as error:
                     _log.info("could not admit %s, will retry: %s", other.id, error)
         await asyncio.sleep(POLL_INTERVAL_S)

@@ -1,15 +1,15 @@
-"""Runs the leader's controllers while this master leads: the thin, impure half of coordinator/control/.
+"""Run the controllers of coordinator/control/ while this master is the leader, and perform their I/O.
 
-Order rules:
-- Controllers exist only between a barrier that succeeded in this term and the end of that leadership, so they start
-  from everything that was ever acknowledged, and never act for a term that is over.
-- Events are taken one at a time, in the order in which they happened; what an action causes waits its turn. Nothing
-  runs inside the callbacks of Raft, so a slow controller delays no log entry.
-- What the controllers want to propose in one turn of the loop travels as one batch: a thousand launches at midnight are
-  one log entry, not a thousand. Each still ends by itself.
-- A lease is granted only while this master has one itself: a majority has lately answered that it leads.
-- A controller that raises has a bug, and its view may be wrong: the master says so and stops, another one takes over.
-  Going on, or hiding it, would leave shards without anybody who decides for them.
+Ordering rules:
+- Controllers exist only from a successful barrier in this term until leadership ends. They therefore start from every
+  acknowledged write and never act for a past term.
+- Events are processed one at a time, in order. Events caused by an action join the back of the queue. Controllers never
+  run inside Raft callbacks, so a slow controller does not delay a log entry.
+- Proposals from one event loop iteration are batched, so a thousand launches at midnight need only a few log entries.
+  Each proposal still gets its own result.
+- Worker leases are granted only while this master holds the leader lease.
+- An exception in a controller is fatal, because its soft state may be wrong. The master logs it and exits so that
+  another can take over. Continuing could leave shards unmanaged.
 """
 
 from __future__ import annotations
@@ -40,19 +40,20 @@ from coordinator.serving import server_parts
 _log = logging.getLogger(__name__)
 
 DISCOVERY_POLL_S = 0.5
-"""How often the discovery's view, which is in memory, is compared with the last one."""
+"""How often discovery's in-memory view is checked for changes."""
 BARRIER_TIMEOUT_S = 5.0
 ELECTION_WAIT_S = 0.7
-"""How long a worker is kept waiting by a master that knows no leader: longer than an election, and half of `suspect_s`,
-as that master may be the one that is cut off from the others."""
+"""How long a master without a leader holds a connecting worker. Longer than an election, but only half of `suspect_s`,
+because this master may be partitioned from the others.
+"""
 DRAIN_S_MAX = 0.02
 """Event processing yields after this long, so that Raft heartbeats (every 50 ms by default) leave on time."""
 WAKE_DELAY_S_MIN = 0.001
-"""Keeps a wake time in the past from taking the whole loop."""
+"""Prevents a wake time in the past from causing a busy loop."""
 
 
 class LeaderDriver:
-    """Feeds LeaderControl with what happens and carries out what it wants."""
+    """Delivers events to LeaderControl and executes the actions that it returns."""
 
     def __init__(
         self,
@@ -78,8 +79,8 @@ class LeaderDriver:
         self._tasks: list[asyncio.Task[None]] = []
         """Background work of the current term."""
         self._proposals: set[asyncio.Task[None]] = set()
-        self._wanted: list[interface.Propose] = []
-        """What to propose once this turn is over."""
+        self._pending: list[interface.Propose] = []
+        """Proposals to batch at the end of this event loop iteration."""
         self._events: deque[interface.Event] = deque()
         self._is_drain_scheduled = False
         self._is_advance_due = False
@@ -89,9 +90,9 @@ class LeaderDriver:
         self._raft.on_transition(self._on_transition)
 
     def stop(self) -> None:
-        """Drops the controllers for good and ends the sessions; harmless when nothing runs."""
+        """Stop the controllers permanently and close all sessions. Idempotent."""
         self._has_stopped = True
-        self._end("this master stops")
+        self._end_term("this master is shutting down")
 
     @property
     def is_running(self) -> bool:
@@ -99,36 +100,36 @@ class LeaderDriver:
         return self.control is not None
 
     def leader_redirect(self, reason: str) -> session_pb2.Redirect:
-        """Where a worker shall go instead, as far as this master knows."""
+        """Build a redirect to the last known leader."""
         leader_id = self._master.leader_id
         addresses = {master.id: master.grpc_address for master in self._config.masters}
         return session_pb2.Redirect(leader_id=leader_id, leader_address=addresses.get(leader_id, ""), reason=reason)
 
     async def redirect_unless_leading(self) -> session_pb2.Redirect | None:
-        """None when sessions are taken here.
+        """Return a redirect, or None if this master accepts sessions.
 
-        Waits for an election to end and for controllers to start: workers that were sent away meanwhile would come back
-        after pauses of their own, and start late what was due.
+        Wait briefly for an election to finish and the controllers to start. A worker that is redirected in that window
+        would back off before reconnecting, which delays its launches.
         """
         loop = asyncio.get_running_loop()
-        give_up_at_s = loop.time() + ELECTION_WAIT_S
+        deadline_s = loop.time() + ELECTION_WAIT_S
         while not self._hub.is_attached:
             leads_elsewhere = self._master.leader_id not in ("", self._master.self_id)
-            if leads_elsewhere or self._has_stopped or loop.time() >= give_up_at_s:
-                return self.leader_redirect("this master does not lead")
+            if leads_elsewhere or self._has_stopped or loop.time() >= deadline_s:
+                return self.leader_redirect("this master is not the leader")
             await asyncio.sleep(LEADER_POLL_S)
         return None
 
     # Leadership
 
     def _on_leadership(self, is_leader: bool, term: int) -> None:
-        self._end("this master no longer leads")
+        self._end_term("this master lost leadership")
         if is_leader and not self._has_stopped:
             self._term = term
-            self._tasks.append(self._spawn(self._begin(term)))
+            self._tasks.append(self._spawn(self._start_term(term)))
 
-    async def _begin(self, term: int) -> None:
-        """Starts the controllers once the state shows everything that was acknowledged before this term."""
+    async def _start_term(self, term: int) -> None:
+        """Start the controllers once the state includes every write acknowledged before this term."""
         while True:
             try:
                 await self._raft.barrier(BARRIER_TIMEOUT_S)
@@ -136,7 +137,7 @@ class LeaderDriver:
             except CoordinatorError as error:
                 if not self._raft.is_leader or self._raft.term != term:
                     return
-                _log.warning("leading term %d, but the log does not move yet: %s", term, error)
+                _log.warning("elected in term %d but cannot commit yet: %s", term, error)
                 await asyncio.sleep(self._config.raft.heartbeat_interval_s)
         if not self._raft.is_leader or self._raft.term != term:
             return
@@ -150,7 +151,7 @@ class LeaderDriver:
             leader_id=self._master.self_id,
             term=term,
         )
-        _log.info("leading term %d from index %d", term, self._raft.state.index)
+        _log.info("started controllers for term %d at index %d", term, self._raft.state.index)
         self._hub.attach(self.post, self._build_assignment)
         background = (
             self._watch_discovery(),
@@ -162,24 +163,24 @@ class LeaderDriver:
         self._is_advance_due = True
         self._schedule_drain()
 
-    def _end(self, reason: str) -> None:
+    def _end_term(self, reason: str) -> None:
         was_running = self.control is not None
         self.control = None
         for task in (*self._tasks, *self._proposals):
             task.cancel()
         self._tasks.clear()
         self._events.clear()
-        self._wanted.clear()
+        self._pending.clear()
         if self._wake is not None:
             self._wake.cancel()
             self._wake = None
         self._wake_at = None
         self._hub.detach(self.leader_redirect(reason))
         if was_running:
-            _log.info("no longer leading term %d: %s", self._term, reason)
+            _log.info("stopped controllers for term %d: %s", self._term, reason)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """A task whose unexpected exception is the end of this master, like any other bug of the controllers' side."""
+        """Start a task whose failure is fatal to this master."""
 
         def on_done(task: asyncio.Task[None]) -> None:
             if not task.cancelled() and (error := task.exception()) is not None:
@@ -190,14 +191,14 @@ class LeaderDriver:
         return task
 
     def _fail(self, error: BaseException) -> None:
-        _log.critical("the leader's controllers failed; this master stops", exc_info=error)
-        self._end("this master stops after an internal error")
+        _log.critical("controller failed; shutting down", exc_info=error)
+        self._end_term("this master is shutting down after an internal error")
         self._on_fatal(error)
 
     # Events in
 
     def post(self, event: interface.Event) -> None:
-        """Queues an event; dropped when the controllers do not run."""
+        """Queue an event, or drop it if the controllers are not running."""
         if self.control is None:
             return
         interface.queue(self._events, event)
@@ -229,32 +230,32 @@ class LeaderDriver:
         self._schedule_drain()
 
     def _drain(self) -> None:
-        """Hands what waits to the controllers, and the passing of time when they asked for it."""
+        """Deliver queued events, then call `on_advance` if it is due."""
         self._is_drain_scheduled = False
         yield_at = self._clock.monotonic() + DRAIN_S_MAX
         try:
-            # What comes in meanwhile waits for the next turn of the loop, which has others to serve too.
+            # Events that arrive meanwhile wait for the next iteration, so other tasks are not starved.
             for _ in range(len(self._events)):
                 if self.control is None or not self._events:
                     return
                 event = self._events.popleft()
-                self._take(self.control.on_event(self._clock.monotonic(), self._clock.wall_ms(), event))
+                self._run_step(self.control.on_event(self._clock.monotonic(), self._clock.wall_ms(), event))
                 if self._clock.monotonic() >= yield_at:
                     break
             if self._is_advance_due and self.control is not None:
                 self._is_advance_due = False
-                self._take(self.control.on_advance(self._clock.monotonic(), self._clock.wall_ms()))
+                self._run_step(self.control.on_advance(self._clock.monotonic(), self._clock.wall_ms()))
         except Exception as error:
             self._fail(error)
             return
-        self._propose_wanted()
+        self._flush_proposals()
         if self._events:
             self._schedule_drain()
 
-    def _take(self, step: interface.Step) -> None:
-        """Carries a step out. Its `next_wake` stands for all controllers, so it replaces the one before."""
+    def _run_step(self, step: interface.Step) -> None:
+        """Execute a step's actions and reset the timer. `next_wake` covers all controllers."""
         for action in step.actions:
-            self._carry_out(action)
+            self._execute(action)
         if step.next_wake == self._wake_at:
             return
         if self._wake is not None:
@@ -267,16 +268,16 @@ class LeaderDriver:
 
     # Actions out
 
-    def _carry_out(self, action: interface.Action) -> None:
+    def _execute(self, action: interface.Action) -> None:
         match action:
             case interface.Propose():
                 if refusal := refusal_if_disabled(action.command, self._raft.state.cluster_version):
                     self.post(interface.ProposalEnded(action.token, None, refusal))
                 else:
-                    self._wanted.append(action)
+                    self._pending.append(action)
             case interface.SendToNode():
-                # Without its own lease this master may have been deposed, and the new leader counts on it that no
-                # worker gets another lease from here.
+                # Without the leader lease this master may have been deposed. The new leader relies on it granting no
+                # more worker leases.
                 if not action.message.HasField("lease_grant") or self._raft.has_lease:
                     action.message.leader_clock_us = self._clock_us()
                     self._hub.send(action.session, action.message)
@@ -296,14 +297,14 @@ class LeaderDriver:
 
     def _build_assignment(self, node_id: str) -> session_pb2.Assignment:
         if self.control is None:
-            raise asyncio.CancelledError  # Leadership ended between the wake-up and this message's turn.
+            raise asyncio.CancelledError  # Leadership ended while the message was queued.
         return self.control.assignment(node_id)
 
-    def _propose_wanted(self) -> None:
-        wanted, self._wanted = self._wanted, []
+    def _flush_proposals(self) -> None:
+        pending, self._pending = self._pending, []
         start = 0
-        for entry, count in batches([action.command for action in wanted], self._config.raft.command_bytes_max):
-            task = self._spawn(self._propose(entry, wanted[start : start + count]))
+        for entry, count in batches([action.command for action in pending], self._config.raft.command_bytes_max):
+            task = self._spawn(self._propose(entry, pending[start : start + count]))
             self._proposals.add(task)
             task.add_done_callback(self._proposals.discard)
             start += count
@@ -318,6 +319,6 @@ class LeaderDriver:
             more = f" and {len(actions) - 3} more" if len(actions) > 3 else ""
             _log.info("proposal %s%s failed: %s", causes, more, error)
             failure = error
-        self._master.count_ended("control", results, failure)
+        self._master.count_outcomes("control", results, failure)
         for action, result in zip(actions, results, strict=True):
             self.post(interface.ProposalEnded(action.token, result, failure))

@@ -1,6 +1,6 @@
-"""The command `coordinator`: runs one master until a signal ends it.
+"""The `coordinator` command, which runs one master until it receives a signal.
 
-Exit status: 0 after a clean stop, 1 when it cannot start or go on (one line on standard error), 2 for wrong usage.
+Exit status: 0 after a clean shutdown, 1 after a fatal error (printed to standard error), 2 for a usage error.
 """
 
 from __future__ import annotations
@@ -27,15 +27,16 @@ from coordinator.runtime.open_files import raise_open_file_limit
 if TYPE_CHECKING:
     from coordinator.server.daemon import Master
 
-COLLECT_AFTER_OBJECTS = 5_000
-"""So many more objects than at the last collection have the collector look at those, which takes up to 10 ms on a slow
-machine. Half of what gRPC makes per call are cycles, so they must be looked at."""
-SURVIVED_TIMES = 5
-"""After one collection more than this the next one looks at what survived those too: up to 40 ms. With 50,000 objects
-at a time it was 0.1 s on the same machine when idle, and beside other work a leader was seen to compute for 0.4 s at
-once."""
+GC_THRESHOLD_0 = 5_000
+"""Generation 0 threshold. A collection takes up to 10 ms on a slow host. It cannot be disabled, because half of the
+objects that gRPC creates per call are in cycles.
+"""
+GC_THRESHOLD_1 = 5
+"""Generation 1 threshold. A collection takes up to 40 ms. With 50,000 objects at a time it took 0.1 s on an idle host
+and paused a leader for 0.4 s on a busy one.
+"""
 COLLECT_ALL_S = 3_600.0
-"""How often everything is looked at, by a master that does not lead."""
+"""Interval between full collections, which the leader skips."""
 NEVER = 1 << 30
 
 _log = logging.getLogger(__name__)
@@ -48,14 +49,15 @@ _log = logging.getLogger(__name__)
     type=click.Path(dir_okay=False, path_type=Path),
     default=Path("cluster.toml"),
     show_default=True,
-    help="The cluster's configuration; all masters and workers have the same.",
+    help="Path to the configuration file shared by all masters and workers.",
 )
-@click.option("--id", "master_id", required=True, help="Which of the configuration's masters this is, for example m1.")
+@click.option("--id", "master_id", required=True, help="This master's id in the configuration, for example m1.")
 @click.version_option(__version__, prog_name="coordinator")
 def main(config_path: Path, master_id: str) -> None:
-    """Run one master of a cluster: one of three (or five) that agree on everything by Raft.
+    """Run one master of a cluster. The masters (usually three or five) replicate state with Raft.
 
-    SIGTERM and Ctrl-C stop it cleanly: a leader first hands its leadership on. A second signal ends it at once.
+    SIGTERM or Ctrl-C starts a clean shutdown, in which a leader first transfers leadership. A second signal exits
+    immediately.
     """
     try:
         config = load(config_path)
@@ -64,7 +66,7 @@ def main(config_path: Path, master_id: str) -> None:
         raise_open_file_limit()
         with asyncio.Runner(loop_factory=_loop_factory()) as runner:
             runner.run(_run(config, master_id))
-            _end_process()
+            _exit_process()
     except (CoordinatorError, OSError) as error:
         _fail(str(error))
     except Exception as error:
@@ -73,23 +75,23 @@ def main(config_path: Path, master_id: str) -> None:
 
 
 async def _run(config: ClusterConfig, master_id: str) -> None:
-    """Starts the master and waits for a signal, or for a reason why it cannot go on."""
+    """Run the master until a signal or a fatal error."""
     # Imported here: `--version`, `--help` and a faulty configuration should not wait for gRPC.
     from coordinator.server.daemon import Master
 
-    stop_asked = asyncio.Event()
-    _watch_signals(stop_asked)
+    stop_requested = asyncio.Event()
+    _watch_signals(stop_requested)
     master = Master(config, master_id)
     await master.start()
     _shorten_collections()
     collecting = asyncio.create_task(_collect_all(master))
     failed = asyncio.create_task(master.wait_failed())
-    asked = asyncio.create_task(stop_asked.wait())
+    signalled = asyncio.create_task(stop_requested.wait())
     try:
-        await asyncio.wait({failed, asked}, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait({failed, signalled}, return_when=asyncio.FIRST_COMPLETED)
         _log.info("stopping")
     finally:
-        asked.cancel()
+        signalled.cancel()
         collecting.cancel()
         await master.stop()
     if failed.done():
@@ -98,32 +100,30 @@ async def _run(config: ClusterConfig, master_id: str) -> None:
 
 
 def _shorten_collections() -> None:
-    """Makes garbage collections, which stop everything, short and rare.
+    """Keep garbage collection pauses short and rare.
 
-    What was made so far (modules, classes, generated code, the state on disk) is left out of them. They wait for more
-    than the 700 new objects that are Python's own choice: the state has no cycles, so what a command replaces goes
-    without them; but not for so many that one of them holds up a heartbeat. And a collection of everything, 0.25 s with
-    65,536 remembered results (as long as an election timeout, once a minute under load), comes to no leader:
-    `_collect_all`.
+    Objects created at startup are frozen. The threshold is above Python's default of 700, since the state has no cycles
+    and reference counting frees it, but low enough that a pause does not delay a heartbeat. Automatic full collections
+    are disabled in favor of `_collect_all`: with 65,536 cached results one takes 0.25 s, about an election timeout, and
+    would run once a minute under load.
     """
     gc.collect()
     gc.freeze()
-    gc.set_threshold(COLLECT_AFTER_OBJECTS, SURVIVED_TIMES, NEVER)
+    gc.set_threshold(GC_THRESHOLD_0, GC_THRESHOLD_1, NEVER)
 
 
 async def _collect_all(master: Master) -> None:
-    """Looks for what the short collections left, now and then, while nobody waits for this master."""
+    """Run a full collection periodically, unless this master is the leader."""
     while True:
         await asyncio.sleep(COLLECT_ALL_S)
         if not master.leads:
             gc.collect()
 
 
-def _end_process() -> None:
-    """Ends the process after a clean stop: everything is on disk and closed.
+def _exit_process() -> None:
+    """Exit without interpreter cleanup. Everything is already flushed and closed.
 
-    Python would first take the whole state apart, object by object: 1.2 s with 65,536 remembered results, for which
-    whoever restarts this master would wait.
+    Deallocating the state would delay a restart by 1.2 s with 65,536 cached results.
     """
     logging.shutdown()
     sys.stdout.flush()
@@ -131,16 +131,16 @@ def _end_process() -> None:
     os._exit(0)
 
 
-def _watch_signals(stop_asked: asyncio.Event) -> None:
+def _watch_signals(stop_requested: asyncio.Event) -> None:
     loop = asyncio.get_running_loop()
 
     def on_signal(number: int) -> None:
-        if stop_asked.is_set():
-            _log.warning("%s again: stopping at once", signal.Signals(number).name)
+        if stop_requested.is_set():
+            _log.warning("received %s again: exiting immediately", signal.Signals(number).name)
             logging.shutdown()
-            # Nothing is lost: whatever was acknowledged is on disk already.
+            # Safe, because every acknowledged write is already on disk.
             os._exit(1)
-        stop_asked.set()
+        stop_requested.set()
 
     for number in (signal.SIGTERM, signal.SIGINT):
         try:
@@ -158,7 +158,7 @@ def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
 
 
 def _fail(reason: str) -> None:
-    for line in reason.splitlines() or ["failed without a reason"]:
+    for line in reason.splitlines() or ["unknown error"]:
         click.echo(f"coordinator: {line}", err=True)
     sys.exit(1)
 

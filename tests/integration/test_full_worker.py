@@ -47,7 +47,7 @@ async def test_a_full_disk_of_a_worker_costs_no_state(tmp_path: Path) -> None:
                 assert all(await asyncio.gather(*(client.get(user, "before") for user in USERS)))
                 assert time.monotonic() < give_up_at_s, failed[0]
                 rounds += 1
-            await asyncio.to_thread(wait_until, lambda: "w1 takes no writes" in problems_of(cluster), 30.0, "told")
+            await asyncio.to_thread(wait_until, lambda: "w1 cannot write to" in problems_of(cluster), 30.0, "told")
             primaries = {shard.primary for shard in cluster.client().shards.list().shards}
             assert primaries == {"w2"}
             ballast.unlink()
@@ -55,7 +55,7 @@ async def test_a_full_disk_of_a_worker_costs_no_state(tmp_path: Path) -> None:
             assert await written(client, "after") == []
             for user in USERS:
                 assert set(await client.get_many(user, ["before", "after"])) == {"before", "after"}
-            assert "takes no writes" not in problems_of(cluster)
+            assert "cannot write to" not in problems_of(cluster)
 
 
 def problems_of(cluster: LocalCluster) -> str:

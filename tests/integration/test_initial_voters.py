@@ -70,7 +70,7 @@ async def test_a_new_cluster_reports_missing_masters(tmp_path: Path) -> None:
         async with asyncio.timeout(DEADLINE_S):
             while masters[0]._raft.missing_initial_peers != ["m3"]:  # noqa: ASYNC110 - no event says it
                 await asyncio.sleep(0.02)
-        with pytest.raises(NoLeader, match="a new cluster begins with all its masters, and m3 cannot be reached"):
+        with pytest.raises(NoLeader, match="bootstrap requires all masters, and m3 cannot be reached"):
             await masters[0]._master.wait_for_leader(0.0)
     finally:
         for master in masters:

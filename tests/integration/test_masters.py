@@ -146,7 +146,7 @@ def test_masters_stop_cleanly_and_the_leader_hands_over(cluster: LocalCluster) -
     assert cluster.process(leader).exit_status == 0
     assert time.monotonic() - began_s < 6.0
     cluster.wait_leader(other_than=leader)
-    assert "could not be handed on" not in cluster.process(leader).log.read_text()
+    assert "leadership transfer failed" not in cluster.process(leader).log.read_text()
 
 
 def test_reads_and_changes_through_every_master(cluster: LocalCluster) -> None:

@@ -53,7 +53,7 @@ def test_a_shard_that_takes_workers_down_stops_moving(tmp_path: Path) -> None:
             [third] = set(cluster.worker_ids) - {first, second}
             quarantined = shard()
             assert quarantined.primary == second, "nobody is given it"
-            words = f"each primary that was lost within 600 s was its own: {first}, {second}"
+            words = f"every primary lost within 600 s was serving this shard: {first}, {second}"
             assert words in quarantined.quarantine
             assert any(words in problem for problem in client.status().problems)
             line = [CLUSTERCTL, "--config", str(cluster.config_path), "shards"]

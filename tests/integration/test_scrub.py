@@ -138,7 +138,7 @@ def test_a_damaged_last_copy_is_told_until_it_is_mended(tmp_path: Path) -> None:
                 return [line for line in client.status().problems if last_copy in line]
 
             [problem] = wait_until(told, 30, "the status tells of the damage")
-            assert "is damaged" in problem
+            assert "is corrupt" in problem
             assert "checksum" in problem
             shown = subprocess.run(
                 [CLUSTERCTL, "--config", str(cluster.config_path), "shards", "show", str(shard_id)],

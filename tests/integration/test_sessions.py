@@ -174,7 +174,7 @@ async def test_a_controller_that_fails_ends_the_master(master: Master, stub: Any
     await stream.write(hello())
     with pytest.raises(ZeroDivisionError, match="a bug"):
         await asyncio.wait_for(master.wait_failed(), DEADLINE_S)
-    assert "the leader's controllers failed" in caplog.text
+    assert "controller failed" in caplog.text
     await read_until(stream, lambda response: response.HasField("redirect"))
 
 

@@ -84,7 +84,7 @@ async def test_users_cut_a_shard_and_join_it_again(tmp_path: Path) -> None:
             moves = cluster.client().moves.list(include_ended=True).moves
             [cut] = [move for move in moves if move.kind == types_pb2.MOVE_KIND_SPLIT]
             assert cut.phase == types_pb2.MOVE_PHASE_DONE
-            assert cut.reason == "1201 users, at most 1200 are wanted"
+            assert cut.reason == "1201 users exceed the limit of 1200"
             for start in range(0, len(names), BATCH):
                 part = names[start : start + BATCH]
                 outcomes = await client.execute([Read(name, ["name"]) for name in part])

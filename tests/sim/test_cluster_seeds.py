@@ -143,7 +143,7 @@ class Row:
 
 
 def _promote_by_own_word(monkeypatch: pytest.MonkeyPatch) -> None:
-    real = MoveControl._wanted
+    real = MoveControl._decide
 
     def wanted(
         self: MoveControl, now: Monotonic, move: Move, shard: Shard, is_late: bool
@@ -153,7 +153,7 @@ def _promote_by_own_word(monkeypatch: pytest.MonkeyPatch) -> None:
             return command_pb2.Command(promote_replica=promote)
         return real(self, now, move, shard, is_late)
 
-    monkeypatch.setattr(MoveControl, "_wanted", wanted)
+    monkeypatch.setattr(MoveControl, "_decide", wanted)
 
 
 def _cut_unsealed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -163,7 +163,7 @@ def _cut_unsealed(monkeypatch: pytest.MonkeyPatch) -> None:
             finish_split_merge=command_pb2.FinishSplitMerge(move_id=move.id, expected_epochs=epochs)
         )
 
-    monkeypatch.setattr(MoveControl, "_reshape", finish_split_merge)
+    monkeypatch.setattr(MoveControl, "_finish_split_merge", finish_split_merge)
 
 
 WITHOUT = {

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class ClusterServiceStub:
-    """The cluster, its workers, its shards.
+    """Inspects and manages masters, workers and shards.
     """
 
     def __init__(self, channel):
@@ -158,95 +158,95 @@ class ClusterServiceStub:
 
 
 class ClusterServiceServicer:
-    """The cluster, its workers, its shards.
+    """Inspects and manages masters, workers and shards.
     """
 
     def GetStatus(self, request, context):
-        """Who leads, how many workers and shards there are, what is wrong.
+        """Returns the leader, worker and shard counts, and current problems.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListMasters(self, request, context):
-        """The masters, with their Raft figures.
+        """Lists the masters and their Raft status.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetMaster(self, request, context):
-        """The Raft figures of the master that is asked, from memory.
+        """Returns the local Raft status of the master that receives the call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListNodes(self, request, context):
-        """The workers.
+        """Lists the workers.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DrainNode(self, request, context):
-        """Ask for a worker to be emptied; with dry_run only say whether that is safe.
+        """Starts moving all shards and jobs off a worker. With dry_run, only checks that this is safe.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UndrainNode(self, request, context):
-        """Take a drain back.
+        """Cancels a drain.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveNode(self, request, context):
-        """Forget a worker that is down or has left.
+        """Removes a worker that is down or has left.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetNodeWeight(self, request, context):
-        """Change a worker's share of the load.
+        """Changes a worker's share of the load.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListShards(self, request, context):
-        """The shards.
+        """Lists the shards.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def LocateKeys(self, request, context):
-        """The shards that hold keys.
+        """Returns the shard and replicas of each key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SplitShard(self, request, context):
-        """Cut a shard in two.
+        """Splits a shard in two and waits for the result.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def MergeShards(self, request, context):
-        """Join two neighbours.
+        """Merges two adjacent shards and waits for the result.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReleaseShard(self, request, context):
-        """End the quarantine of a shard.
+        """Releases a shard from quarantine.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -267,56 +267,56 @@ class ClusterServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def PlanRebalance(self, request, context):
-        """What the planner would do now, and what it would do to the balance.
+        """Returns the moves that the planner would make now, and the resulting balance.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FinishRestore(self, request, context):
-        """Open a shard to clients after a backup has been loaded into it. Idempotent.
+        """Opens a shard to clients after a backup has been loaded into it. Idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ChangeSettings(self, request, context):
-        """Replace the settings that operators change.
+        """Updates the replicated settings.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListMoves(self, request, context):
-        """The moves that run and the latest that ended.
+        """Lists running and recently ended moves.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AbortMove(self, request, context):
-        """Roll a move back.
+        """Rolls back a move.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def StreamEvents(self, request, context):
-        """The cluster's story, and what follows.
+        """Streams the event log.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TransferLeadership(self, request, context):
-        """Hand the leadership to another master.
+        """Transfers leadership to another master.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReplaceMaster(self, request, context):
-        """Let a master with a new, empty disk take its place. Waits until it has caught up.
+        """Promotes a master with a new, empty disk to voter once it has caught up.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -461,7 +461,7 @@ def add_ClusterServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ClusterService:
-    """The cluster, its workers, its shards.
+    """Inspects and manages masters, workers and shards.
     """
 
     @staticmethod

@@ -48,12 +48,12 @@ class CopyControl:
         state: State,
         reports: Reports,
         tokens: Tokens,
-        heard: Callable[[Monotonic], frozenset[str]],
+        responsive: Callable[[Monotonic], frozenset[str]],
         replica_wait_s: float,
     ) -> None:
         self._state = state
         self._reports = reports
-        self._heard = heard
+        self._responsive = responsive
         self._replica_wait_s = replica_wait_s
         self._proposals = Proposals("copies", tokens)
         self._copies: dict[str, tuple[ShardCopy, ...]] = {}
@@ -113,7 +113,7 @@ class CopyControl:
         Raises:
             Refused: The shard needs no recovery, a replica may still serve it, or the worker has no usable copy.
         """
-        heard, nodes = self._heard(now), self._state.nodes
+        responsive, nodes = self._responsive(now), self._state.nodes
         [health] = self.health([shard])
         usable = [copy for copy in health.copies if copy.node_id == node_id and copy.is_complete]
         if not health.unavailable_reason:
@@ -123,11 +123,11 @@ class CopyControl:
                     f"shard {shard.id} is served by {shard.primary}; only a set-aside copy can replace a served shard"
                 )
         for name in shard.in_sync:
-            if name not in heard and nodes[name].state is not NodeState.DOWN:
+            if name not in responsive and nodes[name].state is not NodeState.DOWN:
                 raise precondition(
                     f"worker {name} may still serve shard {shard.id}; retry once it is up or marked down"
                 )
-        running = sorted(name for name in heard if name in nodes and nodes[name].is_serving)
+        running = sorted(name for name in responsive if name in nodes and nodes[name].is_serving)
         command = command_pb2.RecoverShard(shard_id=shard.id, expected_epoch=shard.epoch, node_id=node_id)
         if not node_id:
             if not running:
@@ -151,7 +151,7 @@ class CopyControl:
     # Deletion
 
     def _review(self, now: Monotonic, event: StatsReported) -> Iterator[Action]:
-        heard, decisions = self._heard(now), session_pb2.CopyDecisions()
+        responsive, decisions = self._responsive(now), session_pb2.CopyDecisions()
         for copy in event.copies:
             if copy.is_open:
                 continue
@@ -162,7 +162,7 @@ class CopyControl:
                 decisions.set_aside.append(copy)
             elif copy.is_set_aside and not all(_continues(shard, copy) for shard in shards):
                 continue
-            elif copy.is_expired and shards and all(self._is_replicated(shard, heard) for shard in shards):
+            elif copy.is_expired and shards and all(self._is_replicated(shard, responsive) for shard in shards):
                 decisions.delete.append(copy)
         if decisions.delete or decisions.set_aside:
             yield SendToNode(event.session, session_pb2.OpenResponse(copy_decisions=decisions))
@@ -173,14 +173,14 @@ class CopyControl:
         lo, hi = copy.lo, copy.hi or HASH_SPACE
         return [shard for shard in self._state.shards.values() if shard.lo < hi and lo < shard.hi]
 
-    def _is_replicated(self, shard: Shard, heard: frozenset[str]) -> bool:
+    def _is_replicated(self, shard: Shard, responsive: frozenset[str]) -> bool:
         if len(shard.in_sync) < self._state.settings.replicas:
             return False
         if shard.parents or shard.restoring_from or shard.id in self._pending_forks:
             return False
         reports = [self._reports.of(name, shard) for name in shard.in_sync]
         return (
-            heard.issuperset(shard.in_sync)
+            responsive.issuperset(shard.in_sync)
             and self._reports.has_reported(shard.primary, shard, SERVING)
             and all(each and each.has_store and not each.is_unconfirmed and not each.lagging for each in reports)
         )

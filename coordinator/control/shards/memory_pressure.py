@@ -1,16 +1,16 @@
-"""Relieves workers whose memory runs full: one copy at a time, to the worker with the most room.
+"""Move shards off workers that are low on memory or cannot write to disk.
 
-A worker above `memory_percent_max` for `PATIENCE_S` gives a shard up, the largest that may move and keeps its zones
-apart, to the worker that uses least: at least `ROOM_PERCENT` less, and itself below the limit by as much. Then it rests
-for `REST_S`, so that the effect is seen before the next one. Where all use the same, as on one machine, nothing moves.
+A worker that stays above `memory_percent_max` for `SUSTAINED_S` sheds its largest movable shard, subject to zone
+separation. The target is the worker with the lowest memory use, and must be `HEADROOM_PERCENT` below both the source
+and the limit. The source then waits `COOLDOWN_S` for the effect to show. If all workers report the same use, as on a
+single host, nothing moves.
 
-A worker whose disk takes no writes (it is full, or hangs) loses its primary roles to replicas that can write, and with
-each role the copy, which could not follow either. It is not asked to cede: it could not note down that it was. When the
-disk takes writes again it catches up.
-Who has not said that it has a store of the shard takes no role over: after a cut neither worker may have room for one.
+A primary whose disk is full or hung is dropped in favor of a writable replica. It cannot stay as a follower, and it
+cannot hand off, because both require writes. It catches up once its disk recovers. Only a replica that has reported a
+store may take over: after a split, neither worker may have space for one.
 
-Balance counts copies and would fill the worker up again: `crowded` tells it to whom it gives nothing, until there is
-`ROOM_PERCENT` of room. Repairs and drains are not held up: a copy in a tight place is better than none.
+The balancer counts replicas and would refill the worker, so `crowded` excludes it until it has `HEADROOM_PERCENT` of
+headroom. Repairs and drains may still use it, because a replica on a crowded worker is better than none.
 """
 
 from __future__ import annotations
@@ -28,21 +28,21 @@ from coordinator.machine.state import State
 from coordinator.model import Monotonic, MoveKind, Node, Shard, WallMs
 
 CHECK_S = 5.0
-PATIENCE_S = 30.0
-REST_S = 60.0
-ROOM_PERCENT = 10.0
+SUSTAINED_S = 30.0
+COOLDOWN_S = 60.0
+HEADROOM_PERCENT = 10.0
 
 MetricsOf = Callable[[str], session_pb2.NodeMetrics | None]
 
 
 class MemoryPressureControl:
-    """The controller of one leader for the workers' memory."""
+    """Reacts to memory pressure and unwritable disks on workers."""
 
     def __init__(
         self,
         state: State,
         settings: PlacementSettings,
-        figures: StatsTracker,
+        stats: StatsTracker,
         metrics_of: MetricsOf,
         reports: Reports,
         tokens: Tokens,
@@ -51,30 +51,30 @@ class MemoryPressureControl:
     ) -> None:
         self._state = state
         self._settings = settings
-        self._figures = figures
+        self._stats = stats
         self._metrics_of = metrics_of
         self._reports = reports
         self._stalls = stalls if stalls is not None else Stalls()
-        self._proposals = Proposals("relief", tokens)
+        self._proposals = Proposals("memory_pressure", tokens)
         self._full_since: dict[str, Monotonic] = {}
-        self._tight: frozenset[str] = frozenset()
-        """Workers that were above the limit and have no room yet."""
+        self._low_on_memory: frozenset[str] = frozenset()
+        """Workers that exceeded the limit and have not regained headroom."""
         self._crowded: frozenset[str] = frozenset()
-        self._rests_until: dict[str, Monotonic] = {}
+        self._cooldown_until: dict[str, Monotonic] = {}
         self._check_at = Monotonic(now + CHECK_S)
 
     def crowded(self) -> frozenset[str]:
-        """Workers without room, or that cannot write, to whom balance gives nothing."""
+        """Return the workers that balancing must not target, because they are low on memory or cannot write."""
         return self._crowded
 
     def _unwritable(self) -> frozenset[str]:
-        """Workers that serve and have said that stores of theirs take no writes."""
+        """Return the serving workers that report unwritable shards."""
         serving = (node.id for node in self._state.nodes.values() if node.is_serving)
-        said = ((name, self._metrics_of(name)) for name in serving)
-        return frozenset(name for name, metrics in said if metrics is not None and metrics.unwritable_shards)
+        reported = ((name, self._metrics_of(name)) for name in serving)
+        return frozenset(name for name, metrics in reported if metrics is not None and metrics.unwritable_shards)
 
     def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
-        """Takes an event in."""
+        """Handle an event."""
         match event:
             case Applied():
                 self._state = event.state
@@ -85,32 +85,36 @@ class MemoryPressureControl:
         return Step((), self._check_at)
 
     def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
-        """Takes the passing of time in."""
+        """Handle expired timers."""
         actions: list[Action] = []
         if now >= self._check_at:
             self._check_at = Monotonic(now + CHECK_S)
             used = self._memory_used()
-            self._note_full(now, used)
+            self._update_pressure(now, used)
             unwritable = self._unwritable()
             for name in unwritable:
                 self._stalls.note_unwritable(now, name)
-            self._crowded = self._tight | unwritable
+            self._crowded = self._low_on_memory | unwritable
             if not self._state.settings.rebalance_paused:
                 for name, since in sorted(self._full_since.items()):
-                    if now >= since + PATIENCE_S and now >= self._rests_until.get(name, now):
-                        actions += self._relieve(now, name, used)
-            actions += self._hand_over(now, unwritable)
+                    if now >= since + SUSTAINED_S and now >= self._cooldown_until.get(name, now):
+                        actions += self._shed_shard(now, name, used)
+            actions += self._fail_over(now, unwritable)
         return Step(tuple(actions), self._check_at)
 
-    def _hand_over(self, now: Monotonic, unwritable: frozenset[str]) -> list[Action]:
-        """Takes the primary roles away from workers that cannot write."""
+    def _fail_over(self, now: Monotonic, unwritable: frozenset[str]) -> list[Action]:
+        """Fail over the primaries of workers that cannot write."""
         state = self._state
         actions: list[Action] = []
         for shard in sorted(state.shards.values(), key=lambda shard: shard.id) if unwritable else ():
             if shard.primary not in unwritable:
                 continue
-            able = [name for name in shard.in_sync if state.nodes[name].is_serving and name not in unwritable]
-            others = [name for name in able if (said := self._reports.of(name, shard)) is not None and said.has_store]
+            writable = [name for name in shard.in_sync if state.nodes[name].is_serving and name not in unwritable]
+            others = [
+                name
+                for name in writable
+                if (reported := self._reports.of(name, shard)) is not None and reported.has_store
+            ]
             if others:
                 drop = command_pb2.DropReplica(
                     shard_id=shard.id,
@@ -124,7 +128,7 @@ class MemoryPressureControl:
         return actions
 
     def _memory_used(self) -> dict[str, float]:
-        """Memory in use, in percent, of the workers that serve and have said so."""
+        """Return the memory utilization, in percent, of each serving worker that has reported it."""
         used: dict[str, float] = {}
         for node in self._state.nodes.values():
             metrics = self._metrics_of(node.id) if node.is_serving else None
@@ -132,27 +136,29 @@ class MemoryPressureControl:
                 used[node.id] = metrics.memory_percent
         return used
 
-    def _note_full(self, now: Monotonic, used: dict[str, float]) -> None:
+    def _update_pressure(self, now: Monotonic, used: dict[str, float]) -> None:
         full = {name for name, percent in used.items() if percent > self._settings.memory_percent_max}
         self._full_since = {name: self._full_since.get(name, now) for name in sorted(full)}
-        room_from = self._settings.memory_percent_max - ROOM_PERCENT
-        self._tight = frozenset(full | {name for name in self._tight if used.get(name, 0.0) > room_from})
+        low_watermark = self._settings.memory_percent_max - HEADROOM_PERCENT
+        self._low_on_memory = frozenset(
+            full | {name for name in self._low_on_memory if used.get(name, 0.0) > low_watermark}
+        )
 
-    def _relieve(self, now: Monotonic, name: str, used: dict[str, float]) -> tuple[Action, ...]:
-        """Starts one move away from a worker, when there is somewhere to go and none is under way."""
+    def _shed_shard(self, now: Monotonic, name: str, used: dict[str, float]) -> tuple[Action, ...]:
+        """Start one move off a worker, if none is running and a suitable target exists."""
         moves = self._state.moves.values()
         if len(moves) >= self._settings.moves_max or any(move.source == name for move in moves):
             return ()
-        limit = min(used[name], self._settings.memory_percent_max) - ROOM_PERCENT
-        roomy = [
+        limit = min(used[name], self._settings.memory_percent_max) - HEADROOM_PERCENT
+        targets = [
             node
             for node in self._state.nodes.values()
             if node.may_receive and not node.drain_requested and used.get(node.id, 100.0) <= limit
         ]
-        for node in sorted(roomy, key=lambda node: (used[node.id], node.id)):
-            shard = self._shard_to_give(name, node)
+        for node in sorted(targets, key=lambda node: (used[node.id], node.id)):
+            shard = self._largest_movable_shard(name, node)
             if shard is not None:
-                self._rests_until[name] = Monotonic(now + REST_S)
+                self._cooldown_until[name] = Monotonic(now + COOLDOWN_S)
                 start = command_pb2.StartMove(
                     shard_id=shard.id,
                     source=name,
@@ -165,8 +171,8 @@ class MemoryPressureControl:
                 return self._proposals.propose(now, self._state.index, name, command)
         return ()
 
-    def _shard_to_give(self, name: str, target: Node) -> Shard | None:
-        """The largest shard of a worker that may go to another one."""
+    def _largest_movable_shard(self, name: str, target: Node) -> Shard | None:
+        """Return the worker's largest shard that may move to `target`."""
         nodes = self._state.nodes
 
         def fits(shard: Shard) -> bool:
@@ -181,7 +187,7 @@ class MemoryPressureControl:
             )
 
         def size(shard: Shard) -> tuple[int, int]:
-            figure = self._figures.of(shard)
-            return figure.bytes if figure is not None else 0, -shard.id
+            stats = self._stats.of(shard)
+            return stats.bytes if stats is not None else 0, -shard.id
 
         return max(filter(fits, self._state.shards.values()), key=size, default=None)

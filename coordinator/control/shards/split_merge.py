@@ -1,15 +1,15 @@
-"""Cuts shards that have too many users, joins neighbours that have few. By the figures of their primaries.
+"""Split large shards and merge small adjacent ones, based on their primaries' statistics.
 
-    more than `users_max` users                             SplitShard at the median of the users that are there
-    two neighbours with fewer than `merge_below_users`      MergeShards; where other workers hold them, the upper one is
-    together, for `merge_after_s`                           first moved to those of the lower one
+A shard with more than `users_max` users is split at its median user. Two adjacent shards that together stay below
+`merge_below_users` for `merge_after_s` are merged. If their replicas differ, the upper shard is first moved to the
+lower shard's workers.
 
-- Hysteresis: what a cut makes has half of `users_max` each, together more than `merge_below_users`, which is at most
-  half of it; and a pair must stay small for long.
-- The number of shards never falls below that which the cluster was cut into.
-- At most `splits_merges_max` at once: each stops a shard for as long as its data takes to copy, so none of more than
-  SPLIT_MERGE_BYTES_MAX is begun here. One that was rolled back is left alone for a while, longer each time.
-- A pause of rebalancing, a quarantine, a missing replica or any move of the shard lets it be.
+- Hysteresis: `merge_below_users` is at most half of `users_max`, so the halves of a split do not qualify for a merge. A
+  pair must also stay small for a while.
+- The shard count never falls below the configured initial count.
+- At most `splits_merges_max` run at once. Each makes its shards unavailable while their data is copied, so none above
+  SPLIT_MERGE_BYTES_MAX starts automatically. After a rollback, the shard backs off exponentially.
+- Nothing starts while rebalancing is paused, or for a shard that is quarantined, under-replicated or moving.
 """
 
 from __future__ import annotations
@@ -27,35 +27,36 @@ from coordinator.model import Monotonic, MoveKind, MovePhase, Shard, WallMs
 from coordinator.runtime.backoff import backoff_s
 
 SPLIT_MERGE_BYTES_MAX = 256 << 20
-"""What is cut or joined by itself. At 100 MB/s its users wait for three seconds; more is for an operator to decide, who
-knows a quiet hour (`clusterctl shards split` and `merge`)."""
-REST_S = 60.0
-"""How long a shard rests after a cut or join of it was rolled back; doubles each time."""
-REST_S_MAX = 3600.0
+"""Size limit for automatic splits and merges: about three seconds of unavailability at 100 MB/s. An operator can run
+larger ones at a quiet time with `clusterctl shards split` and `merge`.
+"""
+BACKOFF_S = 60.0
+"""Initial backoff after a rollback. It doubles with each failure."""
+BACKOFF_S_MAX = 3600.0
 CHECK_S = 5.0
-"""How often what waits for its turn is looked at, if nothing happens before."""
-ALIGN_REASON = "to be joined with shard"
+"""Polling interval for pending splits and merges."""
+ALIGN_REASON = "preparing to merge with shard"
 
 
 class SplitMergeControl:
-    """The controller of one leader for the sizes of shards."""
+    """Proposes automatic splits and merges."""
 
-    def __init__(self, state: State, settings: PlacementSettings, figures: StatsTracker, tokens: Tokens) -> None:
+    def __init__(self, state: State, settings: PlacementSettings, stats: StatsTracker, tokens: Tokens) -> None:
         self._state = state
         self._settings = settings
-        self._figures = figures
+        self._stats = stats
         self._proposals = Proposals("split_merge", tokens)
         self._by_lo = {shard.lo: shard.id for shard in state.shards.values()}
         self._by_hi = {shard.hi: shard.id for shard in state.shards.values()}
         self._large: set[int] = set()
         self._small_since: dict[tuple[int, int], Monotonic] = {}
-        """Neighbours that could be one shard, and since when."""
-        self._rests: dict[int, tuple[Monotonic, int]] = {}
+        """When each pair of adjacent shards became small enough to merge."""
+        self._backoffs: dict[int, tuple[Monotonic, int]] = {}
         """End of the backoff and number of failed attempts, by shard id."""
         self._wake_at: Monotonic | None = None
 
     def problems(self) -> tuple[str, ...]:
-        """A sentence where shards have too many users, and too much data to be cut without being asked for."""
+        """Return a warning if shards exceed `users_max` but are too large to split automatically."""
         large = sorted(
             (-users, shard.id, self._bytes(shard) >> 20)
             for shard in self._state.shards.values()
@@ -65,40 +66,41 @@ class SplitMergeControl:
         if not large:
             return ()
         users, shard_id, size_mib = large[0]
-        more = f", as have {len(large) - 1} more" if len(large) > 1 else ""
+        more = f" ({len(large) - 1} more also too large)" if len(large) > 1 else ""
         return (
             f"shard {shard_id} has {-users:,} users, more than [placement] users_max, and {size_mib:,} MiB{more}: "
-            f"a cut stops it for seconds, so choose a quiet moment for `clusterctl shards split {shard_id}`",
+            f"splitting makes it unavailable for seconds, so run `clusterctl shards split {shard_id}` at a quiet "
+            "time",
         )
 
     def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
-        """Takes an event in."""
-        concerns_it = False
+        """Handle an event."""
+        is_relevant = False
         match event:
             case Applied():
                 self._state = event.state
-                # Feature tables change hundreds of times a second, and a look at all pairs takes a while.
-                concerns_it = any(not isinstance(change, RowChanged) for change in event.changes)
+                # Feature tables change hundreds of times a second, and checking all pairs is slow.
+                is_relevant = any(not isinstance(change, RowChanged) for change in event.changes)
                 for change in event.changes:
                     if isinstance(change, ShardChanged):
-                        self._take_shard(change)
+                        self._on_shard_changed(change)
                     elif isinstance(change, MoveChanged):
-                        self._take_move(now, change)
+                        self._on_move_changed(now, change)
             case StatsReported():
-                concerns_it = True
-                for figure in event.stats:
-                    self._take_figure(now, figure.shard_id)
+                is_relevant = True
+                for stats in event.stats:
+                    self._on_stats(now, stats.shard_id)
             case ProposalEnded():
-                concerns_it = self._proposals.end(now, event) is not None
+                is_relevant = self._proposals.end(now, event) is not None
             case _:
                 pass
-        return self._step(now) if concerns_it else Step((), self._wake_at)
+        return self._step(now) if is_relevant else Step((), self._wake_at)
 
     def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
-        """Takes the passing of time in."""
+        """Handle expired timers."""
         return self._step(now)
 
-    def _take_shard(self, change: ShardChanged) -> None:
+    def _on_shard_changed(self, change: ShardChanged) -> None:
         before, after = change.before, change.after
         if after is not None and before is None:
             self._by_lo[after.lo], self._by_hi[after.hi] = after.id, after.id
@@ -107,20 +109,20 @@ class SplitMergeControl:
                 if ends.get(at) == before.id:
                     del ends[at]
             self._large.discard(before.id)
-            self._rests.pop(before.id, None)
+            self._backoffs.pop(before.id, None)
             for pair in [pair for pair in self._small_since if before.id in pair]:
                 del self._small_since[pair]
 
-    def _take_move(self, now: Monotonic, change: MoveChanged) -> None:
+    def _on_move_changed(self, now: Monotonic, change: MoveChanged) -> None:
         move = change.after
         was_ours = move.kind.is_split_or_merge or move.reason.startswith(ALIGN_REASON)
         if was_ours and move.phase is MovePhase.ABORTED:
             for shard_id in move.shard_ids:
-                failures = self._rests.get(shard_id, (now, 0))[1] + 1
-                rest_s = backoff_s(failures, REST_S, REST_S_MAX)
-                self._rests[shard_id] = (Monotonic(now + rest_s), failures)
+                failures = self._backoffs.get(shard_id, (now, 0))[1] + 1
+                delay_s = backoff_s(failures, BACKOFF_S, BACKOFF_S_MAX)
+                self._backoffs[shard_id] = (Monotonic(now + delay_s), failures)
 
-    def _take_figure(self, now: Monotonic, shard_id: int) -> None:
+    def _on_stats(self, now: Monotonic, shard_id: int) -> None:
         shard = self._state.shards.get(shard_id)
         if shard is None:
             return
@@ -134,20 +136,20 @@ class SplitMergeControl:
                 continue
             pair = [self._state.shards[member] for member in (lower_id, upper_id)]
             known = [users for member in pair if (users := self._users(member)) is not None]
-            is_light = sum(map(self._bytes, pair)) <= SPLIT_MERGE_BYTES_MAX
-            if len(known) == 2 and sum(known) < self._settings.merge_below_users and is_light:
+            is_small = sum(map(self._bytes, pair)) <= SPLIT_MERGE_BYTES_MAX
+            if len(known) == 2 and sum(known) < self._settings.merge_below_users and is_small:
                 self._small_since.setdefault((lower_id, upper_id), now)
             else:
                 self._small_since.pop((lower_id, upper_id), None)
 
     def _users(self, shard: Shard) -> int | None:
-        """How many there are; None when that is not known, or nothing can be made of the shard because of damage."""
-        figure = self._figures.of(shard)
-        return figure.users if figure is not None and not figure.corruption else None
+        """Return the shard's user count, or None if it is unknown or the shard is corrupt."""
+        stats = self._stats.of(shard)
+        return stats.users if stats is not None and not stats.corruption else None
 
     def _bytes(self, shard: Shard) -> int:
-        figure = self._figures.of(shard)
-        return figure.bytes if figure is not None else 0
+        stats = self._stats.of(shard)
+        return stats.bytes if stats is not None else 0
 
     # Decisions
 
@@ -157,16 +159,16 @@ class SplitMergeControl:
             return Step()
         actions: list[Action] = []
         if not self._state.settings.rebalance_paused:
-            actions += self._cut(now)
-            actions += self._join(now)
-        ripe = [Monotonic(since + self._settings.merge_after_s) for since in self._small_since.values()]
-        later = [at for at in ripe if at > now]
-        waits = bool(self._large) or len(later) < len(ripe)
+            actions += self._split(now)
+            actions += self._merge(now)
+        merge_times = [Monotonic(since + self._settings.merge_after_s) for since in self._small_since.values()]
+        later = [at for at in merge_times if at > now]
+        waits = bool(self._large) or len(later) < len(merge_times)
         self._wake_at = earliest(*later, Monotonic(now + CHECK_S) if waits else None)
         return Step(tuple(actions), self._wake_at)
 
-    def _room(self) -> int:
-        """How many more cuts and joins may start."""
+    def _free_slots(self) -> int:
+        """Return how many more splits and merges may start."""
         running = sum(
             move.kind.is_split_or_merge or move.reason.startswith(ALIGN_REASON) for move in self._state.moves.values()
         )
@@ -174,32 +176,32 @@ class SplitMergeControl:
 
     def _may_start(self, now: Monotonic, shard: Shard) -> bool:
         node = self._state.nodes[shard.primary] if shard.primary else None
-        is_whole = len(shard.in_sync) >= self._state.settings.replicas and not shard.absent
+        is_replicated = len(shard.in_sync) >= self._state.settings.replicas and not shard.absent
         return (
             node is not None
             and node.is_serving
-            and is_whole
+            and is_replicated
             and shard.may_change
             and not shard.restoring_from
             and not shard.parents
             and shard.id not in self._state.move_of_shard
-            and now >= self._rests.get(shard.id, (now, 0))[0]
+            and now >= self._backoffs.get(shard.id, (now, 0))[0]
         )
 
-    def _cut(self, now: Monotonic) -> Iterator[Action]:
-        """Cuts the largest first."""
+    def _split(self, now: Monotonic) -> Iterator[Action]:
+        """Propose splits, largest shard first."""
         for shard_id in sorted(self._large, key=lambda shard_id: (-self._size(shard_id), shard_id)):
-            if self._room() <= 0:
+            if self._free_slots() <= 0:
                 return
             shard = self._state.shards[shard_id]
-            figure = self._figures.of(shard)
-            if figure is None or not shard.lo < figure.median_hash < shard.hi or not self._may_start(now, shard):
+            stats = self._stats.of(shard)
+            if stats is None or not shard.lo < stats.median_hash < shard.hi or not self._may_start(now, shard):
                 continue
             split = command_pb2.SplitShard(
                 shard_id=shard_id,
-                at=figure.median_hash,
+                at=stats.median_hash,
                 expected_epoch=shard.epoch,
-                reason=f"{figure.users} users, at most {self._settings.users_max} are wanted",
+                reason=f"{stats.users} users exceed the limit of {self._settings.users_max}",
             )
             command = command_pb2.Command(split_shard=split)
             yield from self._proposals.propose(now, self._state.index, str(shard_id), command)
@@ -207,11 +209,11 @@ class SplitMergeControl:
     def _size(self, shard_id: int) -> int:
         return self._users(self._state.shards[shard_id]) or 0
 
-    def _join(self, now: Monotonic) -> Iterator[Action]:
-        """Joins what has been small for long enough, the longest first."""
+    def _merge(self, now: Monotonic) -> Iterator[Action]:
+        """Propose merges, starting with the pair that has been small the longest."""
         spare = len(self._state.shards) - self._settings.shards
         for (lower_id, upper_id), since in sorted(self._small_since.items(), key=lambda item: (item[1], item[0])):
-            if now < since + self._settings.merge_after_s or spare <= 0 or self._room() <= 0:
+            if now < since + self._settings.merge_after_s or spare <= 0 or self._free_slots() <= 0:
                 return
             lower, upper = self._state.shards[lower_id], self._state.shards[upper_id]
             if not self._may_start(now, lower) or not self._may_start(now, upper):
@@ -231,16 +233,16 @@ class SplitMergeControl:
                 yield from self._proposals.propose(now, self._state.index, str(upper_id), command)
 
     def _align(self, lower: Shard, upper: Shard) -> command_pb2.Command | None:
-        """Moves one replica of the upper shard to where the lower one is."""
-        coming = [name for name in lower.in_sync if name not in upper.in_sync]
-        leaving = [name for name in upper.in_sync if name not in lower.in_sync]
+        """Return a command that moves one replica of the upper shard to a worker of the lower shard."""
+        targets = [name for name in lower.in_sync if name not in upper.in_sync]
+        sources = [name for name in upper.in_sync if name not in lower.in_sync]
         is_free = len(self._state.moves) < self._settings.moves_max
-        if not coming or not leaving or not is_free or not self._state.nodes[coming[0]].may_receive:
+        if not targets or not sources or not is_free or not self._state.nodes[targets[0]].may_receive:
             return None
         start = command_pb2.StartMove(
             shard_id=upper.id,
-            source=leaving[0],
-            target=coming[0],
+            source=sources[0],
+            target=targets[0],
             kind=types_pb2.MoveKind.ValueType(MoveKind.BALANCE.value),
             reason=f"{ALIGN_REASON} {lower.id}",
             expected_epoch=upper.epoch,

@@ -1,14 +1,14 @@
-"""Copies that came to nothing lately, and whose fault it was: soft state of one leader, shared by its controllers.
+"""Temporarily exclude workers and shards after failed copies. This is soft state shared by the leader's controllers.
 
-A worker whose disk hangs still sends its heartbeats, and the ring would choose it for the next copy too. So for
-`AVOID_S` after a copy to it was given up it gets none: who else can take it does, and otherwise the shard waits. Then
-it may show what it is worth. A new process of the worker begins with a clean slate, and so does a new leader.
+A worker with a hung disk still sends heartbeats, so the ring would keep choosing it. After a copy to it stalls, it
+receives none for `AVOID_S`: the shard goes to another worker or waits. A worker restart or a leader change clears the
+exclusion.
 
-A worker that said that its disk takes no writes is shunned for as long: a repair goes to it only where nobody else can
-take the copy. It may say so no more, just because it holds no shard any more.
+A worker that reported an unwritable disk is a last resort for repairs for the same period. It may have stopped
+reporting the problem only because it no longer holds any shards.
 
-Where the primary cannot read what it is to send (a damaged row of a last copy, or all of a lost one) no other target
-would fare better, and the target is as good as any for other shards: then the shard gets no copy for as long.
+If the primary cannot read the data, because its last copy is corrupt or lost, no other target would do better. The
+shard is then excluded instead of the target.
 """
 
 from __future__ import annotations
@@ -19,50 +19,50 @@ AVOID_S = 60.0
 
 
 class Stalls:
-    """The book of one leader."""
+    """Exclusions and their expiry times."""
 
     def __init__(self) -> None:
         self._until: dict[str, Monotonic] = {}
-        self._shunned_until: dict[str, Monotonic] = {}
+        self._unwritable_until: dict[str, Monotonic] = {}
         self._shards_until: dict[int, Monotonic] = {}
 
     def note(self, now: Monotonic, node_id: str) -> None:
-        """A copy to the worker was given up."""
+        """Record that a copy to the worker stalled."""
         self._until[node_id] = Monotonic(now + AVOID_S)
 
     def note_unwritable(self, now: Monotonic, node_id: str) -> None:
-        """The worker's disk takes no writes."""
-        self._shunned_until[node_id] = Monotonic(now + AVOID_S)
+        """Record that the worker's disk is unwritable."""
+        self._unwritable_until[node_id] = Monotonic(now + AVOID_S)
 
     def note_unreadable(self, now: Monotonic, shard_id: int) -> None:
-        """A copy of the shard was given up because its primary cannot read it."""
+        """Record that a copy failed because the primary cannot read the shard."""
         self._shards_until[shard_id] = Monotonic(now + AVOID_S)
 
     def forget(self, node_id: str) -> None:
-        """It is another process now, or gone."""
+        """Clear the exclusions of a worker that restarted or was removed."""
         self._until.pop(node_id, None)
-        self._shunned_until.pop(node_id, None)
+        self._unwritable_until.pop(node_id, None)
 
     def note_recovered(self, shard_id: int) -> None:
         """Allow copies of a shard again, because it has a new store."""
         self._shards_until.pop(shard_id, None)
 
     def avoided(self, now: Monotonic) -> frozenset[str]:
-        """Workers that get no copy now."""
+        """Return the workers that must not receive copies."""
         self._until = {node_id: until for node_id, until in self._until.items() if now < until}
         return frozenset(self._until)
 
-    def shunned(self, now: Monotonic) -> frozenset[str]:
-        """Workers whose disks took no writes lately."""
-        self._shunned_until = {node_id: until for node_id, until in self._shunned_until.items() if now < until}
-        return frozenset(self._shunned_until)
+    def unwritable(self, now: Monotonic) -> frozenset[str]:
+        """Return the workers whose disks were recently unwritable."""
+        self._unwritable_until = {node_id: until for node_id, until in self._unwritable_until.items() if now < until}
+        return frozenset(self._unwritable_until)
 
     def unreadable(self, now: Monotonic) -> frozenset[int]:
-        """Shards of which no copy is made now."""
+        """Return the shards that must not be copied."""
         self._shards_until = {shard_id: until for shard_id, until in self._shards_until.items() if now < until}
         return frozenset(self._shards_until)
 
     def next_end(self) -> Monotonic | None:
-        """When the first of them all may get one again."""
-        ends = (*self._until.values(), *self._shunned_until.values(), *self._shards_until.values())
+        """Return when the earliest exclusion expires."""
+        ends = (*self._until.values(), *self._unwritable_until.values(), *self._shards_until.values())
         return min(ends, default=None)

@@ -1,4 +1,4 @@
-"""What the halves of ClusterService share: reads in reads.py, changes in writes.py."""
+"""Dependencies and helpers shared by the ClusterService handlers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from coordinator.server.telemetry.event_log import EventLog
 
 @dataclass(frozen=True, slots=True)
 class ClusterParts:
-    """The parts of one master that answer for the cluster."""
+    """The components that ClusterService depends on."""
 
     master: MasterContext
     driver: LeaderDriver
@@ -30,7 +30,7 @@ class ClusterParts:
 
 
 def planned_move_to_proto(move: PlannedMove) -> cluster_pb2.PlannedMove:
-    """A move of a plan as the API shows it."""
+    """Encode a planned move."""
     return cluster_pb2.PlannedMove(
         shard_id=move.shard_id,
         source=move.source,
@@ -42,7 +42,7 @@ def planned_move_to_proto(move: PlannedMove) -> cluster_pb2.PlannedMove:
 
 
 def progress_to_proto(progress: CopyProgress) -> cluster_pb2.MoveProgress:
-    """How far a copy is, as the API shows it."""
+    """Encode the progress of a copy."""
     return cluster_pb2.MoveProgress(
         move_id=progress.move_id,
         copied_rows=progress.copied_rows,
@@ -53,6 +53,6 @@ def progress_to_proto(progress: CopyProgress) -> cluster_pb2.MoveProgress:
     )
 
 
-def not_found(what: str, known: str) -> Refused:
-    """A refusal for a name that nothing has; `known` tells how to find those that exist."""
-    return Refused(RefusalReason.NOT_FOUND, f"there is no {what}; {known}")
+def not_found(what: str, hint: str) -> Refused:
+    """Build a NOT_FOUND refusal. `hint` tells the user where to look."""
+    return Refused(RefusalReason.NOT_FOUND, f"there is no {what}; {hint}")

@@ -1,5 +1,4 @@
-"""Serves `ClusterService`: reads.py answers questions, writes.py makes changes,
-masters.py is about the masters themselves."""
+"""Assemble `ClusterService` from its groups of handlers."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""What every servicer of a master needs, and what every call does: read the state, propose a command.
+"""State reads and command submission for all of a master's services.
 
-Consistency: a linearizable read takes this master's own state, at once on a leader with a lease, else after a barrier,
-which commits only while a majority follows the leader. A stale read takes that state as it is.
+Reads use the local state. A linearizable read returns immediately on a leader with a lease. Otherwise it waits for a
+barrier, which commits only while a majority follows the leader. A stale read never waits.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ from coordinator.raft.protocol.proposals import check_size
 from coordinator.serving import Call
 
 CALL_TIMEOUT_S = 30.0
-"""Deadline of a call whose caller set none."""
-ANSWER_RESERVE_S = 0.05
-"""What is left of a caller's deadline for the answer's way back, so that it is an answer and not silence."""
+"""Default and maximum timeout of a call."""
+RESPONSE_RESERVE_S = 0.05
+"""Time reserved for the response to reach the caller before its deadline."""
 LEADER_POLL_S = 0.02
 LEADER_WAIT_S = 3.0
 """How long a call waits for an election to end before it is refused with NoLeader."""
@@ -42,7 +42,7 @@ REQUEST_ID_BYTES_MAX = 200
 
 @dataclass(frozen=True, slots=True)
 class MasterContext:
-    """One master, as its servicers see it."""
+    """The interface between a master and its services."""
 
     config: ClusterConfig
     self_id: str
@@ -50,19 +50,19 @@ class MasterContext:
     clock: Clock
     started_ms: WallMs
     stopping: asyncio.Event
-    """Set when the daemon begins to stop: streams end."""
+    """Set when shutdown begins, which ends all streams."""
     certificate_expires_ms: WallMs = NEVER_MS
-    """When this master's certificate ends; NEVER_MS with plain text."""
+    """When this master's certificate expires; NEVER_MS without TLS."""
     count_proposal: Callable[[str, str, int], None] = lambda source, outcome, count: None
-    """Told of proposals that ended: who wanted them, their outcome, and how many."""
+    """Metrics callback for finished proposals: (source, outcome, count)."""
 
     @property
     def me(self) -> MasterSettings:
-        """This master's line in the table."""
+        """This master's configuration."""
         return self.master(self.self_id)
 
     def master(self, master_id: str) -> MasterSettings:
-        """A master's line in the table; KeyError for one that is not there."""
+        """Return a master's configuration. Raises KeyError for an unknown id."""
         for master in self.config.masters:
             if master.id == master_id:
                 return master
@@ -70,21 +70,21 @@ class MasterContext:
 
     @property
     def leader_id(self) -> str:
-        """Id of the leader; empty when this master knows none, or has lost the connection to the one that it knew."""
+        """The leader's id; empty if it is unknown or disconnected."""
         return self.raft.leader_id or ""
 
     async def read(self, consistency: cluster_pb2.Consistency.ValueType, call: Call | None) -> State:
-        """The state as fresh as asked for. Raises NoLeader or TimedOut when that cannot be had in time."""
+        """Return the state at the requested consistency. Raises NoLeader or TimedOut."""
         if consistency != cluster_pb2.CONSISTENCY_STALE:
             await self.wait_for_leader(min(LEADER_WAIT_S, time_left_s(call)))
             await self.raft.read_barrier(time_left_s(call))
         return self.raft.state
 
     async def submit(self, command: command_pb2.Command, request_id: str, call: Call | None) -> command_pb2.Applied:
-        """Proposes a request's command and waits until it is applied.
+        """Propose a command and wait until it is applied.
 
-        The request id, made here when the caller gave none, is the command's name and its cause. Raises Refused with
-        the machine's reason, and what RaftNode.propose raises.
+        `request_id` is the idempotency key and the default cause. One is generated if it is empty. Raises Refused if
+        the state machine refuses the command, and any error of `RaftNode.propose`.
         """
         (applied,) = await self.submit_all([(command, request_id)], call)
         return applied
@@ -92,10 +92,10 @@ class MasterContext:
     async def submit_all(
         self, requests: Sequence[tuple[command_pb2.Command, str]], call: Call | None
     ) -> list[command_pb2.Applied]:
-        """Like `submit` for many commands with their request ids, in few log entries; their order is kept.
+        """Submit (command, request id) pairs in order, batched into few log entries.
 
-        One that is refused stops no other; Refused has the first one's reason. After any error, the same request ids
-        make it safe to submit all of them again.
+        A refusal does not stop later commands; the first one is raised at the end. After any error, it is safe to
+        resubmit all commands with the same request ids.
         """
         for command, request_id in requests:
             if len(request_id.encode()) > REQUEST_ID_BYTES_MAX:
@@ -120,8 +120,8 @@ class MasterContext:
             except DefiniteError as error:
                 if not results:
                     raise
-                done = f"{len(results)} of {len(requests)} changes are made, the others are not"
-                raise OutcomeUnknown(f"{done}: {error}; ask again with the same request id") from None
+                done = f"only {len(results)} of {len(requests)} changes were applied"
+                raise OutcomeUnknown(f"{done}: {error}; retry with the same request id") from None
         for result in results:
             if result.HasField("refusal"):
                 raise Refused(RefusalReason(result.refusal.code), result.refusal.message)
@@ -140,15 +140,15 @@ class MasterContext:
             failure = error
             raise
         finally:
-            self.count_ended("api", results, failure)
+            self.count_outcomes("api", results, failure)
         return answered
 
-    def count_ended(
+    def count_outcomes(
         self, source: str, results: Sequence[command_pb2.CommandResult | None], failure: CoordinatorError | None
     ) -> None:
-        """Counts how the proposals of one log entry ended."""
+        """Record metrics for the proposals of one log entry."""
         unknown = type(failure).__name__ if failure is not None else "cancelled"
-        outcomes: dict[str, int] = {}  # A Counter takes 2 us to make, for one proposal as for a thousand.
+        outcomes: dict[str, int] = {}  # Creating a Counter would cost 2 us per entry.
         for result in results:
             outcome = unknown if result is None else result.WhichOneof("outcome") or "none"
             outcomes[outcome] = outcomes.get(outcome, 0) + 1
@@ -156,22 +156,22 @@ class MasterContext:
             self.count_proposal(source, outcome, count)
 
     async def wait_for_leader(self, timeout_s: float) -> str:
-        """Id of the leader that this master knows. Raises NoLeader when there is none within `timeout_s`."""
+        """Return the leader's id. Raises NoLeader if there is none within `timeout_s`."""
         loop = asyncio.get_running_loop()
-        give_up_at_s = loop.time() + timeout_s
+        deadline_s = loop.time() + timeout_s
         while not (leader_id := self.leader_id):
-            if loop.time() >= give_up_at_s:
-                reason = f"no master leads cluster {self.config.name!r} at the moment, as far as {self.self_id} knows"
+            if loop.time() >= deadline_s:
+                reason = f"cluster {self.config.name!r} has no leader (reported by {self.self_id})"
                 if missing := self.raft.missing_initial_peers:
-                    reason += f"; a new cluster begins with all its masters, and {', '.join(missing)} cannot be reached"
+                    reason += f"; bootstrap requires all masters, and {', '.join(missing)} cannot be reached"
                 raise NoLeader(reason)
             await asyncio.sleep(LEADER_POLL_S)
         return leader_id
 
 
 def time_left_s(call: Call | None) -> float:
-    """Seconds that a call may still take here; CALL_TIMEOUT_S when its caller set no deadline."""
+    """Return the seconds left to handle a call, at most CALL_TIMEOUT_S."""
     remaining_s = None if call is None else call.time_remaining()
     if remaining_s is None:
         return CALL_TIMEOUT_S
-    return max(0.0, min(remaining_s - ANSWER_RESERVE_S, CALL_TIMEOUT_S))
+    return max(0.0, min(remaining_s - RESPONSE_RESERVE_S, CALL_TIMEOUT_S))

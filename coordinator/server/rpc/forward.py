@@ -1,11 +1,10 @@
-"""A follower passes calls that only the leader can answer on to it.
+"""Forward calls that need the leader's soft state, such as sessions, statistics and plans.
 
-What the leader alone knows (sessions, figures, its planner's round) is soft state, so `GetStatus`, `ListNodes`,
-`PlanRebalance` and a drain's check go to it, whichever master was asked. A forwarded call carries the metadata
-`coordinator-forwarded: <id>`; a master that receives one and does not lead refuses with NotLeader instead of passing it
-on again, so no call can go in circles. The caller's deadline goes along.
+A forwarded call keeps the caller's deadline and carries the metadata `coordinator-forwarded: <id>`. A non-leader
+rejects such a call with NotLeader instead of forwarding it again, which prevents loops.
 
-Masters hold one channel to each other master; the list of masters is fixed, so the channels live as long as the daemon.
+Each master keeps one channel to every other master. The set of masters is fixed, so channels live as long as the
+daemon.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from coordinator.serving import Call
 
 FORWARDED_METADATA = "coordinator-forwarded"
 MASTER_TIMEOUT_S = 1.0
-"""How long another master may take to tell its own figures."""
+"""Timeout for fetching another master's status."""
 
 Response = TypeVar("Response")
 
@@ -42,11 +41,11 @@ class MasterChannels:
         self._channels: dict[str, aio.Channel] = {}
 
     def address(self, master_id: str) -> str:
-        """host:port of a master's gRPC server; empty for one that the configuration does not name."""
+        """Return a master's gRPC host:port, or an empty string for an unknown id."""
         return self._addresses.get(master_id, "")
 
     def cluster(self, master_id: str) -> cluster_pb2_grpc.ClusterServiceAsyncStub:
-        """A stub of the master's ClusterService."""
+        """Return a ClusterService stub for a master."""
         channel = self._channels.get(master_id)
         if channel is None:
             channel = open_channel(self._addresses[master_id], channel_options(), self._credentials)
@@ -54,13 +53,13 @@ class MasterChannels:
         return cluster_pb2_grpc.ClusterServiceStub(channel)
 
     async def close(self) -> None:
-        """Closes all channels."""
+        """Close all channels."""
         channels = list(self._channels.values())
         self._channels.clear()
         await asyncio.gather(*(channel.close() for channel in channels))
 
-    async def figures(self, master_id: str) -> cluster_pb2.Master:
-        """A master's own figures. Raises a CoordinatorError when it does not answer within MASTER_TIMEOUT_S."""
+    async def get_master(self, master_id: str) -> cluster_pb2.Master:
+        """Fetch a master's status. Raises CoordinatorError on failure or after MASTER_TIMEOUT_S."""
         try:
             response = await self.cluster(master_id).GetMaster(
                 cluster_pb2.GetMasterRequest(), timeout=MASTER_TIMEOUT_S, wait_for_ready=False
@@ -71,97 +70,104 @@ class MasterChannels:
 
 
 class Forwarder:
-    """Decides who answers a call: this master, or the leader."""
+    """Routes a call to the local handler or to the leader."""
 
     def __init__(self, master: MasterContext, channels: MasterChannels) -> None:
         self._master = master
         self._channels = channels
         self.forwarded = 0
-        """Calls that were passed on."""
+        """Number of forwarded calls."""
 
     async def answer(
         self,
         call: Call,
-        here: Callable[[], Awaitable[Response]],
+        handle_locally: Callable[[], Awaitable[Response]],
         method: str,
         request: Any,
     ) -> Response:
-        """Runs `here` when this master leads, else asks the leader's ClusterService for `method`.
+        """Run `handle_locally` if this master is the leader; otherwise call `method` on the leader.
 
-        Raises NoLeader when nobody leads within the deadline (LEADER_WAIT_S at most), NotLeader when the call was
-        forwarded here by mistake, and what the leader raised; OutcomeUnknown in their place when an earlier leader may
-        have applied the change.
+        Errors from the leader propagate.
+
+        Raises:
+            NoLeader: No leader responded within the deadline or LEADER_WAIT_S, whichever is shorter.
+            NotLeader: The call was forwarded to this master, which is not the leader.
+            OutcomeUnknown: Replaces the errors above if an earlier leader may have applied the change.
         """
         unknown: list[str] = []
         try:
-            return await self._search(call, here, method, request, unknown)
+            return await self._route_with_retries(call, handle_locally, method, request, unknown)
         except (NotLeader, NoLeader, Unreachable) as error:
             if unknown and "request_id" in request.DESCRIPTOR.fields_by_name:
                 raise OutcomeUnknown(f"leader {unknown[-1]} may have applied it; then: {error}") from None
             raise
 
-    async def _search(
-        self, call: Call, here: Callable[[], Awaitable[Response]], method: str, request: Any, unknown: list[str]
+    async def _route_with_retries(
+        self,
+        call: Call,
+        handle_locally: Callable[[], Awaitable[Response]],
+        method: str,
+        request: Any,
+        unknown: list[str],
     ) -> Response:
-        """Asks until a leader answers; those that left the outcome open are put into `unknown`."""
+        """Retry until a leader responds. Append to `unknown` each leader whose attempt had an indefinite outcome."""
         raft = self._master.raft
         sender = _sender(call)
         if sender and not raft.is_leader:
             leader_id = self._master.leader_id
             raise NotLeader(
-                f"{self._master.self_id} does not lead, although {sender} passed this call on to it; try again",
+                f"{sender} forwarded this call to {self._master.self_id}, which is not the leader; try again",
                 leader_id,
                 self._channels.address(leader_id),
             )
         loop = asyncio.get_running_loop()
-        give_up_at_s = loop.time() + min(LEADER_WAIT_S, time_left_s(call))
+        deadline_s = loop.time() + min(LEADER_WAIT_S, time_left_s(call))
         while True:
-            leader_id = await self._master.wait_for_leader(max(0.0, give_up_at_s - loop.time()))
+            leader_id = await self._master.wait_for_leader(max(0.0, deadline_s - loop.time()))
             if leader_id == self._master.self_id:
-                return await here()
+                return await handle_locally()
             try:
-                response: Response = await self._ask(leader_id, method, request, call)
+                response: Response = await self._call_leader(leader_id, method, request, call)
             except (NotLeader, NoLeader, Unreachable, OutcomeUnknown) as error:
-                # The leader is gone or no longer leads. What is forwarded reads only or has a request id, so asking
-                # again does no harm.
+                # Retrying is safe, because forwarded calls are read-only or have a request id.
                 if not error.DEFINITE:
                     unknown.append(leader_id)
-                if loop.time() >= give_up_at_s:
-                    raise NoLeader(f"leader {leader_id} does not answer {self._master.self_id}: {error}") from None
+                if loop.time() >= deadline_s:
+                    raise NoLeader(f"{self._master.self_id} got no response from leader {leader_id}: {error}") from None
                 await asyncio.sleep(LEADER_POLL_S)
             else:
                 return response
 
-    async def _ask(self, leader_id: str, method: str, request: Any, call: Call) -> Any:
-        """Asks the leader; gives up when Raft names another one meanwhile (the old one may hang for ever)."""
+    async def _call_leader(self, leader_id: str, method: str, request: Any, call: Call) -> Any:
+        """Call the leader. Abandon the call if the leader changes, because the old one may hang forever."""
         self.forwarded += 1
         stub = self._channels.cluster(leader_id)
-        asked = getattr(stub, method)(
+        rpc = getattr(stub, method)(
             request,
             timeout=time_left_s(call),
             metadata=((FORWARDED_METADATA, self._master.self_id),),
         )
-        answer = asyncio.ensure_future(_result(asked, self._channels.address(leader_id)))
+        answer = asyncio.ensure_future(_result(rpc, self._channels.address(leader_id)))
         try:
             while not answer.done():
                 await asyncio.wait({answer}, timeout=LEADER_POLL_S * 5)
                 if not answer.done() and self._master.leader_id != leader_id:
-                    raise OutcomeUnknown(f"{leader_id} no longer leads")
+                    raise OutcomeUnknown(f"{leader_id} is no longer the leader")
             return answer.result()
         finally:
             answer.cancel()
 
 
-async def _result(asked: Any, address: str) -> Any:
+async def _result(rpc: Any, address: str) -> Any:
     try:
-        return await asked
+        return await rpc
     except grpc.aio.AioRpcError as failure:
         error: CoordinatorError = error_of(failure, address)
         raise error from None
 
 
 def _sender(call: Call) -> str:
-    """Id of the master that passed this call on; empty when a client sent it."""
+    """Return the id of the master that forwarded this call, or an empty string for a direct call."""
     for name, value in call.invocation_metadata() or ():
         if name == FORWARDED_METADATA:
             return value if isinstance(value, str) else value.decode("ascii", "replace")

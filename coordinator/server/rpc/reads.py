@@ -1,7 +1,7 @@
-"""The half of ClusterService that answers questions.
+"""The read-only RPCs of ClusterService.
 
-`GetStatus`, `ListNodes` and `PlanRebalance` need what only the leader has; a follower passes them on, unless the caller
-asked for a stale answer. Everything else is answered from this master's own state, after a barrier unless stale.
+Followers forward calls that need the leader's soft state, such as `GetStatus`, `ListNodes` and `PlanRebalance`, unless
+the caller requests a stale read. All other calls read the local state.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from coordinator.serving import Call, server_parts
 
 KEYS_MAX = 10_000
 CLOCK_MS_MAX = 1 << 60
-"""A clock may say anything; this fits its field."""
+"""Clamps arbitrary clock offsets to fit a sint64."""
 STALE = cluster_pb2.CONSISTENCY_STALE
 
 
 class ClusterReads:
-    """Questions about the cluster."""
+    """Handlers for the read-only RPCs."""
 
     def __init__(self, parts: ClusterParts) -> None:
         self._parts = parts
@@ -46,12 +46,12 @@ class ClusterReads:
     # The cluster and its masters
 
     async def GetStatus(self, request: cluster_pb2.GetStatusRequest, context: Call) -> cluster_pb2.GetStatusResponse:
-        async def here() -> cluster_pb2.GetStatusResponse:
+        async def handle_locally() -> cluster_pb2.GetStatusResponse:
             return await self._status(await self._master.read(request.consistency, context))
 
         if request.consistency == STALE:
-            return await here()
-        return await self._parts.forwarder.answer(context, here, "GetStatus", request)
+            return await handle_locally()
+        return await self._parts.forwarder.answer(context, handle_locally, "GetStatus", request)
 
     async def _status(self, state: State) -> cluster_pb2.GetStatusResponse:
         raft = self._master.raft
@@ -68,15 +68,15 @@ class ClusterReads:
             plan = control.plan()
             refusals = (*control.problems(), *(plan.refusals if plan is not None else ()))
             connected = frozenset(node_id for node_id, live in control.sessions().items() if live.connected)
-            said = ((node_id, control.metrics(node_id)) for node_id in state.nodes)
-            metrics = {node_id: figures for node_id, figures in said if figures is not None}
+            reported = ((node_id, control.metrics(node_id)) for node_id in state.nodes)
+            metrics = {node_id: sample for node_id, sample in reported if sample is not None}
         response = cluster_pb2.GetStatusResponse(
             cluster_name=self._master.config.name,
             leader_id=self._master.leader_id,
             term=raft.term,
             settings=settings_to_proto(state.settings),
         )
-        around = StatusInputs(
+        inputs = StatusInputs(
             masters=await self._masters(),
             now_ms=self._master.clock.wall_ms(),
             replicas_in_file=self._master.config.placement.replicas,
@@ -89,7 +89,7 @@ class ClusterReads:
             corrupt_copies=corrupt_copies,
             metrics=metrics,
         )
-        fill_status(response, state, around)
+        fill_status(response, state, inputs)
         return response
 
     async def ListMasters(
@@ -98,22 +98,22 @@ class ClusterReads:
         return cluster_pb2.ListMastersResponse(masters=await self._masters())
 
     async def GetMaster(self, request: cluster_pb2.GetMasterRequest, context: Call) -> cluster_pb2.GetMasterResponse:
-        return cluster_pb2.GetMasterResponse(master=self._own_figures())
+        return cluster_pb2.GetMasterResponse(master=self._local_status())
 
     async def _masters(self) -> list[cluster_pb2.Master]:
-        """The figures of all masters, asked at the same time; one that does not answer says why not."""
-        return list(await asyncio.gather(*(self._figures(master.id) for master in self._master.config.masters)))
+        """Fetch the status of all masters concurrently. Unreachable masters are included with their error."""
+        return list(await asyncio.gather(*(self._master_status(master.id) for master in self._master.config.masters)))
 
-    async def _figures(self, master_id: str) -> cluster_pb2.Master:
+    async def _master_status(self, master_id: str) -> cluster_pb2.Master:
         if master_id == self._master.self_id:
-            return self._own_figures()
+            return self._local_status()
         settings = self._master.master(master_id)
         try:
-            figures = await self._parts.channels.figures(master_id)
+            status = await self._parts.channels.get_master(master_id)
             own_id = self._master.raft.cluster_id
-            if figures.cluster_id and own_id and figures.cluster_id != own_id:
-                figures.problem = f"its disk belongs to cluster id {figures.cluster_id}, not to {own_id}"
-            return figures
+            if status.cluster_id and own_id and status.cluster_id != own_id:
+                status.problem = f"its disk belongs to cluster id {status.cluster_id}, not to {own_id}"
+            return status
         except CoordinatorError as error:
             return cluster_pb2.Master(
                 id=master_id,
@@ -124,7 +124,7 @@ class ClusterReads:
                 problem=str(error),
             )
 
-    def _own_figures(self) -> cluster_pb2.Master:
+    def _local_status(self) -> cluster_pb2.Master:
         settings = self._master.me
         status, stats = self._master.raft.status(), self._master.raft.stats()
         clock = stats.clocks.status if stats is not None else ClockStatus()
@@ -156,15 +156,15 @@ class ClusterReads:
     # Workers
 
     async def ListNodes(self, request: cluster_pb2.ListNodesRequest, context: Call) -> cluster_pb2.ListNodesResponse:
-        async def here() -> cluster_pb2.ListNodesResponse:
+        async def handle_locally() -> cluster_pb2.ListNodesResponse:
             state = await self._master.read(request.consistency, context)
             if request.node_id and request.node_id not in state.nodes:
-                raise not_found(f"worker {request.node_id!r}", "`clusterctl nodes list` names those that exist")
+                raise not_found(f"worker {request.node_id!r}", "see `clusterctl nodes list`")
             return cluster_pb2.ListNodesResponse(nodes=self._node_views(state, request.node_id))
 
         if request.consistency == STALE:
-            return await here()
-        return await self._parts.forwarder.answer(context, here, "ListNodes", request)
+            return await handle_locally()
+        return await self._parts.forwarder.answer(context, handle_locally, "ListNodes", request)
 
     def _node_views(self, state: State, only: str) -> list[cluster_pb2.NodeView]:
         loads = _loads(state)
@@ -196,19 +196,21 @@ class ClusterReads:
     # Shards and moves
 
     async def ListShards(self, request: cluster_pb2.ListShardsRequest, context: Call) -> cluster_pb2.ListShardsResponse:
-        async def here() -> cluster_pb2.ListShardsResponse:
+        async def handle_locally() -> cluster_pb2.ListShardsResponse:
             return self._shards(await self._master.read(request.consistency, context), request)
 
         if request.consistency == STALE or not request.with_stats:
-            return await here()
-        return await self._parts.forwarder.answer(context, here, "ListShards", request)
+            return await handle_locally()
+        return await self._parts.forwarder.answer(context, handle_locally, "ListShards", request)
 
     def _shards(self, state: State, request: cluster_pb2.ListShardsRequest) -> cluster_pb2.ListShardsResponse:
         shards = state.shards.values()
         if request.shard_ids:
             missing = [shard_id for shard_id in request.shard_ids if shard_id not in state.shards]
             if missing:
-                raise not_found(f"shard {missing[0]}", "a split or a merge gives new ids; see `clusterctl shards list`")
+                raise not_found(
+                    f"shard {missing[0]}", "splits and merges change shard ids; see `clusterctl shards list`"
+                )
             shards = [state.shards[shard_id] for shard_id in dict.fromkeys(request.shard_ids)]
         if request.node_id:
             shards = [shard for shard in shards if request.node_id in shard.replicas]
@@ -218,8 +220,8 @@ class ClusterReads:
         )
         control = self._parts.driver.control
         if request.with_stats and control is not None:
-            found = (control.figure(shard) for shard in in_order)
-            response.stats.extend(figure for figure in found if figure is not None)
+            found = (control.shard_stats(shard) for shard in in_order)
+            response.stats.extend(stats for stats in found if stats is not None)
             response.health.extend(control.copies.health(in_order))
         return response
 
@@ -243,7 +245,7 @@ class ClusterReads:
         return response
 
     def _map_of(self, state: State) -> ShardMap:
-        """The map of a state; made again only when a shard changed."""
+        """Return the state's shard map, cached until a shard changes."""
         # The maps of a state are immutable, so the same object means the same shards.
         if self._mapped_shards is not state.shards:
             self._shard_map = ShardMap(state.shards.values())
@@ -253,12 +255,12 @@ class ClusterReads:
     async def PlanRebalance(
         self, request: cluster_pb2.PlanRebalanceRequest, context: Call
     ) -> cluster_pb2.PlanRebalanceResponse:
-        async def here() -> cluster_pb2.PlanRebalanceResponse:
+        async def handle_locally() -> cluster_pb2.PlanRebalanceResponse:
             return self._plan(await self._master.read(request.consistency, context))
 
         if request.consistency == STALE:
-            return await here()
-        return await self._parts.forwarder.answer(context, here, "PlanRebalance", request)
+            return await handle_locally()
+        return await self._parts.forwarder.answer(context, handle_locally, "PlanRebalance", request)
 
     def _plan(self, state: State) -> cluster_pb2.PlanRebalanceResponse:
         plan = self._parts.planner.plan(state, self._master.clock.wall_ms())
@@ -282,18 +284,18 @@ class ClusterReads:
         return response
 
     async def ListMoves(self, request: cluster_pb2.ListMovesRequest, context: Call) -> cluster_pb2.ListMovesResponse:
-        async def here() -> cluster_pb2.ListMovesResponse:
+        async def handle_locally() -> cluster_pb2.ListMovesResponse:
             return self._moves(await self._master.read(request.consistency, context), request)
 
         if request.consistency == STALE or not request.with_progress:
-            return await here()
-        return await self._parts.forwarder.answer(context, here, "ListMoves", request)
+            return await handle_locally()
+        return await self._parts.forwarder.answer(context, handle_locally, "ListMoves", request)
 
     def _moves(self, state: State, request: cluster_pb2.ListMovesRequest) -> cluster_pb2.ListMovesResponse:
         if request.move_id:
             move = state.moves.get(request.move_id) or state.ended_moves.get(request.move_id)
             if move is None:
-                raise not_found(f"move {request.move_id}", "only the latest that ended are kept")
+                raise not_found(f"move {request.move_id}", "only recently ended moves are retained")
             moves = [move]
         else:
             moves = [*state.moves.values(), *(state.ended_moves.values() if request.include_ended else ())]
@@ -305,7 +307,7 @@ class ClusterReads:
             response.progress.extend(progress_to_proto(progress) for progress in found if progress is not None)
         return response
 
-    # The story
+    # Event log
 
     async def StreamEvents(
         self, request: cluster_pb2.StreamEventsRequest, context: Call
@@ -319,7 +321,7 @@ class ClusterReads:
 
 
 def _loads(state: State) -> Mapping[str, Counter[str]]:
-    """What each worker holds: primaries, replicas, joining, and the hashes that it is primary of."""
+    """Count each worker's primaries, in-sync replicas, joining replicas, and key hashes served as primary."""
     loads: defaultdict[str, Counter[str]] = defaultdict(Counter)
     for shard in state.shards.values():
         for node_id in shard.in_sync:

@@ -1,15 +1,15 @@
-"""The leader's side of the workers' session streams. DESIGN.md section 5.
+"""The leader's side of worker session streams.
 
     worker  -- OpenRequest -->  SessionServicer  -- events -->  LeaderDriver
     worker  <-- OpenResponse --  SessionHub      <-- actions --  LeaderDriver
 
-Only a master whose controllers run keeps streams open; every other one answers with one Redirect. A session has a
-number that is never used again, so a message meant for a stream that has ended cannot reach the worker's next one. The
-order of events per session is SessionOpened, then what the worker says, then SessionClosed, exactly once.
+Only a master with running controllers accepts sessions; any other responds with a Redirect. Session numbers are never
+reused, so a message for a closed stream cannot reach the worker's next one. Each session emits SessionOpened, then the
+worker's messages, then exactly one SessionClosed.
 
-What goes down to a worker waits in a bounded queue. A worker that does not read is cut: it comes back and gets its
-whole assignment again, which is cheaper than memory without a bound at the leader. An assignment is built when its turn
-to be sent comes, so ten changes in a row to a slow worker cost one message.
+Send queues are bounded to protect the leader's memory. A worker that stops reading is disconnected, and receives its
+full assignment when it reconnects. Assignments are built at send time, so consecutive changes for a slow worker
+coalesce into one message.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from coordinator.security.interceptor import caller_of
 
 PROTOCOL_VERSION = 1
 OUTGOING_MAX = 4_096
-"""Messages that may wait for one worker: at 1 KiB each, 4 MiB."""
+"""Send queue limit per worker: 4 MiB at 1 KiB per message."""
 HELLO_TIMEOUT_S = 5.0
 BULK_MESSAGES = ("launch_dispatch", "launch_stop", "launch_report_ack")
 """All other messages overtake these, and keep their order among themselves."""
@@ -41,13 +41,13 @@ AssignmentOf = Callable[[str], session_pb2.Assignment]
 
 
 class Session:
-    """One worker's stream: what waits to be sent on it, and whether it has been ended from here."""
+    """The send side of one worker's stream."""
 
     def __init__(self, number: int, node_id: str) -> None:
         self.number = number
         self.node_id = node_id
-        self.cut = asyncio.Event()
-        """Set when the worker does not read; whoever runs the stream then ends it at once."""
+        self.overflowed = asyncio.Event()
+        """Set when the send queue overflows. The servicer then aborts the stream."""
         self._outgoing: SendQueue[session_pb2.OpenResponse | None] = SendQueue()
         """None stands for the worker's assignment, built when it is sent. Invariant: at most one None."""
         self._has_ended = False
@@ -55,29 +55,29 @@ class Session:
 
     @property
     def has_ended(self) -> bool:
-        """True once it was ended from here; what waits is still being sent."""
+        """Whether the leader has ended the session. Queued messages may still be in transit."""
         return self._has_ended
 
     def put(self, message: session_pb2.OpenResponse) -> None:
-        """Queues a message; ends the session when the worker has let too many pile up."""
+        """Queue a message, or end the session if the queue is full."""
         if self._has_ended:
             return
         if len(self._outgoing) >= OUTGOING_MAX:
-            _log.warning("worker %s does not read its session: %d messages wait; cut", self.node_id, OUTGOING_MAX)
+            _log.warning("disconnecting worker %s: send queue is full (%d messages)", self.node_id, OUTGOING_MAX)
             self.end(None)
-            self.cut.set()
+            self.overflowed.set()
             return
         self._outgoing.put(message, is_bulk=message.WhichOneof("message") in BULK_MESSAGES)
         self._wake.set()
 
     def put_assignment(self) -> None:
-        """Queues the worker's assignment, unless it is queued already."""
+        """Queue the worker's assignment unless one is already queued."""
         if not self._has_ended and None not in self._outgoing.control:
             self._outgoing.put(None, is_bulk=False)
             self._wake.set()
 
     def end(self, last: session_pb2.OpenResponse | None, *, drop_queued: bool = True) -> None:
-        """Ends the stream after `last`; what is queued is dropped unless told otherwise."""
+        """End the stream after sending `last`."""
         if self._has_ended:
             return
         self._has_ended = True
@@ -88,7 +88,7 @@ class Session:
         self._wake.set()
 
     async def pump(self, write: Callable[[session_pb2.OpenResponse], Awaitable[None]], build: AssignmentOf) -> None:
-        """Sends what is queued until the session is ended."""
+        """Send queued messages until the session ends."""
         while True:
             self._wake.clear()
             while self._outgoing:
@@ -102,37 +102,37 @@ class Session:
 
 
 class SessionHub:
-    """The open sessions of this master. Open for workers only while a LeaderDriver has `attach`ed itself."""
+    """This master's open sessions. It accepts workers only while a LeaderDriver is attached."""
 
     def __init__(self) -> None:
         self._sessions: dict[int, Session] = {}
         self._numbers_by_node: dict[str, list[int]] = {}
-        """Sessions by worker, the latest last: two processes may claim one id until the controllers have decided."""
+        """Session numbers by worker, oldest first. Two processes may claim one id until the controllers reject one."""
         self._last_number = 0
         self._sink: EventSink | None = None
         self._build: AssignmentOf | None = None
 
     @property
     def is_attached(self) -> bool:
-        """True while this master's controllers take sessions."""
+        """Whether sessions are being accepted."""
         return self._sink is not None
 
     @property
     def count(self) -> int:
-        """Sessions that are open."""
+        """The number of open sessions."""
         return len(self._sessions)
 
     def is_connected(self, node_id: str) -> bool:
-        """True while the worker has a session here."""
+        """Return whether the worker has an open session."""
         return node_id in self._numbers_by_node
 
     def attach(self, sink: EventSink, build: AssignmentOf) -> None:
-        """Takes sessions from now on; their events go to `sink`, assignments come from `build`."""
+        """Start accepting sessions. Events go to `sink`, and assignments come from `build`."""
         self._sink = sink
         self._build = build
 
     def detach(self, redirect: session_pb2.Redirect) -> None:
-        """Ends all sessions with `redirect` and takes no more; their ends are not reported to the old sink."""
+        """Stop accepting sessions and end all open ones with `redirect`, without emitting SessionClosed."""
         self._sink = None
         self._build = None
         for session in self._sessions.values():
@@ -141,7 +141,7 @@ class SessionHub:
         self._numbers_by_node.clear()
 
     def begin(self, hello: session_pb2.Hello) -> Session | None:
-        """A session for a worker whose Hello is well formed; None when no sessions are taken any more."""
+        """Open a session for a validated Hello. Returns None if the hub is detached."""
         if self._sink is None:
             return None
         self._last_number += 1
@@ -152,12 +152,12 @@ class SessionHub:
         return session
 
     def report(self, session: Session, event: interface.Event) -> None:
-        """Hands an event of a session on; dropped when the session is no longer this leader's."""
+        """Deliver a session's event, unless the session was closed or detached."""
         if self._sink is not None and session.number in self._sessions:
             self._sink(event)
 
     def finish(self, session: Session) -> None:
-        """The stream has ended, for whatever reason."""
+        """Remove a session whose stream has ended, and emit SessionClosed."""
         if self._sessions.pop(session.number, None) is None:
             return
         numbers = self._numbers_by_node[session.node_id]
@@ -168,34 +168,34 @@ class SessionHub:
             self._sink(interface.SessionClosed(session.number, session.node_id))
 
     def assignment(self, node_id: str) -> session_pb2.Assignment:
-        """The worker's assignment as of now; only called while sessions are taken."""
+        """Build the worker's current assignment. Cancels the caller if the hub is detached."""
         if self._build is None:
-            raise asyncio.CancelledError  # Detached between the wake-up and the turn of this message.
+            raise asyncio.CancelledError  # The hub was detached while the message was queued.
         return self._build(node_id)
 
-    # What the driver's actions become. All are harmless for sessions that have ended.
+    # Controller actions. All are no-ops for a session that has ended.
 
     def send(self, number: int, message: session_pb2.OpenResponse) -> None:
-        """Queues a message on a session."""
+        """Queue a message on a session."""
         session = self._sessions.get(number)
         if session is not None:
             session.put(message)
 
     def send_assignment(self, number: int) -> None:
-        """Queues the session's worker's assignment."""
+        """Queue an assignment on a session."""
         session = self._sessions.get(number)
         if session is not None:
             session.put_assignment()
 
     def send_to_node(self, node_id: str, message: session_pb2.OpenResponse) -> None:
-        """Queues a message on the worker's latest session that has not been ended from here."""
+        """Queue a message on the worker's newest session that has not ended."""
         for number in reversed(self._numbers_by_node.get(node_id, ())):
             if not self._sessions[number].has_ended:
                 self._sessions[number].put(message)
                 return
 
     def close(self, number: int, reason: str, final: bool) -> None:
-        """Ends a session with a Farewell, after what is queued."""
+        """End a session with a Farewell after flushing its queue."""
         session = self._sessions.get(number)
         if session is not None:
             farewell = session_pb2.Farewell(reason=reason, final=final)
@@ -215,7 +215,7 @@ class SessionServicer(session_pb2_grpc.SessionServiceServicer):
         self._cluster_name = cluster_name
         self._redirect_unless_leading = redirect_unless_leading
 
-    async def Open(  # type: ignore[override]  # A coroutine that writes, which the generated types do not know.
+    async def Open(  # type: ignore[override]  # The generated stubs do not model context.write().
         self,
         request_iterator: AsyncIterator[session_pb2.OpenRequest],
         context: aio.ServicerContext[session_pb2.OpenRequest, session_pb2.OpenResponse],
@@ -224,12 +224,12 @@ class SessionServicer(session_pb2_grpc.SessionServiceServicer):
         if redirect is not None:
             await context.write(session_pb2.OpenResponse(redirect=redirect))
             return
-        hello = await _first_message(request_iterator)
+        hello = await _read_hello(request_iterator)
         caller = caller_of(context)
         if caller is not None and caller.id != hello.node.id:
-            _log.warning("session of worker %r refused: its certificate is of %s", hello.node.id, caller.uri)
+            _log.warning("session of worker %r refused: its certificate belongs to %s", hello.node.id, caller.uri)
             raise Forbidden(f"{caller.uri} may not open a session as worker {hello.node.id!r}, only as {caller.id!r}")
-        problem = self._problem_of(hello)
+        problem = self._check_hello(hello)
         if problem:
             _log.warning("session of worker %r refused: %s", hello.node.id, problem)
             farewell = session_pb2.Farewell(reason=problem, final=True)
@@ -237,17 +237,17 @@ class SessionServicer(session_pb2_grpc.SessionServiceServicer):
             return
         session = self._hub.begin(hello)
         if session is None:
-            lost = session_pb2.Redirect(reason="this master has just stopped leading")
+            lost = session_pb2.Redirect(reason="this master lost leadership")
             await context.write(session_pb2.OpenResponse(redirect=lost))
             return
         await self._run(session, request_iterator, context)
 
-    def _problem_of(self, hello: session_pb2.Hello) -> str:
-        """Why a Hello can never be accepted; empty when it can."""
+    def _check_hello(self, hello: session_pb2.Hello) -> str:
+        """Return the reason to reject a Hello permanently, or an empty string if it is valid."""
         if hello.protocol_version != PROTOCOL_VERSION:
             return (
-                f"the worker speaks session protocol {hello.protocol_version}, this master {PROTOCOL_VERSION}; "
-                "run the same version on both"
+                f"the worker uses session protocol {hello.protocol_version}, but this master uses "
+                f"{PROTOCOL_VERSION}; run the same version on both"
             )
         if hello.cluster_name != self._cluster_name:
             return (
@@ -257,7 +257,7 @@ class SessionServicer(session_pb2_grpc.SessionServiceServicer):
         if not hello.node.id:
             return "the worker has no id; start it with --id"
         if not hello.node.incarnation:
-            return f"worker {hello.node.id} names no incarnation; run a version that does"
+            return f"worker {hello.node.id} sent no incarnation; upgrade the worker"
         return ""
 
     async def _run(
@@ -266,11 +266,11 @@ class SessionServicer(session_pb2_grpc.SessionServiceServicer):
         request_iterator: AsyncIterator[session_pb2.OpenRequest],
         context: aio.ServicerContext[session_pb2.OpenRequest, session_pb2.OpenResponse],
     ) -> None:
-        """Pumps both ways until either side ends the stream."""
+        """Relay messages in both directions until either side ends the stream."""
         writer = asyncio.create_task(session.pump(context.write, self._hub.assignment))
         reader = asyncio.create_task(self._read(session, request_iterator))
-        cut = asyncio.create_task(session.cut.wait())
-        tasks: tuple[asyncio.Task[Any], ...] = (writer, reader, cut)
+        overflowed = asyncio.create_task(session.overflowed.wait())
+        tasks: tuple[asyncio.Task[Any], ...] = (writer, reader, overflowed)
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
@@ -281,31 +281,33 @@ class SessionServicer(session_pb2_grpc.SessionServiceServicer):
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-        if session.cut.is_set():
-            raise Overloaded(f"worker {session.node_id} did not read its session; open a new one")
+        if session.overflowed.is_set():
+            raise Overloaded(
+                f"send queue overflowed because worker {session.node_id} did not read its session; reconnect"
+            )
 
     async def _read(self, session: Session, request_iterator: AsyncIterator[session_pb2.OpenRequest]) -> None:
         async for request in request_iterator:
-            event = _event_of(session, request)
+            event = _to_event(session, request)
             if event is not None:
                 self._hub.report(session, event)
 
 
-async def _first_message(request_iterator: AsyncIterator[session_pb2.OpenRequest]) -> session_pb2.Hello:
-    """The worker's Hello. Raises InvalidRequest when something else comes first, or nothing in time."""
+async def _read_hello(request_iterator: AsyncIterator[session_pb2.OpenRequest]) -> session_pb2.Hello:
+    """Read the worker's Hello. Raises InvalidRequest on a timeout or any other message."""
     try:
         async with asyncio.timeout(HELLO_TIMEOUT_S):
             request = await anext(request_iterator, None)
     except TimeoutError:
-        raise InvalidRequest(f"a session begins with a Hello; none came within {HELLO_TIMEOUT_S:g} s") from None
+        raise InvalidRequest(f"timed out after {HELLO_TIMEOUT_S:g} s waiting for the session's Hello") from None
     kind = None if request is None else request.WhichOneof("message")
     if request is None or kind != "hello":
-        raise InvalidRequest(f"a session begins with a Hello, not with {kind or 'nothing'}")
+        raise InvalidRequest(f"a session must begin with a Hello, got {kind or 'nothing'}")
     return request.hello
 
 
-def _event_of(session: Session, request: session_pb2.OpenRequest) -> interface.Event | None:
-    """What a message means to the controllers; None for one that only a newer version knows."""
+def _to_event(session: Session, request: session_pb2.OpenRequest) -> interface.Event | None:
+    """Convert a message to a controller event. Returns None for a message type from a newer release."""
     number, node_id = session.number, session.node_id
     match request.WhichOneof("message"):
         case "heartbeat":

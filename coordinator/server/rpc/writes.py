@@ -1,8 +1,8 @@
-"""The half of ClusterService that changes something.
+"""The mutating RPCs of ClusterService.
 
-Every change is one command with the request's id, so that a retry applies once, whichever master gets it. What is
-checked here beforehand spares the log a refusal or needs more than the machine knows (is a drain safe?); the machine
-decides again, from the state at the command's place in the log.
+Each change is one command that carries the request id, so a retry on any master applies once. Checks in this module
+either keep refusals out of the log or need information that the state machine lacks, such as drain safety. The state
+machine validates each command again when it applies it.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from coordinator.serving import Call, server_parts
 
 LINEARIZABLE = cluster_pb2.CONSISTENCY_LINEARIZABLE
 MOVE_POLL_S = 0.02
-"""How often a split or a merge is looked at by who waits for its end; a look costs one read of a map."""
+"""Polling interval while waiting for a split or merge. Each poll is one map lookup."""
 
 
 class ClusterWrites:
-    """Changes of the cluster."""
+    """Handlers for the mutating RPCs."""
 
     def __init__(self, parts: ClusterParts) -> None:
         self._parts = parts
@@ -34,23 +34,23 @@ class ClusterWrites:
     # Workers
 
     async def DrainNode(self, request: cluster_pb2.DrainNodeRequest, context: Call) -> cluster_pb2.DrainNodeResponse:
-        async def here() -> cluster_pb2.DrainNodeResponse:
+        async def handle_locally() -> cluster_pb2.DrainNodeResponse:
             return await self._drain(request, context)
 
-        _name(request)
-        return await self._parts.forwarder.answer(context, here, "DrainNode", request)
+        _ensure_request_id(request)
+        return await self._parts.forwarder.answer(context, handle_locally, "DrainNode", request)
 
     async def _drain(self, request: cluster_pb2.DrainNodeRequest, context: Call) -> cluster_pb2.DrainNodeResponse:
         state = await self._master.read(LINEARIZABLE, context)
         node = state.nodes.get(request.node_id)
         if node is None:
-            raise not_found(f"worker {request.node_id!r}", "`clusterctl nodes list` names those that exist")
+            raise not_found(f"worker {request.node_id!r}", "see `clusterctl nodes list`")
         check = self._parts.planner.drain_check(state, request.node_id, self._master.clock.wall_ms())
         problems = list(check.problems)
         for part in server_parts():
             problems += part.drain_problems(state, node.id)
         if not request.dry_run:
-            # A drain that was asked for already is not refused halfway: whoever retries wants it to go on.
+            # Do not refuse a retry of a drain that is already in progress.
             if problems and not node.drain_requested:
                 raise Refused(
                     RefusalReason.PRECONDITION,
@@ -84,27 +84,27 @@ class ClusterWrites:
     # Shards and moves
 
     async def SplitShard(self, request: cluster_pb2.SplitShardRequest, context: Call) -> cluster_pb2.SplitShardResponse:
-        async def here() -> cluster_pb2.SplitShardResponse:
+        async def handle_locally() -> cluster_pb2.SplitShardResponse:
             return await self._split(request, context)
 
-        _name(request)
-        return await self._parts.forwarder.answer(context, here, "SplitShard", request)
+        _ensure_request_id(request)
+        return await self._parts.forwarder.answer(context, handle_locally, "SplitShard", request)
 
     async def _split(self, request: cluster_pb2.SplitShardRequest, context: Call) -> cluster_pb2.SplitShardResponse:
         state = await self._master.read(LINEARIZABLE, context)
         shard = state.shards.get(request.shard_id)
         control = self._parts.driver.control
-        figure = control.figure(shard) if control is not None and shard is not None and not request.at else None
-        is_inside = figure is not None and shard is not None and shard.lo < figure.median_hash < shard.hi
-        # Without the shard it may still be the retry of a split that was made; the machine remembers those.
+        stats = control.shard_stats(shard) if control is not None and shard is not None and not request.at else None
+        is_inside = stats is not None and shard is not None and shard.lo < stats.median_hash < shard.hi
+        # A missing shard may mean a retry of a completed split, whose result the state machine has cached.
         split = command_pb2.SplitShard(
             shard_id=request.shard_id,
-            at=figure.median_hash if figure is not None and is_inside else request.at,
+            at=stats.median_hash if stats is not None and is_inside else request.at,
             expected_epoch=shard.epoch if shard is not None else 0,
-            reason="an operator asked for it",
+            reason="requested by an operator",
         )
         applied = await self._master.submit(command_pb2.Command(split_shard=split), request.request_id, context)
-        lower_shard_id, upper_shard_id = await self._created(applied, context)
+        lower_shard_id, upper_shard_id = await self._wait_for_new_shards(applied, context)
         return cluster_pb2.SplitShardResponse(lower_shard_id=lower_shard_id, upper_shard_id=upper_shard_id)
 
     async def FinishRestore(
@@ -122,35 +122,34 @@ class ClusterWrites:
         merge = command_pb2.MergeShards(
             lower_shard_id=request.lower_shard_id,
             upper_shard_id=request.upper_shard_id,
-            reason="an operator asked for it",
+            reason="requested by an operator",
         )
         applied = await self._master.submit(command_pb2.Command(merge_shards=merge), request.request_id, context)
-        (shard_id,) = await self._created(applied, context)
+        (shard_id,) = await self._wait_for_new_shards(applied, context)
         return cluster_pb2.MergeShardsResponse(shard_id=shard_id)
 
-    async def _created(self, applied: command_pb2.Applied, context: Call) -> tuple[int, ...]:
-        """The shards that a split or a merge made, once it has. Raises Refused when it is rolled back."""
+    async def _wait_for_new_shards(self, applied: command_pb2.Applied, context: Call) -> tuple[int, ...]:
+        """Wait for a split or merge and return the new shard ids. Raises Refused if it is rolled back."""
         if not applied.move_id:
             return tuple(applied.created_ids)
-        give_up_at_s = asyncio.get_running_loop().time() + time_left_s(context)
+        deadline_s = asyncio.get_running_loop().time() + time_left_s(context)
         while (move := self._master.raft.state.ended_moves.get(applied.move_id)) is None:
-            if asyncio.get_running_loop().time() >= give_up_at_s:
+            if asyncio.get_running_loop().time() >= deadline_s:
                 raise TimedOut(
-                    f"move {applied.move_id} has started and goes on; `clusterctl moves show {applied.move_id}` "
-                    "says how it ends"
+                    f"move {applied.move_id} is still in progress; see `clusterctl moves show {applied.move_id}`"
                 )
             await asyncio.sleep(MOVE_POLL_S)
         if move.phase is not MovePhase.DONE:
-            raise Refused(RefusalReason.PRECONDITION, f"nothing was cut or joined: {move.outcome}")
-        # Whoever goes on at once with what was made finds it ready; what is still not by the deadline will be.
+            raise Refused(RefusalReason.PRECONDITION, f"the split or merge was rolled back: {move.outcome}")
+        # Wait for the new stores so that the caller can use the shards immediately. A timeout here is not an error.
         while (  # noqa: ASYNC110 - no event for one shard
-            self._are_in_the_making(move.created_shard_ids) and asyncio.get_running_loop().time() < give_up_at_s
+            self._are_initializing(move.created_shard_ids) and asyncio.get_running_loop().time() < deadline_s
         ):
             await asyncio.sleep(MOVE_POLL_S)
         return move.created_shard_ids
 
-    def _are_in_the_making(self, shard_ids: tuple[int, ...]) -> bool:
-        """True while a worker still makes its store of one of them."""
+    def _are_initializing(self, shard_ids: tuple[int, ...]) -> bool:
+        """Return whether any replica is still building its store for one of the shards."""
         shards = [self._master.raft.state.shards.get(shard_id) for shard_id in shard_ids]
         return any(shard is not None and shard.parents for shard in shards)
 
@@ -172,14 +171,14 @@ class ClusterWrites:
     async def ChangeSettings(
         self, request: cluster_pb2.ChangeSettingsRequest, context: Call
     ) -> cluster_pb2.ChangeSettingsResponse:
-        async def here() -> cluster_pb2.ChangeSettingsResponse:
-            # The command replaces all settings. One change after the other, all at the leader, so that two people who
-            # change different settings at the same time both get what they asked for.
+        async def handle_locally() -> cluster_pb2.ChangeSettingsResponse:
+            # The command replaces all settings. Serialize the read-modify-write on the leader, so that concurrent
+            # changes to different settings are not lost.
             async with self._changing_settings:
                 return await self._change_settings(request, context)
 
-        _name(request)
-        return await self._parts.forwarder.answer(context, here, "ChangeSettings", request)
+        _ensure_request_id(request)
+        return await self._parts.forwarder.answer(context, handle_locally, "ChangeSettings", request)
 
     async def _change_settings(
         self, request: cluster_pb2.ChangeSettingsRequest, context: Call
@@ -210,8 +209,8 @@ class ClusterWrites:
         return cluster_pb2.ChangeSettingsResponse(settings=settings_to_proto(self._master.raft.state.settings))
 
 
-def _name(
+def _ensure_request_id(
     request: cluster_pb2.DrainNodeRequest | cluster_pb2.ChangeSettingsRequest | cluster_pb2.SplitShardRequest,
 ) -> None:
-    """Gives a request without an id one before it is passed on, since it may be passed on more than once."""
+    """Generate a request id if there is none, because the request may be forwarded more than once."""
     request.request_id = request.request_id or uuid.uuid4().hex

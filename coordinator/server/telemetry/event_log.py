@@ -1,7 +1,7 @@
-"""Hands the cluster's story to those who read it: what the state keeps, then what follows.
+"""Stream the event log: retained events first, then new ones.
 
-A reader holds one number, the next sequence that it wants, and reads from the state; nothing is queued for it. So a
-slow reader costs nothing, and one that fell behind what is kept is told so instead of being shown a story with a hole.
+Each reader holds only a cursor into the replicated state, so a slow reader uses no extra memory. A reader that falls
+behind the retention limit gets an error instead of a gap.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ RECORDS_PER_MESSAGE_MAX = 500
 
 
 class EventLog:
-    """The story of this master's state, which may lag a little behind the leader's."""
+    """Reads events from the local state, which may lag behind the leader's."""
 
     def __init__(self, raft: RaftNode, stopping: asyncio.Event) -> None:
         self._raft = raft
@@ -32,30 +32,33 @@ class EventLog:
             self.wake()
 
     def wake(self) -> None:
-        """Lets all readers look again; also called when the daemon begins to stop."""
+        """Wake all readers, after new events or at shutdown."""
         self._more.set()
         self._more = asyncio.Event()
 
     async def read(
         self, from_sequence: int, latest: int, follow: bool, kind: str, *, continues: bool = False
     ) -> AsyncIterator[list[LogRecord]]:
-        """Batches of records, in order; the first at once, even if empty, so that the reader knows that it is heard.
+        """Yield batches of events in order. The first is yielded immediately, even if empty, to confirm the stream.
 
-        Ends at the present, or with `follow` when the daemon stops. Raises Overloaded when the reader has fallen behind
-        what is kept, also between two streams: one that `continues` has read all that was before `from_sequence`.
+        The stream ends after the newest event or, with `follow`, at shutdown. `continues` marks a resumed stream whose
+        reader has seen everything before `from_sequence`.
+
+        Raises:
+            Overloaded: The next event is no longer retained. A new stream starts at the oldest event instead.
         """
         next_sequence = from_sequence or self._first_of_latest(latest or LATEST_DEFAULT, kind)
         is_first = True
         while True:
-            # Taken before the look, so that what is applied between the look and the wait wakes this reader.
+            # Capture the event before reading the state, to avoid a lost wakeup.
             more = self._more
             state = self._raft.state
             oldest = state.next_event_sequence - len(state.events)
             if next_sequence < oldest:
                 if continues or not is_first:
                     raise Overloaded(
-                        f"this reader fell behind: it needs event {next_sequence}, the oldest that is kept "
-                        f"is {oldest}; read again from there"
+                        f"this reader fell behind: it needs event {next_sequence}, but the oldest retained event "
+                        f"is {oldest}; resume from there"
                     )
                 next_sequence = oldest
             end = min(state.next_event_sequence, next_sequence + RECORDS_PER_MESSAGE_MAX)
@@ -72,7 +75,7 @@ class EventLog:
             await more.wait()
 
     def _first_of_latest(self, latest: int, kind: str) -> int:
-        """Sequence of the first of the `latest` records of a kind."""
+        """Return the sequence number at which the last `latest` events of `kind` begin."""
         state = self._raft.state
         found = 0
         sequence = state.next_event_sequence

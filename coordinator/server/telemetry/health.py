@@ -1,8 +1,6 @@
-"""What a master answers at `/health`: the document of SPECIFICATION.md 4.3, and where the master stands.
+"""Build a master's `/health` response. Only `read_host_stats` does I/O.
 
-Pure but for `read_machine`, which asks psutil.
-
-A master is healthy while it knows a leader, itself or another; so one that is cut off shows as critical in Consul.
+A master is healthy while it has a leader, so a partitioned master shows as critical in Consul.
 """
 
 from __future__ import annotations
@@ -24,16 +22,16 @@ from coordinator.serving import server_parts
 
 @dataclass(frozen=True, slots=True)
 class HostStats:
-    """How busy the machine is; each 0 to 100."""
+    """Host resource utilization, each from 0 to 100."""
 
     cpu_percent: float
     memory_percent: float
     disk_percent: float
-    """Of the file system that has the master's files."""
+    """For the file system that holds the data directory."""
 
 
-def read_machine(directory: Path) -> HostStats:
-    """Asks the system; the processor's figure is that of the time since the last call. A missing figure is 0."""
+def read_host_stats(directory: Path) -> HostStats:
+    """Sample host utilization. CPU is averaged since the previous call; an unavailable value is 0."""
     try:
         disk_percent = float(psutil.disk_usage(str(directory)).percent)
     except OSError:
@@ -43,17 +41,17 @@ def read_machine(directory: Path) -> HostStats:
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """What the master knows of itself at one moment."""
+    """The master's local status."""
 
     master_id: str
     cluster_name: str
     leader_id: str
-    """Empty while nobody leads, as far as this master knows."""
+    """Empty if no leader is known."""
     is_stopping: bool
     sessions: int
-    """Workers with a session here; 0 unless this master leads."""
+    """Number of worker sessions; 0 on a follower."""
     masters: int
-    """How many there are, itself among them."""
+    """Number of configured masters, including this one."""
     discovery: str
     """The backend's name."""
 
@@ -61,7 +59,7 @@ class View:
 def health_document(
     view: View, raft: RaftStatus, state: State, machine: HostStats, now: WallMs
 ) -> tuple[int, Mapping[str, Any]]:
-    """The HTTP status and the document."""
+    """Return the HTTP status code and the JSON body."""
     is_healthy = bool(view.leader_id) and not view.is_stopping
     document = {
         "status": "healthy" if is_healthy else "unhealthy",
@@ -72,7 +70,7 @@ def health_document(
             "memory_percent": round(machine.memory_percent, 1),
             "disk_percent": round(machine.disk_percent, 1),
             "active_connections": view.sessions,
-            # What is committed and waits for the state machine.
+            # Entries that are committed but not yet applied.
             "queue_depth": max(0, raft.commit_index - raft.applied_index),
         },
         "services": {

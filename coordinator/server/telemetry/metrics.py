@@ -1,8 +1,7 @@
-"""What a master tells Prometheus, all with the prefix `coordinator_`. The consensus is raft_metrics.py's,
-and features register their own.
+"""A master's core Prometheus metrics, prefixed `coordinator_`. Raft and the features register additional ones.
 
-Figures that the state or Raft already has are read when Prometheus asks; only what happens between two questions is
-counted as it happens. Each master has a registry of its own, so that several can run in one process (tests).
+Values that the state or Raft already hold are read at scrape time. Each master has its own registry, so tests can run
+several in one process.
 """
 
 from __future__ import annotations
@@ -21,25 +20,25 @@ from coordinator.model import NodeState
 from coordinator.raft.node import RaftNode
 from coordinator.server.rpc.sessions import SessionHub
 from coordinator.server.telemetry.raft_metrics import RaftMetrics
-from coordinator.server.telemetry.status import is_short, is_unavailable
+from coordinator.server.telemetry.status import is_unavailable, is_under_replicated
 
 CALL_SECONDS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
-"""Bounds of the histogram of calls, in seconds: a commit on one machine is near the low end."""
+"""Call latency buckets, in seconds. A commit on a single host is near the low end."""
 STREAMS = frozenset({"Open", "Backup", "StreamEvents", "Watch", "ServerReflectionInfo"})
-"""Methods that last as long as their caller wants; their duration says nothing."""
+"""Streaming methods, whose duration depends on the caller and is not recorded."""
 
 
 class MasterMetrics:
-    """The figures of one master; `registry` is what /metrics shows."""
+    """The metrics of one master. `/metrics` serves `registry`."""
 
     def __init__(self, self_id: str, raft: RaftNode, hub: SessionHub) -> None:
         self.registry = CollectorRegistry()
         self._leader_changes = Counter(
-            "coordinator_leader_changes", "Times that this master learned of another leader.", registry=self.registry
+            "coordinator_leader_changes", "Leader changes seen by this master.", registry=self.registry
         )
         self._proposals = Counter(
             "coordinator_proposals",
-            "Commands proposed by this master, by who wanted them and how that ended.",
+            "Commands proposed by this master, by source and outcome.",
             ("source", "outcome"),
             registry=self.registry,
         )
@@ -51,74 +50,74 @@ class MasterMetrics:
         )
         self._calls = Counter(
             "coordinator_grpc_calls",
-            "Calls answered, by method and status.",
+            "Completed gRPC calls, by method and status.",
             ("method", "status"),
             registry=self.registry,
         )
         self._call_seconds = Histogram(
             "coordinator_grpc_call_seconds",
-            "Duration of calls in seconds; streams are left out.",
+            "Latency of gRPC calls, excluding streams.",
             ("method",),
             buckets=CALL_SECONDS,
             registry=self.registry,
         )
-        self.registry.register(_Figures(raft, hub))
+        self.registry.register(_StateCollector(raft, hub))
         self.registry.register(RaftMetrics(raft))
         ProcessCollector(registry=self.registry)
         raft.on_transition(self._on_transition)
 
     def count_call(self, method: str, status: str, seconds: float) -> None:
-        """A call ended; `method` is "/package.Service/Method"."""
+        """Record a completed call. `method` is "/package.Service/Method"."""
         name = method.rpartition(".")[2]
         self._calls.labels(name, status).inc()
         if name.rpartition("/")[2] not in STREAMS:
             self._call_seconds.labels(name).observe(seconds)
 
     def count_proposal(self, source: str, outcome: str, count: int) -> None:
-        """Proposals ended: `source` "api" or "control", `outcome` "applied", "refused" or the exception's name."""
+        """Count finished proposals. `source` is "api" or "control"; `outcome` is "applied", "refusal" or an error."""
         self._proposals.labels(source, outcome).inc(count)
 
     def count_leader_change(self) -> None:
-        """This master learned of another leader."""
+        """Count a leader change."""
         self._leader_changes.inc()
 
     def _on_transition(self, transition: Transition) -> None:
         self._applied.labels(transition.result.WhichOneof("outcome") or "installed").inc()
 
 
-class _Figures(Collector):
-    """Figures that are read when they are asked for."""
+class _StateCollector(Collector):
+    """Collects the metrics that are read at scrape time."""
 
     def __init__(self, raft: RaftNode, hub: SessionHub) -> None:
         self._raft = raft
         self._hub = hub
 
     def describe(self) -> Iterable[Metric]:
-        """Nothing beforehand: the registry would collect once just to learn the names."""
+        """Return nothing, which stops the registry from calling `collect` at registration."""
         return ()
 
     def collect(self) -> Iterable[Metric]:
-        """All of them, as of now."""
+        """Yield the current metrics."""
         status = self._raft.status()
         yield _gauge("term", "Raft term.", status.term)
-        yield _gauge("is_leader", "1 while this master leads.", self._raft.is_leader)
-        yield _gauge("has_leader", "1 while this master knows a leader.", self._raft.leader_id is not None)
-        yield _gauge("commit_index", "Index up to which entries are known to be committed.", status.commit_index)
-        yield _gauge("applied_index", "Index up to which entries are applied.", status.applied_index)
+        yield _gauge("is_leader", "1 if this master is the leader.", self._raft.is_leader)
+        yield _gauge("has_leader", "1 if this master has a leader.", self._raft.leader_id is not None)
+        yield _gauge("commit_index", "Highest log index known to be committed.", status.commit_index)
+        yield _gauge("applied_index", "Highest applied log index.", status.applied_index)
         yield _gauge("log_entries", "Entries in the log.", status.log_entries)
         yield _gauge("log_bytes", "Bytes of the log on disk.", status.log_bytes)
-        yield _gauge("connected_peers", "Other masters that this one is connected with.", len(status.connected_peers))
-        yield _gauge("sessions", "Sessions of workers open at this master.", self._hub.count)
-        yield from self._state_figures()
+        yield _gauge("connected_peers", "Connected peer masters.", len(status.connected_peers))
+        yield _gauge("sessions", "Open worker sessions.", self._hub.count)
+        yield from self._state_metrics()
 
-    def _state_figures(self) -> Iterable[Metric]:
+    def _state_metrics(self) -> Iterable[Metric]:
         state = self._raft.state
         shards = list(state.shards.values())
         yield _gauge("shards", "Shards.", len(shards))
-        short = sum(is_short(shard, state) for shard in shards)
+        short = sum(is_under_replicated(shard, state) for shard in shards)
         yield _gauge("shards_short_of_replicas", "Shards with too few in-sync replicas.", short)
         unavailable = sum(is_unavailable(shard, state) for shard in shards)
-        yield _gauge("shards_unavailable", "Shards that nobody can answer for.", unavailable)
+        yield _gauge("shards_unavailable", "Shards without a serving primary.", unavailable)
         yield _gauge("moves_in_progress", "Moves in progress.", len(state.moves))
         yield _gauge("cluster_version", "Replicated cluster version.", state.cluster_version)
         nodes = Tally(node.state for node in state.nodes.values())
@@ -127,8 +126,8 @@ class _Figures(Collector):
         for node_state in NodeState:
             by_state.add_metric((node_state.name.lower(),), nodes[node_state])
         yield by_state
-        yield _gauge("nodes_suspect", "Workers that are not heard at the moment.", suspects)
-        events = CounterMetricFamily("coordinator_events", "Events in the cluster's story so far.")
+        yield _gauge("nodes_suspect", "Workers marked as suspect after missing heartbeats.", suspects)
+        events = CounterMetricFamily("coordinator_events", "Events appended to the event log.")
         events.add_metric((), state.next_event_sequence - 1)
         yield events
 

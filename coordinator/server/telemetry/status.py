@@ -1,7 +1,7 @@
-"""The cluster at a glance: counts, and one sentence for each thing that is wrong. Pure.
+"""Compute the cluster status: counts, and one message per problem. No I/O.
 
-A sentence names the thing, says what follows from it where that is not plain, and what would help. Whoever reads it at
-three in the morning should not need a second command to know where to look.
+Each message names the affected object, the impact if it is not obvious, and the remedy. An operator should not need a
+second command to know where to look.
 """
 
 from __future__ import annotations
@@ -23,53 +23,53 @@ from coordinator.serving import server_parts
 
 @dataclass(frozen=True, slots=True)
 class StatusInputs:
-    """What the answering master knows beside the replicated state."""
+    """Inputs to the status other than the replicated state."""
 
     masters: Sequence[cluster_pb2.Master]
     now_ms: WallMs
     replicas_in_file: int | None = None
-    """What [placement] replicas is in its configuration, which counts only for a new cluster."""
+    """The configured [placement] replicas, which applies only at bootstrap."""
     uses_discovery: bool = False
     """True where Consul has to report a worker healthy before it is admitted."""
     healthy: frozenset[str] | None = None
-    """Workers that Consul holds for healthy; None when it cannot be asked."""
+    """Workers that Consul reports healthy; None if Consul is unavailable."""
     discovery_refusal: str = ""
-    """Why Consul refuses to tell that; empty when it does not."""
+    """Consul's error if it denied the query, otherwise empty."""
     connected: frozenset[str] | None = None
-    """Workers with a session at the leader; None when this master does not lead."""
+    """Workers with an open session; None on a follower."""
     refusals: Sequence[str] = field(default_factory=tuple)
-    """What the planner would like to do and cannot."""
+    """Problems reported by the planner and the controllers."""
     shard_health: Sequence[cluster_pb2.ShardHealth] = field(default_factory=tuple)
     """Availability and spare copies of the shards; empty when this master does not lead."""
     corrupt_copies: Sequence[CorruptCopy] = field(default_factory=tuple)
-    """Shards whose last copy is damaged, and served but for that."""
+    """Corrupt last replicas that are still serving their intact data."""
     metrics: Mapping[str, session_pb2.NodeMetrics] = field(default_factory=dict)
-    """What workers said last, by their ids."""
+    """The latest metrics by worker id."""
 
 
-def is_short(shard: Shard, state: State) -> bool:
-    """True when the shard has fewer in-sync replicas than the settings ask for."""
+def is_under_replicated(shard: Shard, state: State) -> bool:
+    """Return whether the shard has fewer in-sync replicas than configured."""
     return len(shard.in_sync) < state.settings.replicas
 
 
 def is_unavailable(shard: Shard, state: State) -> bool:
-    """True when the worker that should answer for the shard does not."""
+    """Return whether the shard lacks a serving primary."""
     node = state.nodes.get(shard.primary)
     return node is None or not node.is_serving
 
 
-def fill_status(response: cluster_pb2.GetStatusResponse, state: State, around: StatusInputs) -> None:
-    """Fills in everything that follows from the state and the surroundings."""
+def fill_status(response: cluster_pb2.GetStatusResponse, state: State, inputs: StatusInputs) -> None:
+    """Fill in the counts and problems of a status response."""
     shards = list(state.shards.values())
     response.cluster_id = state.cluster_id
     response.index = state.index
     response.time_unix_ms = state.time_ms
-    response.masters.extend(around.masters)
+    response.masters.extend(inputs.masters)
     for node in state.nodes.values():
         response.nodes_by_state[node.state.name.lower()] += 1
     response.shards = len(shards)
-    response.shards_short_of_replicas = sum(is_short(shard, state) for shard in shards)
-    unserved = {health.shard_id for health in around.shard_health if health.unavailable_reason}
+    response.shards_short_of_replicas = sum(is_under_replicated(shard, state) for shard in shards)
+    unserved = {health.shard_id for health in inputs.shard_health if health.unavailable_reason}
     response.shards_unavailable = sum(
         is_unavailable(shard, state) or not shard.is_initialized or bool(shard.restoring_from) or shard.id in unserved
         for shard in shards
@@ -78,72 +78,76 @@ def fill_status(response: cluster_pb2.GetStatusResponse, state: State, around: S
     response.cluster_version = state.cluster_version
     for part in server_parts():
         part.fill_status(response, state)
-    response.problems.extend(problems(state, around))
+    response.problems.extend(problems(state, inputs))
 
 
-def problems(state: State, around: StatusInputs) -> list[str]:
-    """What is wrong, the worst first; empty when nothing is."""
+def problems(state: State, inputs: StatusInputs) -> list[str]:
+    """Return all problems, most severe first."""
     if not state.cluster_id:
-        found = _master_problems(around.masters, is_founded=False)
-        return [*found, "the cluster has not been made yet; its first leader will do that"]
+        found = _master_problems(inputs.masters, is_bootstrapped=False)
+        return [*found, "the cluster is not initialized yet; the first leader will bootstrap it"]
     return [
-        *_master_problems(around.masters, is_founded=True),
-        *_file_problems(around.masters),
-        *_copy_problems(around.shard_health),
-        *_damage_problems(around.corrupt_copies),
+        *_master_problems(inputs.masters, is_bootstrapped=True),
+        *_config_problems(inputs.masters),
+        *_copy_problems(inputs.shard_health),
+        *_corruption_problems(inputs.corrupt_copies),
         *_restore_problems(state),
         *_shard_problems(state),
-        *_node_problems(state, around),
-        *(problem for part in server_parts() for problem in part.problems(state, around.now_ms)),
-        *_version_problems(state, around.masters),
-        *_discovery_problems(around),
-        *_certificate_problems(state, around),
-        *around.refusals,
-        *_replica_problems(state, around),
+        *_node_problems(state, inputs),
+        *(problem for part in server_parts() for problem in part.problems(state, inputs.now_ms)),
+        *_version_problems(state, inputs.masters),
+        *_discovery_problems(inputs),
+        *_certificate_problems(state, inputs),
+        *inputs.refusals,
+        *_replica_problems(state, inputs),
         *_pauses(state),
     ]
 
 
-def _master_problems(masters: Sequence[cluster_pb2.Master], *, is_founded: bool) -> list[str]:
+def _master_problems(masters: Sequence[cluster_pb2.Master], *, is_bootstrapped: bool) -> list[str]:
     unreachable = [master for master in masters if master.role == "unreachable"]
-    # Until the cluster is founded nobody votes, and nobody has to help.
-    learners = [master for master in masters if master.role == "learner" and is_founded]
+    # Learners are normal before bootstrap and need no action.
+    learners = [master for master in masters if master.role == "learner" and is_bootstrapped]
     found = [f"master {master.id} at {master.grpc_address} is unreachable: {master.problem}" for master in unreachable]
     found += [
-        f"master {master.id} does not vote, because its data directory is new: "
-        f"`clusterctl masters replace {master.id}` admits it"
+        f"master {master.id} does not vote because its data directory is new; promote it with `clusterctl masters "
+        f"replace {master.id}`"
         for master in learners
     ]
     if unreachable or learners:
         voting, majority = len(masters) - len(unreachable) - len(learners), len(masters) // 2 + 1
         if voting < majority:
-            # Nobody can admit anybody where those that vote are too few even with all of them back.
+            # Promoting a learner needs a quorum, which is impossible if too few voters remain.
             is_lost = len(masters) - len(learners) < majority
-            advice = ": bring the lost data directories back, or `clusterctl restore` a backup" if is_lost else ""
+            advice = ": restore the lost data directories, or `clusterctl restore` a backup" if is_lost else ""
             found.append(
-                f"only {voting} of {len(masters)} masters {'vote' if learners else 'answer'}; "
-                f"nothing can be changed before {majority} do{advice}"
+                f"no quorum: only {voting} of {len(masters)} masters {'vote' if learners else 'respond'}; changes "
+                f"require {majority}{advice}"
             )
         elif voting == majority:
-            advice = "; start the missing ones again" if unreachable else ""
-            found.append(f"no further master may be lost{advice}")
-    return [*found, *(sentence for master in masters if (sentence := clock_problem(master)))]
+            advice = "; restart the unreachable masters" if unreachable else ""
+            found.append(f"one more master failure will lose quorum{advice}")
+    return [*found, *(message for master in masters if (message := clock_problem(master)))]
 
 
-def _file_problems(masters: Sequence[cluster_pb2.Master]) -> list[str]:
-    """One sentence for masters whose file is another one than most have; where no majority is, than the leader has."""
-    told = [master for master in masters if master.settings_digest]
-    counts = Counter(master.settings_digest for master in told)
-    of_leader = {master.settings_digest for master in told if master.role == "leader"}
+def _config_problems(masters: Sequence[cluster_pb2.Master]) -> list[str]:
+    """Report masters whose configuration differs from the most common one. The leader's breaks a tie."""
+    reporting = [master for master in masters if master.settings_digest]
+    counts = Counter(master.settings_digest for master in reporting)
+    of_leader = {master.settings_digest for master in reporting if master.role == "leader"}
     usual = max(counts, key=lambda digest: (counts[digest], digest in of_leader), default="")
-    odd = [master.id for master in told if master.settings_digest != usual]
-    if not odd:
+    mismatched = [master.id for master in reporting if master.settings_digest != usual]
+    if not mismatched:
         return []
-    who, it = (f"master {odd[0]}", "it") if len(odd) == 1 else (f"masters {format_names(odd)}", "one of them")
+    who, it = (
+        (f"master {mismatched[0]}", "it")
+        if len(mismatched) == 1
+        else (f"masters {format_names(mismatched)}", "one of them")
+    )
     return [
-        f"{who} started with another cluster.toml than the other masters: when {it} leads, its settings count, and "
-        f"cron jobs are changed or deleted as its file says; give all masters the same file, then restart those that "
-        "started before they had it"
+        f"{who} started with a different cluster.toml: if {it} becomes leader, its settings apply and cron jobs "
+        "are updated or deleted to match its file; give all masters the same file, then restart those that "
+        "started with another"
     ]
 
 
@@ -160,15 +164,19 @@ def _version_problems(state: State, masters: Sequence[cluster_pb2.Master]) -> li
 
 
 def clock_problem(master: cluster_pb2.Master) -> str:
-    """What is wrong with a master's wall clock; empty when nothing is."""
+    """Describe a master's clock skew, or return an empty string if it is within limits."""
     if not master.clock_is_skewed and not master.refuses_to_lead:
         return ""
     what = f"the wall clock of master {master.id} is {format_offset(master.clock_offset_ms / 1_000)} the other masters'"
     if not master.refuses_to_lead:
-        follows = ", and schedules go by it" if master.role == "leader" else ", and schedules would go by it if it led"
+        impact = (
+            ", and cron schedules use this clock"
+            if master.role == "leader"
+            else (", and cron schedules will use this clock if it becomes leader")
+        )
     else:
-        follows = ", so it hands the leadership on" if master.role == "leader" else ", so it refuses to lead"
-    return f"{what}{follows}: {ADVICE}"
+        impact = ", so it is transferring leadership" if master.role == "leader" else ", so it refuses to lead"
+    return f"{what}{impact}: {ADVICE}"
 
 
 def _copy_problems(shard_health: Sequence[cluster_pb2.ShardHealth]) -> list[str]:
@@ -204,14 +212,15 @@ def _positions(copies: Iterable[types_pb2.ShardCopy]) -> str:
     )
 
 
-def _damage_problems(corrupt_copies: Sequence[CorruptCopy]) -> list[str]:
+def _corruption_problems(corrupt_copies: Sequence[CorruptCopy]) -> list[str]:
     found = [
-        f"the last copy of shard {copy.shard_id}, on {copy.node_id}, is damaged ({copy.corruption}); all but that is "
-        "served: start a worker that held the shard before, or write the key again or delete it where one is named"
+        f"the last copy of shard {copy.shard_id}, on {copy.node_id}, is corrupt ({copy.corruption}); intact data "
+        "is still served; start a worker that previously held the shard, or overwrite or delete the key if one "
+        "is named"
         for copy in corrupt_copies[:NAMES_SHOWN]
     ]
     if len(corrupt_copies) > NAMES_SHOWN:
-        found.append(f"the last copies of {len(corrupt_copies) - NAMES_SHOWN} more shards are damaged")
+        found.append(f"the last copies of {len(corrupt_copies) - NAMES_SHOWN} more shards are corrupt")
     return found
 
 
@@ -230,28 +239,28 @@ def _shard_problems(state: State) -> list[str]:
     shards = sorted(state.shards.values(), key=lambda shard: shard.id)
     never_assigned = [shard for shard in shards if not shard.in_sync]
     quarantined = [shard for shard in shards if shard.quarantine]
-    unformed = [
+    initializing = [
         shard for shard in shards if shard.in_sync and not shard.is_initialized and not is_unavailable(shard, state)
     ]
     unavailable = [shard for shard in shards if shard.in_sync and not shard.quarantine and is_unavailable(shard, state)]
-    short = [shard for shard in shards if shard.in_sync and is_short(shard, state)]
+    short = [shard for shard in shards if shard.in_sync and is_under_replicated(shard, state)]
     found = []
     if never_assigned:
         found.append(
             f"no worker holds {_count(never_assigned, 'shard')} yet: {_ids(never_assigned)}; "
             "they are assigned soon after workers are admitted"
         )
-    if unformed:
-        makers = sorted({name for shard in unformed for name in shard.in_sync})
+    if initializing:
+        workers = sorted({name for shard in initializing for name in shard.in_sync})
         found.append(
-            f"{_count(unformed, 'shard')} cannot answer yet: {_ids(unformed)}; "
-            f"{format_names(makers)} {'is' if len(makers) == 1 else 'are'} making the first stores"
+            f"{_count(initializing, 'shard')} initializing: {_ids(initializing)}; {format_names(workers)} "
+            f"{'is' if len(workers) == 1 else 'are'} creating the stores"
         )
     for shard in quarantined[:NAMES_SHOWN]:
-        silent = ", and cannot answer" if is_unavailable(shard, state) else ""
+        suffix = " and unavailable" if is_unavailable(shard, state) else ""
         found.append(
-            f"shard {shard.id} is in quarantine{silent}: {shard.quarantine}; when the reason is found, "
-            f"`clusterctl shards release {shard.id}` ends that"
+            f"shard {shard.id} is in quarantine{suffix}: {shard.quarantine}; fix the cause, then run `clusterctl "
+            f"shards release {shard.id}`"
         )
     if len(quarantined) > NAMES_SHOWN:
         more = quarantined[NAMES_SHOWN:]
@@ -259,40 +268,40 @@ def _shard_problems(state: State) -> list[str]:
     if unavailable:
         primaries = sorted({shard.primary for shard in unavailable})
         found.append(
-            f"{_count(unavailable, 'shard')} cannot answer: {_ids(unavailable)}; "
-            f"start {format_names(primaries)} again, or see `clusterctl shards recover --help` if the data is gone"
+            f"{_count(unavailable, 'shard')} unavailable: {_ids(unavailable)}; restart {format_names(primaries)}, "
+            "or see `clusterctl shards recover --help` if the data is gone"
         )
     if short:
         wanted = state.settings.replicas
-        able = sum(node.may_receive for node in state.nodes.values())
-        why = f"; that takes {wanted} workers, and only {able} can receive" if able < wanted else ""
+        active = sum(node.may_receive for node in state.nodes.values())
+        why = f"; {wanted} active workers are required, found {active}" if active < wanted else ""
         have = "has" if len(short) == 1 else "have"
         found.append(f"{_count(short, 'shard')} {have} fewer than {wanted} in-sync replicas: {_ids(short)}{why}")
     return found
 
 
-def _node_problems(state: State, around: StatusInputs) -> list[str]:
+def _node_problems(state: State, inputs: StatusInputs) -> list[str]:
     holders = {name for shard in state.shards.values() for name in shard.in_sync}
     found = []
     for node in sorted(state.nodes.values(), key=lambda node: node.id):
-        sentence = _node_problem(node, around, has_shards=node.id in holders)
-        if sentence:
-            found.append(sentence)
+        message = _node_problem(node, inputs, has_shards=node.id in holders)
+        if message:
+            found.append(message)
     if not any(node.state in (NodeState.ACTIVE, NodeState.DRAINING) for node in state.nodes.values()):
         found.append("no worker is admitted; start some with `worker-agent --config cluster.toml --id w1`")
     return found
 
 
-def _node_problem(node: Node, around: StatusInputs, *, has_shards: bool) -> str:
-    since_s = max(0, around.now_ms - node.state_since_ms) / 1_000
+def _node_problem(node: Node, inputs: StatusInputs, *, has_shards: bool) -> str:
+    since_s = max(0, inputs.now_ms - node.state_since_ms) / 1_000
     if node.is_suspect:
-        silent_s = max(0, around.now_ms - node.suspect_since_ms) / 1_000
-        return f"worker {node.id} is suspect: it has not been heard for {format_duration(silent_s)}"
-    said = around.metrics.get(node.id)
-    if node.is_serving and said is not None and (count := said.unwritable_shards):
+        silent_s = max(0, inputs.now_ms - node.suspect_since_ms) / 1_000
+        return f"worker {node.id} is suspect: no heartbeat for {format_duration(silent_s)}"
+    metrics = inputs.metrics.get(node.id)
+    if node.is_serving and metrics is not None and (count := metrics.unwritable_shards):
         return (
-            f"worker {node.id} takes no writes for {count} shard{'' if count == 1 else 's'}: look whether its disk is "
-            "full or hangs, and what its log says; workers that can write take over from it"
+            f"worker {node.id} cannot write to {count} shard{'' if count == 1 else 's'}: check its log and "
+            "whether its disk is full or hung; its primaries fail over to writable replicas"
         )
     match node.state:
         case NodeState.DOWN if has_shards:
@@ -302,72 +311,77 @@ def _node_problem(node: Node, around: StatusInputs, *, has_shards: bool) -> str:
             )
         case NodeState.DOWN:
             return (
-                f"worker {node.id} is down since {format_duration(since_s)}; "
-                f"start it again, or forget it with `clusterctl nodes remove {node.id}`"
+                f"worker {node.id} has been down for {format_duration(since_s)}; restart it, or run `clusterctl "
+                f"nodes remove {node.id}`"
             )
-        case NodeState.JOINING if around.uses_discovery and around.healthy is None:
-            return f"worker {node.id} waits to be admitted: Consul cannot be asked whether it is healthy"
-        case NodeState.JOINING if around.uses_discovery and node.id not in (around.healthy or ()):
+        case NodeState.JOINING if inputs.uses_discovery and inputs.healthy is None:
+            return f"worker {node.id} is awaiting admission: Consul is unavailable"
+        case NodeState.JOINING if inputs.uses_discovery and node.id not in (inputs.healthy or ()):
             return (
-                f"worker {node.id} waits to be admitted: Consul has not reported it healthy; "
-                f"check that Consul reaches http://{node.http_address}/health, and that the masters' token may read "
-                "services and nodes: without service:read and node:read it is shown nobody"
+                f"worker {node.id} is awaiting admission: Consul has not reported it healthy; check that Consul "
+                f"reaches http://{node.http_address}/health, and that the masters' token has service:read and "
+                "node:read"
             )
-        case NodeState.JOINING if around.connected is not None and node.id not in around.connected:
+        case NodeState.JOINING if inputs.connected is not None and node.id not in inputs.connected:
             age = format_duration(since_s)
-            return f"worker {node.id} registered and went away again {age} ago, before it was admitted"
+            return f"worker {node.id} registered {age} ago but disconnected before it was admitted"
         case NodeState.JOINING:
-            return f"worker {node.id} waits to be admitted since {format_duration(since_s)}"
+            return f"worker {node.id} has been awaiting admission for {format_duration(since_s)}"
         case _:
             return ""
 
 
-def _discovery_problems(around: StatusInputs) -> list[str]:
-    if not around.uses_discovery or around.healthy is not None:
+def _discovery_problems(inputs: StatusInputs) -> list[str]:
+    if not inputs.uses_discovery or inputs.healthy is not None:
         return []
-    follows = "nothing moves for that, but no worker is admitted"
-    if around.discovery_refusal:
+    impact = "running workers are unaffected, but new ones cannot be admitted"
+    if inputs.discovery_refusal:
         return [
-            f"Consul refuses to tell the masters who is healthy ({around.discovery_refusal}): {follows}; check their "
-            "token, [discovery.consul] token or CONSUL_HTTP_TOKEN"
+            f"Consul denied the masters' health query ({inputs.discovery_refusal}): {impact}; check "
+            "[discovery.consul] token or CONSUL_HTTP_TOKEN"
         ]
-    return [f"Consul does not answer, or has only just come back: {follows}"]
+    return [f"Consul is unreachable or has just restarted: {impact}"]
 
 
-def _certificate_problems(state: State, around: StatusInputs) -> list[str]:
-    """One sentence: those that were issued together end together."""
-    ends_ms = {f"master {master.id}": master.certificate_expires_unix_ms for master in around.masters}
-    serving = [(id, said) for id, said in around.metrics.items() if (node := state.nodes.get(id)) and node.is_serving]
-    ends_ms |= {f"worker {id}": said.certificate_expires_unix_ms for id, said in serving}
-    limit_ms = around.now_ms + RENEWAL_WINDOW.total_seconds() * 1_000
-    soon = sorted((at_ms, who) for who, at_ms in ends_ms.items() if 0 < at_ms < limit_ms)
+def _certificate_problems(state: State, inputs: StatusInputs) -> list[str]:
+    """Report expiring certificates in one message, because those issued together expire together."""
+    expires_ms = {f"master {master.id}": master.certificate_expires_unix_ms for master in inputs.masters}
+    serving = [
+        (id, metrics) for id, metrics in inputs.metrics.items() if (node := state.nodes.get(id)) and node.is_serving
+    ]
+    expires_ms |= {f"worker {id}": metrics.certificate_expires_unix_ms for id, metrics in serving}
+    limit_ms = inputs.now_ms + RENEWAL_WINDOW.total_seconds() * 1_000
+    soon = sorted((at_ms, who) for who, at_ms in expires_ms.items() if 0 < at_ms < limit_ms)
     if not soon:
         return []
     first_ms, who = soon[0]
     role, _, name = who.partition(" ")
-    when = f"in {format_duration((first_ms - around.now_ms) / 1_000)}" if first_ms > around.now_ms else "now"
+    when = f"in {format_duration((first_ms - inputs.now_ms) / 1_000)}" if first_ms > inputs.now_ms else "now"
     names = format_names([who for _, who in soon])
-    which = f"certificate of {names} ends" if len(soon) == 1 else f"certificates of {names} end, the first"
+    which = f"certificate of {names} expires" if len(soon) == 1 else f"certificates of {names} expire, the first"
     return [
-        f"the {which} {when}; nobody speaks with a daemon after that: `clusterctl certs issue --role {role} --id "
-        f"{name}`, bring the files to its machine, restart it"
+        f"the {which} {when}; connections will then fail; run `clusterctl certs issue --role {role} --id {name}`, "
+        "copy the files to its host, and restart it"
     ]
 
 
-def _replica_problems(state: State, around: StatusInputs) -> list[str]:
-    wanted, in_file = state.settings.replicas, around.replicas_in_file
+def _replica_problems(state: State, inputs: StatusInputs) -> list[str]:
+    wanted, in_file = state.settings.replicas, inputs.replicas_in_file
     if in_file in (None, wanted):
         return []
     return [
-        f"each shard gets {wanted} replicas, though cluster.toml says [placement] replicas = {in_file}, which is read "
-        f"only for a new cluster: `clusterctl rebalance --replicas {in_file}` changes it, or write {wanted} there"
+        f"the cluster uses {wanted} replicas, but cluster.toml has [placement] replicas = {in_file}, which "
+        f"applies only at bootstrap; run `clusterctl rebalance --replicas {in_file}`, or set it to {wanted} in "
+        "the file"
     ]
 
 
 def _pauses(state: State) -> list[str]:
     found = []
     if state.settings.rebalance_paused:
-        found.append("rebalancing is paused: only repairs and drains go on; `clusterctl rebalance --resume` ends that")
+        found.append(
+            "rebalancing is paused, except for repairs and drains; resume it with `clusterctl rebalance --resume`"
+        )
     return found
 
 

@@ -20,7 +20,7 @@ from coordinator.machine.state import Transition
 from coordinator.model import Monotonic
 from coordinator.model.errors import CoordinatorError
 from coordinator.server.leader import BARRIER_TIMEOUT_S, WAKE_DELAY_S_MIN
-from coordinator.server.rpc.sessions import Session, SessionHub, _event_of
+from coordinator.server.rpc.sessions import Session, SessionHub, _to_event
 
 if TYPE_CHECKING:
     from tests.sim.cluster.master import Master
@@ -52,7 +52,7 @@ class Leader:
 
     def lead(self, is_leader: bool, term: int) -> None:
         """Leadership begins or ends."""
-        self._end("this master no longer leads")
+        self._end("this master lost leadership")
         if is_leader:
             self._term = term
             self._is_beginning = True
@@ -130,13 +130,13 @@ class Leader:
             if self._is_beginning or self._hub.is_attached:
                 self._undecided[stream] = []
             else:
-                self._turn_away(stream, "this master does not lead")
+                self._turn_away(stream, "this master is not the leader")
         elif stream in self._undecided:
             self._undecided[stream].append(item)
             if self._hub.is_attached:
                 self._go_on(stream)
         elif session is not None:
-            event = _event_of(session, item)
+            event = _to_event(session, item)
             assert event is not None
             self._hub.report(session, event)
 

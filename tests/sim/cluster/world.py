@@ -21,7 +21,7 @@ from zlib import crc32
 
 from coordinator.api.v1 import command_pb2
 from coordinator.config.settings import ClusterConfig, MoveSettings, PlacementSettings, RaftSettings, SessionSettings
-from coordinator.control.proposals import REST_S_MAX
+from coordinator.control.proposals import BACKOFF_S_MAX
 from coordinator.control.shards.balance import WAITING_S
 from coordinator.machine.state import State
 from coordinator.machine.validate import validate, validate_step
@@ -60,7 +60,7 @@ RESTORED_S_MAX = sum(
         2 * SESSION.suspect_s,  # and until then it may suspect somebody, whose roles go to others
         TIMES.replica_lease_s * TIMES.lease_margin,  # who wait out the leases that they gave
         MOVES.copy_deadline_s + 2 * MOVES.handoff_deadline_s,  # a move that cannot end is rolled back in each phase
-        REST_S_MAX,  # but its command was refused again and again, and rests
+        BACKOFF_S_MAX,  # but its command was refused again and again, and rests
         PLACEMENT.repair_delay_s
         + PLACEMENT.move_cooldown_s,  # then what lacks a copy is repaired, what was to be moved is moved
         3 * WAITING_S,  # in a few rounds: 48 copies at most, 16 at once

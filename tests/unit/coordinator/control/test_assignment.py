@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
-from coordinator.control.assignment import AssignmentIndex, build_assignment, is_awaited
+from coordinator.control.assignment import AssignmentIndex, build_assignment, is_urgent
 from tests.support.machine_driver import MachineDriver
 
 
@@ -55,13 +55,13 @@ def test_nobody_waits_for_what_goes_from_hand_to_hand() -> None:
     machine = make_machine()
     move = machine.start_move(1, "w1", "w3", types_pb2.MOVE_KIND_BALANCE)
     promote = command_pb2.PromoteReplica(move_id=move, expected_epoch=machine.shard(1).epoch)
-    assert not is_awaited(machine.accept(promote_replica=promote).changes)
+    assert not is_urgent(machine.accept(promote_replica=promote).changes)
     handed_over = command_pb2.CutOver(move_id=move, expected_epoch=machine.shard(1).epoch, removes_source=True)
-    assert not is_awaited(machine.accept(cut_over=handed_over).changes)
+    assert not is_urgent(machine.accept(cut_over=handed_over).changes)
     assert machine.shard(1).in_sync == ("w2", "w3")
     move = machine.start_move(2, "w2", "w3", types_pb2.MOVE_KIND_TRANSFER)
     decided = command_pb2.CutOver(move_id=move, expected_epoch=machine.shard(2).epoch)
-    assert is_awaited(machine.accept(cut_over=decided).changes)
+    assert is_urgent(machine.accept(cut_over=decided).changes)
 
 
 def test_a_move_shows_as_joining_then_as_cede() -> None:

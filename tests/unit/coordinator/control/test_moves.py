@@ -7,7 +7,7 @@ import pytest
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.config.settings import MoveSettings
 from coordinator.control.interface import ReplicasReported, SessionOpened
-from coordinator.control.shards.moves import BACK_SOON_S, MoveControl
+from coordinator.control.shards.moves import QUICK_RETURN_S, MoveControl
 from coordinator.control.shards.reports import Reports
 from coordinator.control.shards.stalls import AVOID_S, Stalls
 from coordinator.model import Monotonic, MovePhase
@@ -189,7 +189,7 @@ def test_a_new_session_voids_old_reports() -> None:
     [
         (types_pb2.MOVE_KIND_BALANCE, "w3", 100.0, "copying took longer than 100 s", 1),
         # One was kept for the target.
-        (types_pb2.MOVE_KIND_TRANSFER, "w2", 5.0, "w1 did not cede within 5 s", 2),
+        (types_pb2.MOVE_KIND_TRANSFER, "w2", 5.0, "w1 did not hand off within 5 s", 2),
     ],
 )
 def test_before_the_cutover_a_deadline_rolls_back(
@@ -236,7 +236,7 @@ def test_a_drain_that_is_taken_back_rolls_its_copies_back() -> None:
     scene.settle(scene.run(drain_node=command_pb2.DrainNode(node_id="w2")))
     move = scene.start(types_pb2.MOVE_KIND_DRAIN, "w2", "w4")
     scene.settle(scene.run(undrain_node=command_pb2.UndrainNode(node_id="w2")))
-    assert scene.ended(move) == (MovePhase.ABORTED, "the drain of w2 was taken back")
+    assert scene.ended(move) == (MovePhase.ABORTED, "the drain of w2 was cancelled")
 
 
 @pytest.mark.parametrize("kind", [types_pb2.MOVE_KIND_REPAIR, types_pb2.MOVE_KIND_BALANCE])
@@ -252,7 +252,7 @@ def test_a_copy_gives_way_to_a_replica_that_is_back(kind: types_pb2.MoveKind.Val
         scene.settle(scene.run(suspect_node=lost))
     assert move in scene.machine.state.moves
     scene.settle(scene.run(activate_node=command_pb2.ActivateNode(node_id="w2", incarnation="1")))
-    assert scene.ended(move) == (MovePhase.ABORTED, "w2 is back, and lacks less than w3")
+    assert scene.ended(move) == (MovePhase.ABORTED, "w2 is back and can catch up faster than w3")
     again = scene.start(types_pb2.MOVE_KIND_REPAIR, "", "w3")
     scene.said("w1", SERVING)
     assert again in scene.machine.state.moves
@@ -263,7 +263,7 @@ def test_a_copy_gives_way_to_nobody_who_was_away_for_long() -> None:
     scene = Scene()
     scene.settle(scene.run(expire_node=command_pb2.ExpireNode(node_id="w2", incarnation="1")))
     move = scene.start(types_pb2.MOVE_KIND_REPAIR, "", "w3")
-    scene.settle(scene.advance(BACK_SOON_S + 1.0))
+    scene.settle(scene.advance(QUICK_RETURN_S + 1.0))
     node = types_pb2.Node(id="w2", incarnation="2", weight=1.0, grpc_address="w2:1")
     scene.settle(scene.run(register_node=command_pb2.RegisterNode(node=node)))
     scene.settle(scene.run(activate_node=command_pb2.ActivateNode(node_id="w2", incarnation="2")))
@@ -276,7 +276,7 @@ def test_a_copy_to_a_worker_that_is_to_be_drained_is_rolled_back() -> None:
     scene = Scene()
     move = scene.start(types_pb2.MOVE_KIND_BALANCE, "w2", "w4")
     scene.settle(scene.run(drain_node=command_pb2.DrainNode(node_id="w4")))
-    assert scene.ended(move) == (MovePhase.ABORTED, "its target w4 is to be drained")
+    assert scene.ended(move) == (MovePhase.ABORTED, "its target w4 is draining")
 
 
 @pytest.mark.parametrize("steps", [0, 1, 2])
@@ -380,7 +380,7 @@ def test_a_copy_that_gets_no_further_is_given_up() -> None:
     assert operations(scene.settle(scene.tell(said))) == ["abort_move"]
     phase, outcome = scene.ended(move)
     assert phase is MovePhase.ABORTED
-    assert outcome == "the copy was given up: w3 got no further for 20 s"
+    assert outcome == "the copy failed: w3 got no further for 20 s"
     assert scene.stalls.avoided(scene.now) == {"w3"}
     assert scene.stalls.avoided(Monotonic(scene.now + AVOID_S)) == frozenset()
     scene.stalls.note(scene.now, "w3")
@@ -398,7 +398,7 @@ def test_a_copy_that_its_primary_cannot_read_is_not_the_targets_fault() -> None:
     assert operations(scene.settle(scene.tell(said))) == ["abort_move"]
     assert scene.ended(move) == (
         MovePhase.ABORTED,
-        "the copy was given up: w1 cannot read its rows: a row is damaged",
+        "the copy failed: w1 cannot read its rows: a row is damaged",
     )
     assert scene.stalls.avoided(scene.now) == frozenset()
     assert scene.stalls.unreadable(scene.now) == {1}
@@ -412,6 +412,6 @@ def test_of_a_lost_last_copy_no_others_are_made() -> None:
     assert scene.said("w1", LOST) == [], "w2 will be primary, and goes on with it"
     scene.settle(scene.run(suspect_node=command_pb2.SuspectNode(node_id="w2", incarnation="1")))
     assert scene.said("w1", LOST) == ["abort_move"]
-    assert scene.ended(move) == (MovePhase.ABORTED, "the copy was given up: the last copy, on w1, is lost")
+    assert scene.ended(move) == (MovePhase.ABORTED, "the copy failed: the last copy, on w1, is lost")
     assert scene.stalls.avoided(scene.now) == frozenset()
     assert scene.stalls.unreadable(scene.now) == {1}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from coordinator.api.v1 import command_pb2
 from coordinator.control.interface import ProposalEnded, Propose, Tokens
-from coordinator.control.proposals import REST_S, REST_S_MAX, Ended, Outcome, Proposals
+from coordinator.control.proposals import BACKOFF_S, BACKOFF_S_MAX, Ended, Outcome, Proposals
 from coordinator.control.timers import Timers, earliest
 from coordinator.model import Monotonic
 from coordinator.model.errors import NoLeader, TimedOut
@@ -51,7 +51,7 @@ def test_after_success_the_subject_rests_until_the_state_shows_it() -> None:
     assert first is not None
     assert book.end(NOW, ProposalEnded(first.token, applied(6), None)) == Ended("s", Outcome.APPLIED)
     assert not book.is_free(NOW, 5, "s")
-    assert book.free_at(NOW, 5, "s") == NOW + REST_S
+    assert book.free_at(NOW, 5, "s") == NOW + BACKOFF_S
     assert book.is_free(NOW, 6, "s")
 
 
@@ -68,7 +68,7 @@ def test_failures_in_a_row_rest_longer_and_longer() -> None:
         assert free_at is not None
         rests.append(round(free_at - now, 6))
         now = free_at
-    assert rests == [0.1, 0.2, 0.4, 0.8, 1.6, 3.2, REST_S_MAX, REST_S_MAX]
+    assert rests == [0.1, 0.2, 0.4, 0.8, 1.6, 3.2, BACKOFF_S_MAX, BACKOFF_S_MAX]
     assert book.next_free(Monotonic(now + 60)) is None
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.config.settings import MoveSettings
 from coordinator.control.interface import Applied, Propose, ReplicasReported
-from coordinator.control.shards.replicas import FORM_PAUSE_S, GATHER_S, HEARD_PAUSE_S, ReplicaControl
+from coordinator.control.shards.replicas import BATCH_DELAY_S, BATCH_INTERVAL_S, SUCCESSOR_POLL_S, ReplicaControl
 from coordinator.control.shards.reports import FailoverHints
 from coordinator.model.errors import NoLeader
 from tests.support.control_driver import ControlDriver, only, operations, report
@@ -80,7 +80,7 @@ def test_a_new_cluster_is_formed_by_one_command() -> None:
     assert scene.all_say("w1") == scene.all_say("w2") == []
     assert scene.advance(1.0) == []
     assert scene.all_say("w3") == []
-    assert operations(scene.settle(scene.advance(GATHER_S))) == ["initialize_shards"]
+    assert operations(scene.settle(scene.advance(BATCH_DELAY_S))) == ["initialize_shards"]
     assert all(shard.is_initialized for shard in scene.machine.state.shards.values())
     assert scene.settle(scene.advance(1.0)) == []
     assert scene.next_wake is None
@@ -95,9 +95,9 @@ def test_stores_that_are_made_slowly_share_commands() -> None:
     for shard_id in range(1, 61):
         said = scene.tell(report(1, "w3", shard_id, scene.machine.shard(shard_id).epoch, ACCEPTED))
         commands += operations(scene.settle([*said, *scene.advance(0.02)]))
-    commands += operations(scene.settle(scene.advance(FORM_PAUSE_S)))
+    commands += operations(scene.settle(scene.advance(BATCH_INTERVAL_S)))
     assert all(shard.is_initialized for shard in scene.machine.state.shards.values())
-    assert len(commands) <= 60 * 0.02 / FORM_PAUSE_S + 2
+    assert len(commands) <= 60 * 0.02 / BATCH_INTERVAL_S + 2
 
 
 def test_a_new_leader_forms_from_the_reports_that_come_again() -> None:
@@ -107,7 +107,7 @@ def test_a_new_leader_forms_from_the_reports_that_come_again() -> None:
     scene.begin()
     for name in ("w1", "w2", "w3"):
         scene.all_say(name)
-    assert operations(scene.settle(scene.advance(GATHER_S))) == ["initialize_shards"]
+    assert operations(scene.settle(scene.advance(BATCH_DELAY_S))) == ["initialize_shards"]
 
 
 def test_who_says_that_its_copy_is_lost_does_not_form() -> None:
@@ -118,7 +118,7 @@ def test_who_says_that_its_copy_is_lost_does_not_form() -> None:
     assert scene.all_say("w3", LOST) == ["drop_replica"]
     scene.all_say("w1")
     scene.all_say("w2")
-    assert operations(scene.settle(scene.advance(GATHER_S))) == ["initialize_shards"]
+    assert operations(scene.settle(scene.advance(BATCH_DELAY_S))) == ["initialize_shards"]
 
 
 def test_what_was_said_before_the_cutover_counts_after_it() -> None:
@@ -153,7 +153,7 @@ def test_the_parents_of_a_cut_are_forgotten_the_same_way() -> None:
     scene.begin()
     for name in ("w1", "w2", "w3"):
         scene.all_say(name)
-    assert operations(scene.settle(scene.advance(GATHER_S))) == ["initialize_shards"]
+    assert operations(scene.settle(scene.advance(BATCH_DELAY_S))) == ["initialize_shards"]
     assert [scene.machine.shard(shard_id).parents for shard_id in halves] == [(), ()]
 
 
@@ -199,7 +199,7 @@ def test_a_shard_that_was_released_while_nobody_served_gets_a_primary_later() ->
     scene.settle(scene.run(activate_node=command_pb2.ActivateNode(node_id="w3", incarnation="1")))
     assert scene.says("w3", ACCEPTED) == []
     scene.heard = frozenset({"w3"})
-    assert operations(scene.settle(scene.advance(HEARD_PAUSE_S))) == ["drop_replica"]
+    assert operations(scene.settle(scene.advance(SUCCESSOR_POLL_S))) == ["drop_replica"]
     assert (scene.machine.shard(1).primary, scene.machine.shard(1).in_sync) == ("w3", ("w3",))
 
 

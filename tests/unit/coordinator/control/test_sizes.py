@@ -9,10 +9,9 @@ import pytest
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.config.settings import PlacementSettings
 from coordinator.control.interface import Action, Event, Propose, StatsReported
-from coordinator.control.shards.memory_pressure import CHECK_S, PATIENCE_S, REST_S, MemoryPressureControl
+from coordinator.control.shards.memory_pressure import CHECK_S, COOLDOWN_S, SUSTAINED_S, MemoryPressureControl
 from coordinator.control.shards.reports import ACCEPTED
-from coordinator.control.shards.split_merge import REST_S as RESHAPE_REST_S
-from coordinator.control.shards.split_merge import SPLIT_MERGE_BYTES_MAX, SplitMergeControl
+from coordinator.control.shards.split_merge import BACKOFF_S, SPLIT_MERGE_BYTES_MAX, SplitMergeControl
 from coordinator.control.shards.stats import StatsTracker
 from coordinator.model import Monotonic, MoveKind
 from coordinator.placement.plan import Exclusions
@@ -138,7 +137,7 @@ class TestCuts:
         """Shows that a cut that fails is tried again later and later, since each try stops the shard."""
         scene = Scene()
         scene.settle(scene.users(s1=200))
-        for rest_s in (RESHAPE_REST_S, 2 * RESHAPE_REST_S):
+        for rest_s in (BACKOFF_S, 2 * RESHAPE_REST_S):
             (move_id,) = scene.machine.state.moves
             scene.settle(scene.run(abort_move=command_pb2.AbortMove(move_id=move_id)))
             scene.settle(scene.advance(rest_s - 1))
@@ -271,9 +270,9 @@ class TestMemoryPressure:
         scene.users(s1=10, s2=50, s3=20)
         control = scene.relieve()
         scene.memory["w1"] = 91.0
-        assert self.wait(scene, PATIENCE_S) == []
+        assert self.wait(scene, SUSTAINED_S) == []
         assert control.crowded() == {"w1"}
-        assert self.wait(scene, REST_S * 3) == ["start_move"]
+        assert self.wait(scene, COOLDOWN_S * 3) == ["start_move"]
         (move,) = scene.machine.state.moves.values()
         assert (move.shard_id, move.source, move.target) == (2, "w1", "w3")
         assert "91 %" in move.reason
@@ -293,7 +292,7 @@ class TestMemoryPressure:
         scene = Scene()
         scene.memory |= {"w1": 90.0, "w2": 90.0, **memory} if "w1" not in memory else memory
         scene.relieve()
-        assert self.wait(scene, PATIENCE_S * 3) == []
+        assert self.wait(scene, SUSTAINED_S * 3) == []
 
     @pytest.mark.parametrize("percent", [80.0, 80.5])
     def test_the_limit_of_the_specification(self, percent: float) -> None:
@@ -301,7 +300,7 @@ class TestMemoryPressure:
         scene = Scene(PlacementSettings())
         scene.relieve()
         scene.memory["w1"] = percent
-        assert self.wait(scene, PATIENCE_S + REST_S) == (["start_move"] if percent > 80.0 else [])
+        assert self.wait(scene, SUSTAINED_S + COOLDOWN_S) == (["start_move"] if percent > 80.0 else [])
 
     def test_who_cannot_write_loses_its_roles_and_gets_none_back(self) -> None:
         """Shows that replicas that can write take over, also while balance is paused, and that nobody else does."""

@@ -8,7 +8,15 @@ from itertools import pairwise
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.config.settings import PlacementSettings
 from coordinator.control.shards.balance import BalanceControl
-from coordinator.control.shards.throttle import FORGET_S, LOOK_S, REST_S, ROOM_FIRST, TOLD_S, MoveThrottle, Turn
+from coordinator.control.shards.throttle import (
+    COOLDOWN_S,
+    IDLE_RESET_S,
+    RECHECK_S,
+    WARNING_S,
+    WINDOW_INITIAL,
+    AdmissionRound,
+    MoveThrottle,
+)
 from coordinator.model import Monotonic, MoveKind
 from coordinator.placement.plan import PlannedMove, within_budgets
 from coordinator.placement.planner import Planner
@@ -32,13 +40,13 @@ def started(pace: MoveThrottle, now: float, moves: Sequence[PlannedMove]) -> lis
     return [one.shard_id for one in moves if turn.may_start(one)]
 
 
-def turn_of(pace: MoveThrottle, now: float) -> Turn:
+def turn_of(pace: MoveThrottle, now: float) -> AdmissionRound:
     machine = MachineDriver()
     machine.bootstrap()
     for name in ("w1", "w2", "w3"):
         node = types_pb2.Node(id=name, incarnation="1", weight=1.0, grpc_address=f"{name}:1")
         machine.run(register_node=command_pb2.RegisterNode(node=node))
-    return pace.turn(Monotonic(now), machine.state)
+    return pace.begin_round(Monotonic(now), machine.state)
 
 
 def test_a_slow_worker_takes_part_in_one_move_at_a_time() -> None:
@@ -49,9 +57,9 @@ def test_a_slow_worker_takes_part_in_one_move_at_a_time() -> None:
     moves = [move(1, "w1", "w2"), move(2, "w1", "w3"), move(3, "w2", "w3")]
     urgent = [move(4, "w1", "w2", MoveKind.REPAIR), move(5, "w1", "w2", MoveKind.TRANSFER)]
     assert started(pace, 100.0, moves) == [1, 3]
-    assert started(pace, 100.0 + REST_S - 0.1, moves) == [3]
-    assert started(pace, 100.0 + REST_S, moves) == [1, 3]
-    assert started(pace, 100.0 + REST_S, urgent) == [4, 5]
+    assert started(pace, 100.0 + COOLDOWN_S - 0.1, moves) == [3]
+    assert started(pace, 100.0 + COOLDOWN_S, moves) == [1, 3]
+    assert started(pace, 100.0 + COOLDOWN_S, urgent) == [4, 5]
 
 
 def test_people_hear_why_moves_wait() -> None:
@@ -61,8 +69,9 @@ def test_people_hear_why_moves_wait() -> None:
     assert pace.problems(Monotonic(100.0)) == ()
     assert started(pace, 100.0, moves) == [1]
     [problem] = pace.problems(Monotonic(101.0))
-    assert problem.startswith("writes of users take 312 ms at w1, more than [placement] throttle_latency_ms (250)")
-    assert pace.problems(Monotonic(100.0 + TOLD_S)) == ()
+    assert problem.startswith("moves on w1 are throttled: writes take 312 ms")
+    assert "more than [placement] throttle_latency_ms (250)" in problem
+    assert pace.problems(Monotonic(100.0 + WARNING_S)) == ()
     started(pace, 110.0, moves)
     pace.take(Monotonic(110.0), "w1", 20.0)
     assert pace.problems(Monotonic(110.0)) == ()
@@ -76,10 +85,10 @@ def test_moves_feel_their_way() -> None:
     for write_ms in (1.0, 1.0, 1.0, 1.0, SLOW_MS, SLOW_MS, SLOW_MS, SLOW_MS, 1.0, 1.0, 0.0):
         pace.take(now, "w1", write_ms)
         counts.append(len(started(pace, now, moves)))
-        now = Monotonic(now + REST_S * (write_ms > 1.0) + LOOK_S)
-    assert counts == [ROOM_FIRST, 4, 8, 8, 8, 4, 2, 1, 1, 1, 2, 8]
-    pace.take(Monotonic(now + FORGET_S), "w1", 1.0)
-    assert len(started(pace, now + FORGET_S, moves)) == ROOM_FIRST
+        now = Monotonic(now + COOLDOWN_S * (write_ms > 1.0) + RECHECK_S)
+    assert counts == [WINDOW_INITIAL, 4, 8, 8, 8, 4, 2, 1, 1, 1, 2, 8]
+    pace.take(Monotonic(now + IDLE_RESET_S), "w1", 1.0)
+    assert len(started(pace, now + IDLE_RESET_S, moves)) == WINDOW_INITIAL
 
 
 def test_it_is_the_primary_that_sends() -> None:
@@ -90,7 +99,7 @@ def test_it_is_the_primary_that_sends() -> None:
     pace.take(now, "w1", SLOW_MS)
     led = [shard for shard in state.shards.values() if shard.primary == "w1"][:3]
     moves = [move(shard.id, next(name for name in shard.in_sync if name != "w1"), "w9") for shard in led]
-    turn = pace.turn(now, state)
+    turn = pace.begin_round(now, state)
     assert [turn.may_start(one) for one in moves] == [True, False, False]
 
 
@@ -124,8 +133,8 @@ def test_moves_that_were_held_back_start_when_there_is_room() -> None:
         pace.take(scene.now, name, SLOW_MS)
     scene.settle(scene.come("w3"))
     begun: list[float] = []
-    for _ in range(round(12 / LOOK_S)):
-        actions = scene.advance(LOOK_S)
+    for _ in range(round(12 / RECHECK_S)):
+        actions = scene.advance(RECHECK_S)
         if operations(actions):
             assert operations(actions) == ["start_move"]
             begun.append(scene.now)
@@ -133,7 +142,7 @@ def test_moves_that_were_held_back_start_when_there_is_room() -> None:
         for move_id in list(scene.machine.state.moves):
             scene.end_move(move_id)
     assert len(begun) >= 4
-    assert all(later - earlier >= REST_S for earlier, later in pairwise(begun))
+    assert all(later - earlier >= COOLDOWN_S for earlier, later in pairwise(begun))
 
 
 def test_the_mean_is_of_the_last_seconds() -> None:

@@ -90,7 +90,7 @@ def test_a_command_is_applied_once_whether_alone_or_in_a_batch() -> None:
     [
         (batch_of(), "", "0 commands"),
         (batch_of(*[apply_job("a")] * (BATCH_COMMANDS_MAX + 1)), "", "1001 commands"),
-        (batch_of(apply_job("a"), command_pb2.Command(batch=batch_of(apply_job("b")))), "", "inside a batch"),
+        (batch_of(apply_job("a"), command_pb2.Command(batch=batch_of(apply_job("b")))), "", "cannot be nested"),
         (batch_of(apply_job("a")), "r1", "request id"),
     ],
     ids=["empty", "too many", "nested", "with a request id"],

@@ -13,7 +13,7 @@ from coordinator.cron.machine.tables import JOBS, LAUNCH_TIMES, LAUNCHES, LAUNCH
 from coordinator.cron.model import LaunchState
 from coordinator.machine.draft import Draft
 from coordinator.machine.machine import (
-    FORGOTTEN_AT_ONCE_MAX,
+    EVICTIONS_PER_COMMAND_MAX,
     RESULT_AGE_MS_MAX,
     RESULTS_KEPT,
     apply,
@@ -105,7 +105,7 @@ def test_a_request_id_is_applied_once() -> None:
 
 def test_remembered_results_are_bounded_by_count_and_age(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shows that the table of results forgets the oldest beyond its size, and all that are too old."""
-    kept = 3 * FORGOTTEN_AT_ONCE_MAX
+    kept = 3 * EVICTIONS_PER_COMMAND_MAX
     monkeypatch.setattr("coordinator.machine.machine.RESULTS_KEPT", kept)
     driver = MachineDriver()
     driver.bootstrap()
@@ -118,12 +118,12 @@ def test_remembered_results_are_bounded_by_count_and_age(monkeypatch: pytest.Mon
     assert "r9" not in state.results
     assert "r10" in state.results
     later = WallMs(state.time_ms + RESULT_AGE_MS_MAX + 1)
-    rounds = kept // FORGOTTEN_AT_ONCE_MAX
+    rounds = kept // EVICTIONS_PER_COMMAND_MAX
     for number in range(rounds + 1):
         before = len(state.results)
         command = command_pb2.Command(request_id=f"new{number}", barrier=barrier)
         state = apply(state, command, state.index + 1, later).state
-        assert before + 1 - len(state.results) <= FORGOTTEN_AT_ONCE_MAX
+        assert before + 1 - len(state.results) <= EVICTIONS_PER_COMMAND_MAX
     assert set(state.results) == {f"new{number}" for number in range(rounds + 1)}
     validate(state)
 
@@ -630,7 +630,7 @@ def test_a_fault_in_a_handler_becomes_a_refusal() -> None:
     # MoveKind 99 is not in the vocabulary, so building it raises inside the handler.
     odd = command_pb2.StartMove(shard_id=1, source="a", target="c", expected_epoch=driver.shard(1).epoch)
     odd.kind = 99  # type: ignore[assignment]
-    assert "internal fault" in driver.refuse(start_move=odd).message
+    assert "internal error" in driver.refuse(start_move=odd).message
 
 
 def test_a_command_hands_every_field_of_the_state_on() -> None:

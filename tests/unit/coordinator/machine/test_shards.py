@@ -73,7 +73,7 @@ class TestForming:
         move = command_pb2.StartMove(
             shard_id=3, target="c", kind=types_pb2.MOVE_KIND_REPAIR, expected_epoch=driver.shard(3).epoch
         )
-        assert "still being made" in driver.refuse(start_move=move).message
+        assert "still initializing" in driver.refuse(start_move=move).message
 
 
 class TestLosses:
@@ -261,7 +261,7 @@ class TestQuarantine:
         driver = cluster("abcde", "abcd", held=(1,))
         for name in "eabc":
             suspect(driver, name, STRICT)
-        assert driver.shard(1).quarantine == "each primary that was lost within 60 s was its own: a, b, c"
+        assert driver.shard(1).quarantine == "every primary lost within 60 s was serving this shard: a, b, c"
 
     def test_a_release_gives_it_to_who_serves(self) -> None:
         """Shows that a release ends it, promotes a replica that serves, and forgets the losses."""
@@ -339,7 +339,7 @@ class TestSplitMerge:
         """Shows that a shard is not cut again before it stands on its own."""
         driver = cluster()
         lower, _ = driver.finish_split_merge(split(driver))
-        assert "only just been made" in driver.refuse(split_shard=command_pb2.SplitShard(shard_id=lower)).message
+        assert "still initializing" in driver.refuse(split_shard=command_pb2.SplitShard(shard_id=lower)).message
         driver.form(lower)
         assert driver.shard(lower).parents == ()
         assert split(driver, lower)
@@ -400,7 +400,7 @@ class TestSplitMerge:
         assert "same workers" in driver.refuse(merge_shards=other).message
         driver.assign(4, "a", "b", is_initialized=False)
         young = command_pb2.MergeShards(lower_shard_id=3, upper_shard_id=4)
-        assert "still being made" in driver.refuse(merge_shards=young).message
+        assert "still initializing" in driver.refuse(merge_shards=young).message
 
     def test_no_other_command_pushes_a_reshape_on(self) -> None:
         """Shows that a cut is not cut over, promoted or removed, and that a move is not reshaped."""

@@ -39,5 +39,5 @@ async def test_a_hole_is_an_error_for_who_goes_on_and_none_for_who_begins() -> N
     """Who asks for all that there is gets what is kept; who had the events before is told that some are gone."""
     assert await told(kept(5, 6), 1) == [[5, 6]]
     assert await told(kept(5, 6), 5, continues=True) == [[5, 6]]
-    with pytest.raises(Overloaded, match="it needs event 4, the oldest that is kept is 5"):
+    with pytest.raises(Overloaded, match="it needs event 4, but the oldest retained event is 5"):
         await told(kept(5, 6), 4, continues=True)

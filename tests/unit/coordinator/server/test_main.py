@@ -33,10 +33,10 @@ def test_no_collection_of_everything_comes_by_itself() -> None:
 
     gc.callbacks.append(note)
     try:
-        kept = [[number] for number in range(20 * main.COLLECT_AFTER_OBJECTS)]
+        kept = [[number] for number in range(20 * main.GC_THRESHOLD_0)]
     finally:
         gc.callbacks.remove(note)
-    assert len(kept) == 20 * main.COLLECT_AFTER_OBJECTS
+    assert len(kept) == 20 * main.GC_THRESHOLD_0
     assert set(seen) == {0, 1}
 
 

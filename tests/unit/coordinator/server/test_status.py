@@ -242,7 +242,7 @@ def test_a_new_cluster_without_workers() -> None:
 def test_quarantine_lost_copies_and_unformed_shards_are_said() -> None:
     """Each with what it means and what ends it; the worst first."""
     state = whole_cluster()
-    first = replace(state.shards[1], quarantine="each primary that was lost within 600 s was its own: a, b, c")
+    first = replace(state.shards[1], quarantine="every primary lost within 600 s was serving this shard: a, b, c")
     second = replace(state.shards[2], is_initialized=False)
     state = replace(state, shards=Map({1: first, 2: second}))
     lost = replace(
@@ -257,6 +257,6 @@ def test_quarantine_lost_copies_and_unformed_shards_are_said() -> None:
         "shard 2 is lost: corrupt; surviving copies: none; if no worker with newer data will return, "
         "run `clusterctl shards recover 2 --from-backup PATH --dry-run`",
         "1 shard cannot answer yet: 2; w1, w2 are making the first stores",
-        "shard 1 is in quarantine: each primary that was lost within 600 s was its own: a, b, c; when the "
+        "shard 1 is in quarantine: every primary lost within 600 s was serving this shard: a, b, c; when the "
         "reason is found, `clusterctl shards release 1` ends that",
     ]
