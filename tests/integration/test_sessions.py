@@ -115,7 +115,7 @@ async def test_a_session_begins_with_a_hello(stub: Any) -> None:
     with pytest.raises(aio.AioRpcError) as caught:
         await stream.read()
     assert caught.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-    assert "begins with a Hello, not with heartbeat" in str(caught.value.details())
+    assert "must begin with a Hello, got heartbeat" in str(caught.value.details())
 
 
 async def test_the_newest_session_of_a_worker_wins(stub: Any) -> None:

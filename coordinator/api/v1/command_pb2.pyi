@@ -111,8 +111,8 @@ class Command(_message.Message):
     ADMIT_MASTER_FIELD_NUMBER: _builtins.int
     SET_CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
-    """Optional idempotency key. A repeated command returns the first result. The newest 65,536 results are cached for
-    about 10 minutes.
+    """Optional idempotency key. A repeated command returns the first result.
+    The newest 65,536 results are cached for about 10 minutes.
     """
     cause: _builtins.str
     """Correlation id, copied to every resulting event and move."""

@@ -265,7 +265,7 @@ def test_a_worker_that_cannot_be_registered_is_told_why() -> None:
     scene = Scene()
     done = scene.settle(scene.tell(SessionOpened(1, hello("bad name"))))
     (closed,) = only(done, CloseSession)
-    assert "'bad name' is no name" in closed.reason
+    assert "'bad name' is not a valid name" in closed.reason
 
 
 def test_goodbye_of_a_drained_empty_worker_is_final() -> None:

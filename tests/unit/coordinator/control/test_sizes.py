@@ -137,7 +137,7 @@ class TestCuts:
         """Shows that a cut that fails is tried again later and later, since each try stops the shard."""
         scene = Scene()
         scene.settle(scene.users(s1=200))
-        for rest_s in (BACKOFF_S, 2 * RESHAPE_REST_S):
+        for rest_s in (BACKOFF_S, 2 * BACKOFF_S):
             (move_id,) = scene.machine.state.moves
             scene.settle(scene.run(abort_move=command_pb2.AbortMove(move_id=move_id)))
             scene.settle(scene.advance(rest_s - 1))

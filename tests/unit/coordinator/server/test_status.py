@@ -68,10 +68,10 @@ def test_an_unreachable_master_and_how_many_may_still_be_lost() -> None:
     one = replace(ALL_WELL, masters=[master("m1"), master("m2"), master("m3", "accepts no connection")])
     assert problems(whole_cluster(), one) == [
         "master m3 at m3.example:7101 is unreachable: accepts no connection",
-        "no further master may be lost; start the missing ones again",
+        "one more master failure will lose quorum; restart the unreachable masters",
     ]
     two = replace(ALL_WELL, masters=[master("m1"), master("m2", "x"), master("m3", "x")])
-    assert problems(whole_cluster(), two)[-1] == ("only 1 of 3 masters answer; nothing can be changed before 2 do")
+    assert problems(whole_cluster(), two)[-1] == ("no quorum: only 1 of 3 masters respond; changes require 2")
 
 
 def test_masters_with_another_file() -> None:
@@ -86,9 +86,9 @@ def test_masters_with_another_file() -> None:
 
     assert said("a", "a", "") == []
     assert said("a", "a", "b") == [
-        "master m3 started with another cluster.toml than the other masters: when it leads, its settings count, and "
-        "cron jobs are changed or deleted as its file says; give all masters the same file, then restart those that "
-        "started before they had it"
+        "master m3 started with a different cluster.toml: if it becomes leader, its settings apply and "
+        "cron jobs are updated or deleted to match its file; give all masters the same file, then restart those that "
+        "started with another"
     ]
     assert said("b", "a", "a")[0].startswith("master m1 started")
     assert said("a", "b", "", leader=1)[0].startswith("master m1 started")
@@ -99,12 +99,12 @@ def test_a_master_that_does_not_vote() -> None:
     """It is named with the command that helps, and counts for no majority; before the founding none votes."""
     learner = master("m2")
     learner.role = "learner"
-    said = "master m2 does not vote, because its data directory is new: `clusterctl masters replace m2` admits it"
+    said = "master m2 does not vote because its data directory is new; promote it with `clusterctl masters replace m2`"
     one = replace(ALL_WELL, masters=[master("m1"), learner, master("m3")])
-    assert problems(whole_cluster(), one) == [said, "no further master may be lost"]
+    assert problems(whole_cluster(), one) == [said, "one more master failure will lose quorum"]
     assert len(problems(State(), one)) == 1
     two = replace(ALL_WELL, masters=[master("m1"), learner, master("m3", "x")])
-    assert problems(whole_cluster(), two)[1:] == [said, "only 1 of 3 masters vote; nothing can be changed before 2 do"]
+    assert problems(whole_cluster(), two)[1:] == [said, "no quorum: only 1 of 3 masters vote; changes require 2"]
     most = replace(ALL_WELL, masters=[master("m1"), learner, learner])
     assert problems(whole_cluster(), most)[-1].endswith("or `clusterctl restore` a backup")
 
@@ -119,9 +119,10 @@ def test_masters_whose_clocks_are_off() -> None:
     check = "check time synchronization on that host (chronyc tracking, timedatectl)"
     of_master = "the wall clock of master"
     assert problems(whole_cluster(), replace(ALL_WELL, masters=masters)) == [
-        f"{of_master} m1 is 0.7 s ahead of the other masters', and schedules go by it: {check}",
-        f"{of_master} m2 is 0.83 s behind the other masters', and schedules would go by it if it led: {check}",
-        f"{of_master} m3 is 12.3 s ahead of the other masters', so it hands the leadership on: {check}",
+        f"{of_master} m1 is 0.7 s ahead of the other masters', and cron schedules use this clock: {check}",
+        f"{of_master} m2 is 0.83 s behind the other masters', and cron schedules will use this clock "
+        f"if it becomes leader: {check}",
+        f"{of_master} m3 is 12.3 s ahead of the other masters', so it is transferring leadership: {check}",
         f"{of_master} m4 is 3600 s behind the other masters', so it refuses to lead: {check}",
     ]
 
@@ -130,8 +131,8 @@ def test_a_suspect_worker_whose_shards_nobody_else_holds() -> None:
     """The shards that cannot answer are named with the worker that has them, and how long it has been silent."""
     state = with_node(whole_cluster(), node("w1", suspect_since_ms=WallMs(NOW - 3_000)))
     assert problems(state, ALL_WELL) == [
-        "1 shard cannot answer: 1; start w1 again, or see `clusterctl shards recover --help` if the data is gone",
-        "worker w1 is suspect: it has not been heard for 3.0 s",
+        "1 shard unavailable: 1; restart w1, or see `clusterctl shards recover --help` if the data is gone",
+        "worker w1 is suspect: no heartbeat for 3.0 s",
     ]
 
 
@@ -139,11 +140,11 @@ def test_a_worker_that_cannot_write() -> None:
     """It is named with how much of it is concerned, and what to do; one that is silent is said to be that."""
     full = replace(ALL_WELL, metrics={"w1": session_pb2.NodeMetrics(unwritable_shards=4)})
     assert problems(whole_cluster(), full) == [
-        "worker w1 takes no writes for 4 shards: look whether its disk is full or hangs, and what its log says; "
-        "workers that can write take over from it"
+        "worker w1 cannot write to 4 shards: check its log and whether its disk is full or hung; "
+        "its primaries fail over to writable replicas"
     ]
     state = with_node(whole_cluster(), node("w1", suspect_since_ms=WallMs(NOW - 3_000)))
-    assert "worker w1 is suspect: it has not been heard for 3.0 s" in problems(state, full)
+    assert "worker w1 is suspect: no heartbeat for 3.0 s" in problems(state, full)
 
 
 def test_too_few_replicas_and_why() -> None:
@@ -152,7 +153,7 @@ def test_too_few_replicas_and_why() -> None:
     alone = replace(state.shards[1], primary="w2", in_sync=("w2",))
     state = replace(with_node(state, node("w1", NodeState.DOWN)), shards=state.shards.set(1, alone))
     assert problems(state, ALL_WELL) == [
-        "1 shard has fewer than 2 in-sync replicas: 1; that takes 2 workers, and only 1 can receive",
+        "1 shard has fewer than 2 in-sync replicas: 1; 2 active workers are required, found 1",
         "worker w1 has been down for 60 s and shards depend on it; start it again, or recover the shards in "
         "`clusterctl shards list --node w1`",
     ]
@@ -163,18 +164,18 @@ def test_a_worker_that_consul_does_not_report() -> None:
     state = with_node(whole_cluster(), node("w3", NodeState.JOINING))
     asked = replace(ALL_WELL, uses_discovery=True, healthy=frozenset({"w1", "w2"}))
     assert problems(state, asked) == [
-        "worker w3 waits to be admitted: Consul has not reported it healthy; "
-        "check that Consul reaches http://w3.example:7401/health, and that the masters' token may read services and "
-        "nodes: without service:read and node:read it is shown nobody"
+        "worker w3 is awaiting admission: Consul has not reported it healthy; "
+        "check that Consul reaches http://w3.example:7401/health, and that the masters' token has "
+        "service:read and node:read"
     ]
     away = replace(ALL_WELL, uses_discovery=True, healthy=None)
     assert problems(state, away) == [
-        "worker w3 waits to be admitted: Consul cannot be asked whether it is healthy",
-        "Consul does not answer, or has only just come back: nothing moves for that, but no worker is admitted",
+        "worker w3 is awaiting admission: Consul is unavailable",
+        "Consul is unreachable or has just restarted: running workers are unaffected, but new ones cannot be admitted",
     ]
     assert problems(whole_cluster(), replace(away, discovery_refusal="ACL not found")) == [
-        "Consul refuses to tell the masters who is healthy (ACL not found): nothing moves for that, but no worker is "
-        "admitted; check their token, [discovery.consul] token or CONSUL_HTTP_TOKEN"
+        "Consul denied the masters' health query (ACL not found): running workers are unaffected, but new ones "
+        "cannot be admitted; check [discovery.consul] token or CONSUL_HTTP_TOKEN"
     ]
 
 
@@ -198,8 +199,8 @@ def test_certificates_that_end_soon() -> None:
         "w3": session_pb2.NodeMetrics(certificate_expires_unix_ms=NOW - day_ms),
     }
     assert problems(whole_cluster(), replace(ALL_WELL, masters=masters, metrics=metrics)) == [
-        "the certificates of worker w1, master m2 end, the first in 48 h; nobody speaks with a daemon after that: "
-        "`clusterctl certs issue --role worker --id w1`, bring the files to its machine, restart it"
+        "the certificates of worker w1, master m2 expire, the first in 48 h; connections will then fail; run "
+        "`clusterctl certs issue --role worker --id w1`, copy the files to its host, and restart it"
     ]
 
 
@@ -220,14 +221,14 @@ def test_a_file_with_another_number_of_replicas() -> None:
     """Whoever edits the file hears that it is not read again, and which command does what was meant."""
     assert problems(whole_cluster(), replace(ALL_WELL, replicas_in_file=2)) == []
     assert problems(whole_cluster(), replace(ALL_WELL, replicas_in_file=3)) == [
-        "each shard gets 2 replicas, though cluster.toml says [placement] replicas = 3, which is read only for a new "
-        "cluster: `clusterctl rebalance --replicas 3` changes it, or write 2 there"
+        "the cluster uses 2 replicas, but cluster.toml has [placement] replicas = 3, which applies only at "
+        "bootstrap; run `clusterctl rebalance --replicas 3`, or set it to 2 in the file"
     ]
 
 
 def test_before_the_bootstrap() -> None:
     """An empty state is a cluster that is still to be made, and nothing else is complained about."""
-    assert problems(State(), ALL_WELL) == ["the cluster has not been made yet; its first leader will do that"]
+    assert problems(State(), ALL_WELL) == ["the cluster is not initialized yet; the first leader will bootstrap it"]
 
 
 def test_a_new_cluster_without_workers() -> None:
@@ -250,13 +251,13 @@ def test_quarantine_lost_copies_and_unformed_shards_are_said() -> None:
     )
     damaged = replace(ALL_WELL, corrupt_copies=[CorruptCopy(1, "w1", "key 'a' does not match its checksum")])
     assert problems(state, damaged)[0] == (
-        "the last copy of shard 1, on w1, is damaged (key 'a' does not match its checksum); all but that is served: "
-        "start a worker that held the shard before, or write the key again or delete it where one is named"
+        "the last copy of shard 1, on w1, is corrupt (key 'a' does not match its checksum); intact data is still "
+        "served; start a worker that previously held the shard, or overwrite or delete the key if one is named"
     )
     assert problems(state, lost) == [
         "shard 2 is lost: corrupt; surviving copies: none; if no worker with newer data will return, "
         "run `clusterctl shards recover 2 --from-backup PATH --dry-run`",
-        "1 shard cannot answer yet: 2; w1, w2 are making the first stores",
-        "shard 1 is in quarantine: every primary lost within 600 s was serving this shard: a, b, c; when the "
-        "reason is found, `clusterctl shards release 1` ends that",
+        "1 shard initializing: 2; w1, w2 are creating the stores",
+        "shard 1 is in quarantine: every primary lost within 600 s was serving this shard: a, b, c; fix the "
+        "cause, then run `clusterctl shards release 1`",
     ]
