@@ -1,17 +1,16 @@
-"""The worker's daemon: makes the parts, joins them, and takes them down in the right order.
+"""The worker daemon: builds the components, starts them, and shuts them down in order.
 
-    discovery --masters--> driver <--> session machine          the leader: leases, assignments, launch orders
-                             |---> hosting machine --> assignment.bin
-                             |---> launcher --> runs
+    discovery --masters--> driver <--> session machine          from the leader: leases, assignments, dispatches
+                             |---> assignment tracker --> assignment.bin
+                             |---> launcher --> cron runs
                              |---> shards: replicas, stores <-- replication --> other workers
                                      ^---- gRPC StateService <-- clients
-                                     ^---- application: told what is served, reads and writes it
-    HTTP /health, /metrics <-- view of all of it
+                                     ^---- application: reads and writes the shards served here
+    HTTP /health, /metrics <-- status of all components
 
-Up: the lock, then the servers (so that what is registered is what is bound), then discovery, then the
-session. Down, the other way round: runs are ended and reported, the leader hears a Goodbye, the
-registration is taken back, the servers close. A worker that is told to stop is away within `stop_grace_s`
-plus a few seconds, whoever answers or not.
+Startup takes the directory lock, binds the servers, registers their addresses with discovery, and opens the session.
+Shutdown stops and reports the runs, sends Goodbye to the leader, deregisters, and closes the servers. It takes at most
+`stop_grace_s` plus a few seconds, even if no other node responds.
 """
 
 from __future__ import annotations
@@ -48,32 +47,32 @@ from worker_agent.session.assignments import AssignmentTracker, Stored, decode
 from worker_agent.session.driver import SessionDriver
 from worker_agent.session.interface import End, SessionTimeouts
 from worker_agent.session.machine import WorkerSession
-from worker_agent.shards.context import replica_times
+from worker_agent.shards.context import replica_settings
 from worker_agent.shards.host import Shards
 from worker_agent.shards.shard import Shard
 from worker_agent.state.application import Handlers, OwnedShard, load_application
 from worker_agent.state.local import LocalState
 from worker_agent.state.service import StateService
-from worker_agent.telemetry.health import View, health_document, make_registry
-from worker_agent.telemetry.system import figures, read_counters
+from worker_agent.telemetry.health import WorkerStatus, health_document, make_registry
+from worker_agent.telemetry.system import compute_metrics, read_counters
 
 ASSIGNMENT_FILE = "assignment.bin"
-ANYWHERE = frozenset({"0.0.0.0", "::"})
-"""Hosts to listen at that nobody can connect to."""
+WILDCARD_HOSTS = frozenset({"0.0.0.0", "::"})
+"""Listen addresses that cannot be advertised to other nodes."""
 STORES_DIRECTORY = "shards"
-HAND_OVER_S = 1.0
-"""How long a stop waits for what is in flight in the shards."""
-STOPS = "the worker agent is shutting down"
-COUNT_EVERY_S = 2.0
-"""How often the leader hears how much is in the shards."""
-SHOW_EVERY_S = 5.0
-"""How often the registration follows what the worker carries."""
+HANDOFF_TIMEOUT_S = 1.0
+"""How long shutdown waits for primaries to finish their in-flight writes."""
+SHUTDOWN_REASON = "the worker agent is shutting down"
+STATS_INTERVAL_S = 2.0
+"""Interval between shard statistics reports to the leader."""
+REGISTRATION_INTERVAL_S = 5.0
+"""Interval between updates of the discovery registration."""
 
 _log = logging.getLogger(__name__)
 
 
 class WorkerAgent:
-    """One worker. `run` lasts until the worker is stopped, or the masters end its session for good."""
+    """A worker process. It runs until it is stopped or the masters permanently end its session."""
 
     def __init__(
         self,
@@ -89,33 +88,33 @@ class WorkerAgent:
         self._settings = settings
         self._clock = clock or SystemClock()
         self._rng = rng or random.Random()
-        self._times = times
+        self._session_timeouts = times
         self._accepted_cluster_id = accepted_cluster_id
         self._directory = Path(config.data_directory) / settings.id
         self._assignment_path = self._directory / ASSIGNMENT_FILE
         self._stop_reason = ""
         self._stop = asyncio.Event()
-        self._tally = LaunchStats()
+        self._launch_stats = LaunchStats()
         self._handlers: Handlers | None = None
         self._metrics = session_pb2.NodeMetrics()
-        self._certificate_ends_ms = NEVER_MS
+        self._certificate_expires_ms = NEVER_MS
         self.ready = asyncio.Event()
-        """Set once the worker listens and looks for its leader."""
+        """Set once the servers are listening and the session has started connecting."""
         self.grpc_address = ""
-        """Where the worker's gRPC server really answers."""
+        """Advertised gRPC address, with the bound port."""
         self.http_address = ""
-        """Where `/health` and `/metrics` really answer."""
+        """Advertised address of `/health` and `/metrics`, with the bound port."""
 
     def request_stop(self, reason: str) -> None:
-        """Asks `run` to stop cleanly; harmless when it is stopping already."""
+        """Request a graceful shutdown. Idempotent."""
         if not self._stop.is_set():
             self._stop_reason = reason
             self._stop.set()
 
     async def run(self) -> End:
-        """Runs the worker; returns the exit status and why.
+        """Run the worker, and return its exit status and reason.
 
-        Raises CoordinatorError or OSError, each with one line for people, when it cannot start.
+        Raises CoordinatorError or OSError with a one-line message if startup fails.
         """
         async with AsyncExitStack() as stack:
             await self._start(stack)
@@ -129,16 +128,16 @@ class WorkerAgent:
                 stop.cancel()
             if not self._driver.ended.done():
                 _log.info("stopping: %s", self._stop_reason)
-                await self._server.say_stopping()
-                # The runs end before the Goodbye: with it the leader may start them elsewhere.
-                self._launcher.decline_all(STOPS)
-                await asyncio.gather(self._launcher.stop_all(STOPS), self._release())
-                await self._shards.hand_over(HAND_OVER_S)
+                await self._server.mark_not_serving()
+                # Stop the runs before sending Goodbye, which allows the leader to restart them elsewhere.
+                self._launcher.decline_all(SHUTDOWN_REASON)
+                await asyncio.gather(self._launcher.stop_all(SHUTDOWN_REASON), self._release())
+                await self._shards.hand_over(HANDOFF_TIMEOUT_S)
                 self._driver.stop(self._stop_reason)
             self._stop.set()
             return await self._driver.ended
 
-    # Up
+    # Startup
 
     async def _start(self, stack: AsyncExitStack) -> None:
         lock = DirectoryLock(self._directory)
@@ -146,11 +145,12 @@ class WorkerAgent:
         stack.callback(lock.release)
         stored = await in_thread(self._read_assignment)
         credentials = daemon_credentials(self._config, certificates.Role.WORKER, self._settings.id)
-        self._certificate_ends_ms = credentials.expires_ms if credentials else NEVER_MS
+        self._certificate_expires_ms = credentials.expires_ms if credentials else NEVER_MS
         discovery = make_discovery(self._config)
-        node = self._join(discovery, stored, credentials)
-        self.grpc_address = node.grpc_address = await self._reachable(await self._server.start())
-        stack.push_async_callback(self._state.close)  # Once more: calls are passed on until the server has stopped.
+        node = self._build_components(discovery, stored, credentials)
+        self.grpc_address = node.grpc_address = await self._advertised_address(await self._server.start())
+        # Closed a second time, because calls can be forwarded until the server has stopped.
+        stack.push_async_callback(self._state.close)
         stack.push_async_callback(self._server.stop)
         stack.push_async_callback(self._replication.close)
         stack.push_async_callback(self._shards.close)
@@ -160,13 +160,15 @@ class WorkerAgent:
             application = load_application(self._settings.application, local)
             self._handlers = Handlers(application, release_s_max=self._settings.stop_grace_s)
         stack.push_async_callback(self._release)
-        http = HttpServer(self._settings.http_address, self._health, make_registry(self._view))
-        self.http_address = node.http_address = await self._reachable(await http.start())
+        http = HttpServer(self._settings.http_address, self._health, make_registry(self._status))
+        self.http_address = node.http_address = await self._advertised_address(await http.start())
         stack.push_async_callback(http.stop)
         await discovery.start()
         stack.push_async_callback(discovery.stop)
         await discovery.register(self._registration())
-        stack.push_async_callback(_run_beside(self._measure(), self._show(discovery), self._count()))
+        stack.push_async_callback(
+            _start_tasks(self._sample_metrics(), self._refresh_registration(discovery), self._report_shard_stats())
+        )
         await self._launcher.start()
         stack.push_async_callback(self._launcher.stop)
         self._driver.start()
@@ -176,8 +178,10 @@ class WorkerAgent:
         content = read_if_exists(self._assignment_path)
         return None if content is None else decode(content, str(self._assignment_path))
 
-    def _join(self, discovery: Discovery, stored: Stored | None, credentials: Credentials | None) -> types_pb2.Node:
-        """Makes the parts; returns the worker's description, whose addresses are known once the servers listen."""
+    def _build_components(
+        self, discovery: Discovery, stored: Stored | None, credentials: Credentials | None
+    ) -> types_pb2.Node:
+        """Build the components and return the node description. The caller fills in its addresses."""
         node = types_pb2.Node(
             id=self._settings.id,
             zone=self._settings.zone,
@@ -191,19 +195,19 @@ class WorkerAgent:
             node,
             self._config.name,
             self._rng,
-            # Whoever accepts a cluster gives the data to it, so the one that it was of is refused from now on.
+            # --accept-cluster transfers the data to the new cluster, so the old one is rejected from now on.
             cluster_id=self._accepted_cluster_id or ("" if stored is None else stored.cluster_id),
             generation=0 if stored is None else stored.assignment.generation,
-            times=self._times,
+            times=self._session_timeouts,
         )
-        self._hosting = AssignmentTracker(stored)
+        self._assignments = AssignmentTracker(stored)
         state = self._config.state
         self._shards = Shards(
             node.id,
             self._directory / STORES_DIRECTORY,
             self._clock,
             state,
-            replica_times(self._config),
+            replica_settings(self._config),
             self._session.has_lease,
             lambda report: self._driver.report_replica(report),
             self._on_serving,
@@ -226,7 +230,7 @@ class WorkerAgent:
         self._server = WorkerServer(self._settings.grpc_address, credentials, self._state, self._replication, launches)
         self._driver = SessionDriver(
             session=self._session,
-            assignments=self._hosting,
+            assignments=self._assignments,
             shards=self._shards,
             launcher=self._launcher,
             discovery=discovery,
@@ -246,25 +250,25 @@ class WorkerAgent:
             self._clock,
             self._on_launch_report,
             has_lease=lambda: self._session.has_lease(self._clock.monotonic()),
-            # Half of what the leader counts longer; the other half is for the kill, and for clocks that drift.
+            # Use half of the leader's lease margin. The other half covers the kill and clock drift.
             lease_grace_s=0.5 * session.session_lease_s * (session.lease_margin - 1.0),
         )
 
-    async def _reachable(self, bound: str) -> str:
-        """The address to tell others: where the worker listens everywhere, the one that its masters see."""
+    async def _advertised_address(self, bound: str) -> str:
+        """Return the address to advertise, replacing a wildcard host with the local IP that routes to a master."""
         host, port = split_address(bound)
-        if host not in ANYWHERE or not self._config.masters:
+        if host not in WILDCARD_HOSTS or not self._config.masters:
             return bound
         master = self._config.masters[0].grpc_address
-        return join_address(await in_thread(_own_host_towards, master, host), port)
+        return join_address(await in_thread(_local_ip_for, master, host), port)
 
     def _registration(self) -> Registration:
-        held = self._hosting.views
+        held = self._assignments.views
         meta = {
             "cluster": self._config.name,
             "grpc_address": self.grpc_address,
             "http_address": self.http_address,
-            "jobs": str(len(self._hosting.jobs_owned)),
+            "jobs": str(len(self._assignments.jobs_owned)),
             "primaries": str(sum(shard.role is ReplicaRole.PRIMARY for shard in held)),
             "shards": str(len(held)),
             "version": __version__,
@@ -280,30 +284,30 @@ class WorkerAgent:
             meta=tuple(sorted(meta.items())),
         )
 
-    # While it runs
+    # Background tasks
 
-    async def _measure(self) -> None:
-        """Keeps the figures fresh, one reading per heartbeat, in a thread: a disk that hangs delays no heartbeat."""
+    async def _sample_metrics(self) -> None:
+        """Sample system metrics once per heartbeat, in a thread so that a hung disk cannot delay heartbeats."""
         before = await in_thread(read_counters, self._clock.monotonic(), self._directory)
         while True:
             await asyncio.sleep(self._config.session.heartbeat_s)
             after = await in_thread(read_counters, self._clock.monotonic(), self._directory)
-            self._metrics, before = figures(before, after), after
+            self._metrics, before = compute_metrics(before, after), after
 
-    async def _show(self, discovery: Discovery) -> None:
-        """Lets the registration follow what the worker carries."""
-        shown = self._registration()
+    async def _refresh_registration(self, discovery: Discovery) -> None:
+        """Keep the shard and job counts in the discovery registration up to date."""
+        registered = self._registration()
         while True:
-            await asyncio.sleep(SHOW_EVERY_S)
+            await asyncio.sleep(REGISTRATION_INTERVAL_S)
             current = self._registration()
-            if current != shown:
+            if current != registered:
                 await discovery.register(current)
-                shown = current
+                registered = current
 
-    async def _count(self) -> None:
-        """Tells the leader how much is in the shards that this worker answers for."""
+    async def _report_shard_stats(self) -> None:
+        """Report shard statistics to the leader periodically."""
         while True:
-            await asyncio.sleep(COUNT_EVERY_S)
+            await asyncio.sleep(STATS_INTERVAL_S)
             self._driver.report_figures(await self._shards.figures())
 
     def _node_metrics(self) -> session_pb2.NodeMetrics:
@@ -312,7 +316,7 @@ class WorkerAgent:
         metrics.open_streams = self._server.open_calls
         metrics.write_ms = self._state.core.write_times.mean_ms(asyncio.get_running_loop().time())
         metrics.running_launches = self._launcher.running
-        metrics.certificate_expires_unix_ms = self._certificate_ends_ms
+        metrics.certificate_expires_unix_ms = self._certificate_expires_ms
         metrics.unwritable_shards = sum(bool(shard.problem) for shard in self._shards.shards)
         return metrics
 
@@ -322,17 +326,17 @@ class WorkerAgent:
             self._handlers.on_serving(OwnedShard(view.shard_id, view.lo, view.hi, view.epoch), is_serving)
 
     async def _release(self) -> None:
-        """The application lets go of its shards."""
+        """Make the application release its shards."""
         if self._handlers is not None:
             await self._handlers.close()
 
     def _on_launch_report(self, report: session_pb2.LaunchReport) -> None:
-        self._tally.count(report)
+        self._launch_stats.count(report)
         self._driver.report_launch(report)
 
-    def _view(self) -> View:
+    def _status(self) -> WorkerStatus:
         shards = self._shards.shards
-        return View(
+        return WorkerStatus(
             worker_id=self._settings.id,
             zone=self._settings.zone,
             version=__version__,
@@ -340,32 +344,32 @@ class WorkerAgent:
             leader_id=self._session.leader_id,
             lease_left_s=self._session.lease_until - self._clock.monotonic(),
             sessions_opened=self._driver.sessions_opened,
-            generation=self._hosting.generation,
+            generation=self._assignments.generation,
             metrics=self._node_metrics(),
             queue_depth=self._launcher.waiting,
             output_bytes=self._launcher.outputs.stored_bytes,
             reports_pending=len(self._launcher.pending_reports()),
-            jobs_owned=self._hosting.jobs_owned,
-            jobs_backed=self._hosting.jobs_backed,
-            jobs_failing=frozenset(self._tally.failing),
-            replicas_by_role=Counter(view.role for view in self._hosting.views),
+            jobs_owned=self._assignments.jobs_owned,
+            jobs_backed=self._assignments.jobs_backed,
+            jobs_failing=frozenset(self._launch_stats.failing),
+            replicas_by_role=Counter(view.role for view in self._assignments.views),
             shards_by_state=Counter(shard.state for shard in shards),
-            launches_by_end=self._tally.by_outcome,
-            handovers=self._shards.handovers,
-            scrub=self._shards.scrub_tally,
+            launches_by_outcome=self._launch_stats.by_outcome,
+            handoffs=self._shards.handoffs,
+            scrub=self._shards.scrub_stats,
             scrub_age_s=self._shards.scrub_age_s,
-            damaged_shards=sum(bool(shard.care.damage) for shard in shards),
+            corrupt_shards=sum(bool(shard.care.damage) for shard in shards),
             write_problem=next((f"shard {each.shard_id}: {each.problem}" for each in shards if each.problem), ""),
             storage_problem=self._driver.storage_problem,
             is_stopping=self._stop.is_set(),
         )
 
     def _health(self) -> tuple[int, dict[str, Any]]:
-        return health_document(self._view(), self._clock.wall_ms())
+        return health_document(self._status(), self._clock.wall_ms())
 
 
-def _run_beside(*coroutines: Coroutine[Any, Any, None]) -> Callable[[], Awaitable[None]]:
-    """Starts background work; what it returns ends it."""
+def _start_tasks(*coroutines: Coroutine[Any, Any, None]) -> Callable[[], Awaitable[None]]:
+    """Start background tasks and return a function that cancels and awaits them."""
     tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
     for task in tasks:
         task.add_done_callback(_log_failure)
@@ -380,11 +384,11 @@ def _run_beside(*coroutines: Coroutine[Any, Any, None]) -> Callable[[], Awaitabl
 
 def _log_failure(task: asyncio.Task[None]) -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
-        _log.error("background work ended by a bug", exc_info=error)
+        _log.error("background task failed", exc_info=error)
 
 
-def _own_host_towards(address: str, otherwise: str) -> str:
-    """The host of this machine from which packets to `address` would leave; connecting a datagram socket sends none."""
+def _local_ip_for(address: str, default: str) -> str:
+    """Return the local IP that routes to `address`, or `default`. Connecting a UDP socket sends no packets."""
     host, port = split_address(address)
     try:
         family = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0][0]
@@ -392,4 +396,4 @@ def _own_host_towards(address: str, otherwise: str) -> str:
             probe.connect((host, port))
             return str(probe.getsockname()[0])
     except OSError:
-        return otherwise
+        return default

@@ -1,7 +1,7 @@
-"""The command `worker-agent`.
+"""The `worker-agent` command.
 
-Exit status: 0 stopped cleanly, or the masters ended the session for good; 1 failed, with the reason on one line;
-2 wrong usage. The first SIGTERM or SIGINT stops cleanly, the second at once.
+Exits with 0 after a graceful shutdown or when the masters permanently end the session, 1 on failure, and 2 on a usage
+error. The first SIGTERM or SIGINT starts a graceful shutdown; a second one exits immediately.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from coordinator.runtime import logs
 from coordinator.runtime.open_files import raise_open_file_limit
 from worker_agent.session.interface import End
 
-LEAVE_S = 3.0
-"""For what is left to end by itself, once the agent has."""
-GC_THRESHOLD_0 = 10_000
-"""Python's own 700 has the collector run for every few requests."""
+EXIT_TIMEOUT_S = 3.0
+"""How long remaining threads may run after the agent has stopped."""
+GC_THRESHOLD = 10_000
+"""Python's default of 700 triggers a collection every few requests."""
 
 _log = logging.getLogger(__name__)
 
@@ -41,29 +41,30 @@ _log = logging.getLogger(__name__)
     type=click.Path(dir_okay=False, path_type=Path),
     default=Path("cluster.toml"),
     show_default=True,
-    help="The cluster's configuration; all masters and workers have the same.",
+    help="Cluster configuration file, the same on all masters and workers.",
 )
 @click.option("--id", "worker_id", required=True, help="Name of this worker, for example w1.")
 @click.option(
     "--accept-cluster",
     default="",
     metavar="CLUSTER_ID",
-    help="Join this cluster although the data is of another: after a restore, which prints the id. Give it once. "
-    "Shards that the restored masters do not know to be here are not served; their files are kept in "
-    "shards/before-CLUSTER_ID.",
+    help=(
+        "Join this cluster even though the local data belongs to another. Pass it once after a restore, which prints "
+        "the ID. Shards that the restored masters do not assign here are not served; their files are kept in "
+        "shards/before-CLUSTER_ID."
+    ),
 )
 @click.version_option(__version__, prog_name="worker-agent")
 def main(config_path: Path, worker_id: str, accept_cluster: str) -> None:
-    """Run one worker of a cluster until it is told to stop.
+    """Run a worker.
 
-    The worker finds the masters through the configured discovery, keeps a session with the leader, and does
-    what it is assigned. A worker that the configuration does not name gets the settings of its [worker] table.
-    Its files are in the folder of its id below the data directory.
+    The worker discovers the masters, keeps a session with the leader, and runs the shards and jobs assigned to it. A
+    worker that is not listed in the configuration uses the [worker] settings. It stores its files in DATA_DIRECTORY/ID.
 
-    SIGTERM and Ctrl-C stop it cleanly: the leader hears a goodbye. A second signal ends it at once.
+    SIGTERM or Ctrl-C starts a graceful shutdown. A second signal exits immediately.
     """
-    # Before gRPC is loaded. Runs are started by exec, never continued in a fork; gRPC's own care for forks would only
-    # write a line to standard error for each.
+    # Must be set before gRPC is imported. Child processes always exec, so gRPC's fork handlers would only add noise to
+    # standard error.
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
     try:
         config = load(config_path)
@@ -87,13 +88,13 @@ def _run(config: ClusterConfig, settings: WorkerSettings, accept_cluster: str) -
 
 
 async def _run_agent(config: ClusterConfig, settings: WorkerSettings, accept_cluster: str) -> End:
-    # Imported here: `--version`, `--help` and a faulty configuration should not wait for gRPC.
+    # Imported late so that `--version`, `--help` and configuration errors do not wait for gRPC to load.
     from worker_agent.agent import WorkerAgent
 
-    # What the imports have made stays; and a worker's objects mostly go without the collector, which stops everything.
+    # Reduce GC pauses: imported objects live forever, and reference counting frees most others.
     gc.collect()
     gc.freeze()
-    gc.set_threshold(GC_THRESHOLD_0)
+    gc.set_threshold(GC_THRESHOLD)
     agent = WorkerAgent(config, settings, accepted_cluster_id=accept_cluster)
     signals_seen = 0
 
@@ -102,27 +103,29 @@ async def _run_agent(config: ClusterConfig, settings: WorkerSettings, accept_clu
         signals_seen += 1
         name = signal.Signals(number).name
         if signals_seen > 1:
-            _log.warning("%s again: stopping at once", name)
+            _log.warning("received %s again: exiting immediately", name)
             logging.shutdown()
-            # Nothing is lost that must last: whatever was shown is on disk, and the lease ends by itself.
+            # This is safe: acknowledged writes are on disk, and the lease will expire.
             os._exit(1)
-        agent.request_stop(f"it was told to stop by {name}")
+        agent.request_stop(f"received {name}")
 
     _watch_signals(on_signal)
     end = await agent.run()
-    _leave_soon(end)
+    _schedule_forced_exit(end)
     return end
 
 
-def _leave_soon(end: End) -> None:
-    """Python waits for every thread at its end, also for calls of an application that hang or take minutes."""
+def _schedule_forced_exit(end: End) -> None:
+    """Force an exit after a timeout. Python joins all threads at exit, including hung application threads."""
 
-    def leave() -> None:
-        _log.warning("%s; calls of the application did not end within %g s, leaving without them", end.reason, LEAVE_S)
+    def force_exit() -> None:
+        _log.warning(
+            "%s; calls of the application did not finish within %g s, exiting anyway", end.reason, EXIT_TIMEOUT_S
+        )
         logging.shutdown()
         os._exit(end.exit_status)
 
-    timer = threading.Timer(LEAVE_S, leave)
+    timer = threading.Timer(EXIT_TIMEOUT_S, force_exit)
     timer.daemon = True
     timer.start()
 
@@ -133,7 +136,7 @@ def _watch_signals(on_signal: Callable[[int], None]) -> None:
         try:
             loop.add_signal_handler(number, on_signal, number)
         except NotImplementedError:
-            # Windows: the handler runs between two instructions of the main thread, so it only wakes the loop.
+            # On Windows the handler can interrupt the main thread anywhere, so it only schedules a callback.
             signal.signal(number, lambda got, _frame: loop.call_soon_threadsafe(on_signal, got) and None)
 
 
@@ -146,7 +149,7 @@ def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
 
 
 def _fail(reason: str) -> None:
-    for line in reason.splitlines() or ["failed without a reason"]:
+    for line in reason.splitlines() or ["unknown error"]:
         click.echo(f"worker-agent: {line}", err=True)
     sys.exit(1)
 

@@ -1,7 +1,6 @@
-"""The worker's own gRPC server: users' state, replication, output of launches, `grpc.health.v1` and reflection.
+"""The worker's gRPC server: user state, replication, launch output, health checks and reflection.
 
-It refuses a port that another process listens at, asks every caller for a certificate and holds it to the table of
-roles, and counts the calls and streams that are open.
+The server binds its port exclusively, authorizes callers by the role in their certificate, and counts open calls.
 """
 
 from __future__ import annotations
@@ -31,12 +30,12 @@ from coordinator.runtime.http import join_address, split_address
 from coordinator.security.credentials import Credentials, add_port
 from coordinator.security.interceptor import AuthorizationInterceptor
 
-STOP_S = 1.0
-"""How long calls in flight may take when the worker stops."""
+STOP_GRACE_S = 1.0
+"""Grace period for in-flight calls at shutdown."""
 
 
 class WorkerServer:
-    """Serves at `address` ("host:port"; port 0 picks a free one); without credentials in plain text, to everybody."""
+    """A server at "host:port" (port 0 picks a free one). Without credentials it has no TLS or authorization."""
 
     def __init__(
         self,
@@ -53,10 +52,10 @@ class WorkerServer:
         guards = () if credentials is None else (AuthorizationInterceptor(credentials.identity.cluster),)
         interceptors = (ErrorInterceptor(), *guards, self._calls)
         self._server = aio.server(interceptors=interceptors, options=server_options())
-        once = generic_handlers_only(self._server)
-        state_pb2_grpc.add_StateServiceServicer_to_server(state, once)
-        replication_pb2_grpc.add_ReplicationServiceServicer_to_server(replication, once)
-        launch_pb2_grpc.add_LaunchServiceServicer_to_server(launches, once)
+        registrar = generic_handlers_only(self._server)
+        state_pb2_grpc.add_StateServiceServicer_to_server(state, registrar)
+        replication_pb2_grpc.add_ReplicationServiceServicer_to_server(replication, registrar)
+        launch_pb2_grpc.add_LaunchServiceServicer_to_server(launches, registrar)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
         files = (state_pb2.DESCRIPTOR, replication_pb2.DESCRIPTOR, launch_pb2.DESCRIPTOR)
         services = [file.services_by_name.values() for file in files]
@@ -65,37 +64,36 @@ class WorkerServer:
 
     @property
     def open_calls(self) -> int:
-        """Calls and streams that are open."""
+        """The number of open calls and streams."""
         return self._calls.count
 
     async def start(self) -> str:
-        """Listens; returns the address with the port that is really bound.
+        """Start listening and return the bound address.
 
-        Raises InvalidRequest when the address is none, CoordinatorError when it cannot be bound.
+        Raises InvalidRequest if the address is malformed, and CoordinatorError if it cannot be bound.
         """
         host, port = split_address(self._address)
         bound_port = add_port(self._server, join_address(host, port), self._credentials)
         if bound_port == 0:
             await self.stop()
             raise CoordinatorError(
-                f"gRPC address {self._address} cannot be used; "
-                f"stop what listens there or configure another grpc_address"
+                f"gRPC address {self._address} cannot be used; free the port or configure another grpc_address"
             )
         await self._server.start()
         await self._health.set("", health_pb2.HealthCheckResponse.SERVING)
         return join_address(host, bound_port)
 
-    async def say_stopping(self) -> None:
-        """From now on health checks hear that the worker does not serve."""
+    async def mark_not_serving(self) -> None:
+        """Report NOT_SERVING to all further health checks."""
         await self._health.enter_graceful_shutdown()
 
     async def stop(self) -> None:
-        """Ends what is open and stops listening."""
-        await self._server.stop(STOP_S)
+        """Stop listening, and cancel the calls that outlast the grace period."""
+        await self._server.stop(STOP_GRACE_S)
 
 
 class OpenCalls(aio.ServerInterceptor):
-    """An interceptor; `count` is the number of calls and streams that are open now."""
+    """An interceptor that counts open calls and streams."""
 
     def __init__(self) -> None:
         self.count = 0

@@ -98,8 +98,8 @@ def test_a_flipped_bit_is_found_and_mended(tmp_path: Path, role: str) -> None:
             entry = state.get(USER, "secret")
             assert entry is not None
             assert entry.value == SECRET
-        assert metric(cluster, victim, "damaged_copies_found_total") >= 1
-        wait_until(lambda: metric(cluster, victim, "damaged_copies_mended_total") >= 1, 10, "the worker counts it")
+        assert metric(cluster, victim, "corrupt_copies_found_total") >= 1
+        wait_until(lambda: metric(cluster, victim, "corrupt_copies_repaired_total") >= 1, 10, "the worker counts it")
         assert cluster.stop() == []
         digests = {digest_of(files_of(cluster, worker, shard_id)[0]) for worker in cluster.worker_ids}
         assert len(digests) == 1
@@ -145,15 +145,15 @@ def test_a_damaged_last_copy_is_told_until_it_is_mended(tmp_path: Path) -> None:
                 capture_output=True, text=True, timeout=60, check=True,
             )  # fmt: skip
             assert "does not match its checksum" in shown.stdout
-            assert metric(cluster, "w1", "damaged_shards") == 1
+            assert metric(cluster, "w1", "corrupt_shards") == 1
             state.put(USER, "other", b"1")
             entry = state.get(USER, "other")
             assert entry is not None, "what is sound is served"
             state.put(USER, "secret", SECRET)
             wait_until(lambda: not told(), 30, "the damage is gone")
-        assert metric(cluster, "w1", "damaged_shards") == 0
-        assert metric(cluster, "w1", "damaged_copies_found_total") == 1
-        assert metric(cluster, "w1", "damaged_copies_mended_total") == 1
+        assert metric(cluster, "w1", "corrupt_shards") == 0
+        assert metric(cluster, "w1", "corrupt_copies_found_total") == 1
+        assert metric(cluster, "w1", "corrupt_copies_repaired_total") == 1
         assert metric(cluster, "w1", "scrub_rounds_total") >= 1
         assert metric(cluster, "w1", "scrub_bytes_total") > 0
         assert metric(cluster, "w1", "scrub_age_seconds") < 30

@@ -463,7 +463,7 @@ async def test_sigterm_ends_the_process_cleanly(
     session = await master.session()
     await session.next("heartbeat")
     agent.process.send_signal(signal.SIGTERM)
-    assert (await session.next("goodbye")).reason == "it was told to stop by SIGTERM"
+    assert (await session.next("goodbye")).reason == "received SIGTERM"
     status, errors = await agent.ended()
     assert status == 0, errors
     assert f"worker w1 ready: grpc={session.hello.node.grpc_address} http={session.hello.node.http_address}" in errors
@@ -486,7 +486,7 @@ async def test_a_second_signal_ends_the_process_at_once(
     agent.process.send_signal(signal.SIGINT)
     status, errors = await agent.ended()
     assert status == 1
-    assert "stopping at once" in errors
+    assert "exiting immediately" in errors
 
 
 async def test_a_killed_worker_comes_back_as_a_new_incarnation(

@@ -13,16 +13,16 @@ from coordinator.model.errors import CoordinatorError, Refused, VersionConflict
 from tests.support.played_state import Rows
 from worker_agent.state.writes import (
     Accept,
+    AlreadyApplied,
+    AlreadyPending,
     Overlay,
     PendingWrite,
     Refuse,
-    Repeat,
-    SameAs,
     Verdict,
     WaitFor,
     check_write,
+    evaluate,
     item_bytes,
-    judge,
     scan,
 )
 
@@ -122,7 +122,7 @@ class Primary:
 
     def take(self, request: state_pb2.WriteRequest) -> None:
         verdict = self._judge(request)
-        while isinstance(verdict, WaitFor | SameAs):
+        while isinstance(verdict, WaitFor | AlreadyPending):
             waits_for = verdict.writes if isinstance(verdict, WaitFor) else (verdict.write,)
             assert {write.user for write in waits_for} == {request.user}
             self.apply(1 + max(index for index, (write, _, _) in enumerate(self.log) if write in waits_for))
@@ -131,14 +131,14 @@ class Primary:
             case Accept(payload, write):
                 self.overlay.add(write)
                 self.log.append((write, payload, request))
-            case Repeat(version):
+            case AlreadyApplied(version):
                 assert self.model.write(request) == version
             case Refuse(error):
                 # It tells of applied rows, so it must be right for them as they are, whatever else is pending.
                 assert self.model.write(request) is type(error)
 
     def _judge(self, request: state_pb2.WriteRequest) -> Verdict:
-        return judge(request, self.rows, self.overlay, SETTINGS)
+        return evaluate(request, self.rows, self.overlay, SETTINGS)
 
 
 @settings(max_examples=200, deadline=None)
@@ -166,7 +166,7 @@ def test_pages_are_the_sorted_keys(keys: set[str], data: st.DataObject) -> None:
     rows = Rows()
     effects = state_pb2.WriteRequest(user="ann", mutations=[state_pb2.Mutation(key=key, put=b"v") for key in keys])
     if keys:
-        verdict = judge(effects, rows, Overlay(), StateSettings())
+        verdict = evaluate(effects, rows, Overlay(), StateSettings())
         assert isinstance(verdict, Accept)
         rows.apply(verdict.payload)
     first = from_key = data.draw(st.sampled_from(["", *sorted(keys)]))

@@ -16,9 +16,9 @@ from coordinator.config.settings import StateSettings
 from coordinator.model import HASH_SPACE, key_hash
 from coordinator.model.errors import CoordinatorError, CorruptData, NotPrimary
 from coordinator.runtime.grpc_errors import ErrorInterceptor
-from worker_agent.state.interface import Elsewhere, HostedShard, Place
-from worker_agent.state.operations import NOTHING_KNOWN, Started
-from worker_agent.state.routing import Known
+from worker_agent.state.interface import Elsewhere, Endpoint, HostedShard
+from worker_agent.state.operations import NO_HINT, Started
+from worker_agent.state.routing import ShardHint
 from worker_agent.state.service import StateService
 from worker_agent.storage.interface import Reader, StateItem, UserSize
 
@@ -94,7 +94,7 @@ class PlayedShard:
         self.shard_id = shard_id
         self.lo, self.hi = lo, hi
         self.epoch = 1
-        self.primary = Place(node_id, "")
+        self.primary = Endpoint(node_id, "")
         self.is_primary = True
         self.is_serving = True
         self.has_ceded = False
@@ -120,7 +120,7 @@ class PlayedShard:
     def reader(self) -> Reader | None:
         return self.rows
 
-    def note_damage(self, error: CorruptData) -> bool:
+    def report_corruption(self, error: CorruptData) -> bool:
         self.damages.append(error)
         if self.in_sync_count > 1:
             self.is_serving = self.is_primary = False
@@ -214,9 +214,9 @@ class PlayedWorker:
         """Kinds of the operations that clients and other workers asked for, one by one or many at once."""
         start = self.service._operations.start
 
-        def started(operation: state_pb2.Operation, give_up_at_s: float, known: Known = NOTHING_KNOWN) -> Started:
+        def started(operation: state_pb2.Operation, deadline_s: float, hint: ShardHint = NO_HINT) -> Started:
             self.asked.append(operation.WhichOneof("operation") or "")
-            return start(operation, give_up_at_s, known)
+            return start(operation, deadline_s, hint)
 
         self.service._operations.start = started  # type: ignore[method-assign]
         interceptor = ErrorInterceptor(lambda method, status, _: self.calls.append((method.rpartition("/")[2], status)))
@@ -225,8 +225,8 @@ class PlayedWorker:
         self.address = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
 
     @property
-    def place(self) -> Place:
-        return Place(self.node_id, self.address)
+    def place(self) -> Endpoint:
+        return Endpoint(self.node_id, self.address)
 
     async def stop(self) -> None:
         """Cuts all connections at once, as a kill does."""

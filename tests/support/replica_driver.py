@@ -23,13 +23,13 @@ from worker_agent.replication.interface import (
     MergeChunk,
     PeerConnected,
     PeerLost,
-    PeerSaid,
+    PeerMessage,
     ReadChunk,
     ReadLog,
     ReplicaAction,
     ReplicaEvent,
     ReplicaRole,
-    ReplicaTimes,
+    ReplicaSettings,
     ReportReplica,
     SeeEpoch,
     SendToPeer,
@@ -46,7 +46,7 @@ from worker_agent.replication.replica import Replica
 from worker_agent.storage.interface import Digest
 
 SHARD = 7
-TIMES = ReplicaTimes()
+TIMES = ReplicaSettings()
 PROMISE_S = TIMES.replica_lease_s * TIMES.lease_margin
 """So long who gave a lease holds off after it."""
 
@@ -275,7 +275,7 @@ class Cluster:
         while self.mail and len(arrived) < count:
             sender, action = self.mail.popleft()
             arrived.append((sender, action.node_id, action.message))
-            self.nodes[action.node_id].feed(PeerSaid(sender, action.message, action.is_answer))
+            self.nodes[action.node_id].feed(PeerMessage(sender, action.message, action.is_answer))
         return arrived
 
     def settle(self) -> None:

@@ -15,7 +15,7 @@ Ours has the default number of shards where no other one is said; more of them s
   One rebalancing has too few cutovers for a last percent, so the new workers are drained and filled again in turns,
   without `move_cooldown_s`; old copies are deleted after a second, beside the cutovers that follow.
 - `unserved_ms`: in the same runs, for how long nobody served each shard that got another primary, as the old one says
-  in `handover_seconds`: at most so long, by the bounds of that histogram. What its client adds is in `pause_ms`.
+  in `handoff_seconds`: at most so long, by the bounds of that histogram. What its client adds is in `pause_ms`.
 - `longest_before_ms`: the longest of as many reads just before each of these cutovers: what the machine did by itself.
 - `failed_requests`, `lost_writes`: of all writes; lost are acknowledged ones that are not there afterwards.
 """

@@ -26,7 +26,7 @@ from coordinator.model.errors import CoordinatorError
 
 POLL_S = 0.05
 KEY = "watch"
-HANDOVERS = "coordinator_worker_handover_seconds_bucket"
+HANDOVERS = "coordinator_worker_handoff_seconds_bucket"
 HAS_CUT_OVER = (types_pb2.MOVE_PHASE_REMOVING, types_pb2.MOVE_PHASE_DONE)
 
 

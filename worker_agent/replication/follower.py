@@ -26,7 +26,7 @@ from dataclasses import dataclass, field
 from coordinator.api.v1 import replication_pb2
 from coordinator.model import Monotonic, WallMs
 from worker_agent.replication.core import LONG_AGO
-from worker_agent.replication.interface import ReplicaTimes
+from worker_agent.replication.interface import ReplicaSettings
 from worker_agent.replication.messages import record_bytes
 from worker_agent.storage.interface import CopyChunk, LogRecord, StorePosition
 
@@ -312,12 +312,12 @@ class Follower:
         """True while more records may be sent to it."""
         return self.next - self.durable <= WINDOW_RECORDS and self.unacknowledged_bytes < WINDOW_BYTES
 
-    def _is_opening(self, now: Monotonic, times: ReplicaTimes) -> bool:
+    def _is_opening(self, now: Monotonic, times: ReplicaSettings) -> bool:
         """True while it says that its store is being opened or made, and that does not take too long."""
         is_said = now - self.opening_at <= max(times.lag_timeout_s, 3 * times.probe_s)
         return is_said and self.waits_since is not None and now - self.waits_since <= times.open_timeout_s
 
-    def lag_reason(self, now: Monotonic, times: ReplicaTimes) -> str:
+    def lag_reason(self, now: Monotonic, times: ReplicaSettings) -> str:
         """Why it is to be taken out of the in-sync set; empty when it is not."""
         if self.is_different:
             return f"the rows of {self.node_id} differ"
@@ -332,13 +332,13 @@ class Follower:
             return f"{self.node_id} does not write what it is sent"
         return ""
 
-    def follows_closely(self, now: Monotonic, times: ReplicaTimes) -> bool:
+    def follows_closely(self, now: Monotonic, times: ReplicaSettings) -> bool:
         """True when it has equal rows, grants its lease and answers: so it may be needed."""
         is_equal = self.is_complete and not self.is_different and self.compared_until > 0
         is_streaming = self.phase is Phase.STREAMING and self.lease_until > now
         return is_equal and is_streaming and not self.lag_reason(now, times)
 
-    def beat_at(self, times: ReplicaTimes, *, is_hurried: bool) -> float:
+    def beat_at(self, times: ReplicaSettings, *, is_hurried: bool) -> float:
         """When it is sent something at the latest; sooner while a move waits for it.
 
         Heartbeats fall on moments that all shards of the process have in common, a little early rather than late: those

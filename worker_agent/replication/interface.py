@@ -127,7 +127,7 @@ class PeerLost:
 
 
 @dataclass(frozen=True, slots=True)
-class PeerSaid:
+class PeerMessage:
     """A message about this shard came in; `is_answer` when down a stream that this worker opened as a primary."""
 
     node_id: str
@@ -159,7 +159,7 @@ class StoreFailed:
     position: StorePosition | None
 
 
-ReplicaEvent = Assigned | Foresee | Submit | Barrier | PeerConnected | PeerLost | PeerSaid | StoreDone | StoreFailed
+ReplicaEvent = Assigned | Foresee | Submit | Barrier | PeerConnected | PeerLost | PeerMessage | StoreDone | StoreFailed
 
 
 @dataclass(frozen=True, slots=True)
@@ -305,7 +305,7 @@ class ReplicaStep:
 
 
 @dataclass(frozen=True, slots=True)
-class ReplicaTimes:
+class ReplicaSettings:
     """Times of the protocol, in seconds."""
 
     replica_lease_s: float = 1.5

@@ -42,14 +42,14 @@ from worker_agent.replication.interface import (
     Foresee,
     PeerConnected,
     PeerLost,
-    PeerSaid,
+    PeerMessage,
     Progress,
     ReadChunk,
     ReadLog,
     ReplicaEvent,
     ReplicaRole,
+    ReplicaSettings,
     ReplicaStep,
-    ReplicaTimes,
     ReportReplica,
     Settle,
     ShardView,
@@ -70,7 +70,7 @@ class Replica:
         self,
         node_id: str,
         shard_id: int,
-        times: ReplicaTimes,
+        times: ReplicaSettings,
         has_session_lease: Callable[[Monotonic], bool],
         started_at: Monotonic,
         protections: Protections | None = None,
@@ -186,7 +186,7 @@ class Replica:
                 core.connected.pop(node_id, None)
                 if isinstance(role, Primary):
                     role.streams.on_lost(now, node_id)
-            case PeerSaid(_, message, is_answer):
+            case PeerMessage(_, message, is_answer):
                 self._take_message(now, event)
                 if is_answer and message.HasField("acknowledge") and isinstance(role, Primary) and role.rests:
                     return self._last_step
@@ -289,7 +289,7 @@ class Replica:
 
     # Messages
 
-    def _take_message(self, now: Monotonic, event: PeerSaid) -> None:
+    def _take_message(self, now: Monotonic, event: PeerMessage) -> None:
         core, message = self._core, event.message
         if event.is_answer:
             self._take_answer(now, event.node_id, message)

@@ -1,0 +1,1 @@
+"""Shard hosting: connects replica state machines to their stores, timers and peers."""

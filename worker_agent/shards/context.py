@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 from coordinator.api.v1 import replication_pb2, session_pb2
 from coordinator.config.settings import ClusterConfig
 from coordinator.model import Clock, Monotonic
-from worker_agent.replication.interface import ReplicaTimes
-from worker_agent.shards.handoff_times import HandoverTimes
-from worker_agent.shards.integrity import ScrubTally
-from worker_agent.state.interface import Place
+from worker_agent.replication.interface import ReplicaSettings
+from worker_agent.shards.handoff_times import HandoffTimes
+from worker_agent.shards.integrity import ScrubStats
+from worker_agent.state.interface import Endpoint
 from worker_agent.storage.store import StoreSettings
 
 if TYPE_CHECKING:
@@ -26,9 +26,9 @@ HEARTBEATS_PER_LEASE = 2
 Most shards are quiet most of the time, and what they cost then is this."""
 
 
-def replica_times(config: ClusterConfig) -> ReplicaTimes:
+def replica_settings(config: ClusterConfig) -> ReplicaSettings:
     """The times of the protocol, as the configuration wants them."""
-    return ReplicaTimes(
+    return ReplicaSettings(
         replica_lease_s=config.state.replica_lease_s,
         lease_margin=config.session.lease_margin,
         heartbeat_s=config.state.replica_lease_s / HEARTBEATS_PER_LEASE,
@@ -95,24 +95,24 @@ class ShardContext:
     """One thread, for the rows of copies (storage/queue.py)."""
     clock: Clock
     store_settings: StoreSettings
-    times: ReplicaTimes
+    times: ReplicaSettings
     has_session_lease: Callable[[Monotonic], bool]
     report: Callable[[session_pb2.ReplicaReport], None]
     send: Callable[[str, replication_pb2.ShardMessage, bool], None]
     connected_peers: Callable[[], Sequence[str]]
-    place: Callable[[str], Place]
+    place: Callable[[str], Endpoint]
     on_changed: Callable[[], None]
     changed: Callable[[], Awaitable[None]]
     """Ends at the next change of any shard."""
     on_serving: Callable[[Shard, bool], None]
     """A shard begins to be served here, or stops; told at once, in this order."""
     copy_rate: CopyRate = field(default_factory=CopyRate)
-    scrub_tally: ScrubTally = field(default_factory=ScrubTally)
-    handovers: HandoverTimes = field(default_factory=HandoverTimes)
+    scrub_stats: ScrubStats = field(default_factory=ScrubStats)
+    handoffs: HandoffTimes = field(default_factory=HandoffTimes)
 
     def note(self, shard: Shard) -> None:
         """A shard does something else now."""
         if shard.state in ("following", "serving") and not shard.care.damage and not shard.care.is_given_up:
-            self.scrub_tally.note_whole(shard.shard_id)
-        self.handovers.note(self.clock.monotonic(), shard.shard_id, shard.state)
+            self.scrub_stats.note_whole(shard.shard_id)
+        self.handoffs.note(self.clock.monotonic(), shard.shard_id, shard.state)
         self.on_changed()

@@ -17,7 +17,7 @@ NOT_YET = ("waiting", "recovering")
 GONE = ("opening", "lost")
 
 
-class HandoverTimes:
+class HandoffTimes:
     """Of all shards of one worker, as a histogram."""
 
     def __init__(self) -> None:

@@ -38,21 +38,21 @@ from worker_agent.replication.interface import (
     Foresee,
     PeerConnected,
     PeerLost,
-    PeerSaid,
+    PeerMessage,
     ReplicaRole,
-    ReplicaTimes,
+    ReplicaSettings,
     ShardView,
 )
 from worker_agent.replication.transport import Replication
 from worker_agent.shards.context import ShardContext
-from worker_agent.shards.handoff_times import HandoverTimes
-from worker_agent.shards.integrity import ScrubTally
-from worker_agent.shards.redirects import GoneShards
+from worker_agent.shards.handoff_times import HandoffTimes
+from worker_agent.shards.integrity import ScrubStats
+from worker_agent.shards.redirects import Redirects
 from worker_agent.shards.retained import RetainedCopies
 from worker_agent.shards.scrub import Scrub
 from worker_agent.shards.shard import Shard
 from worker_agent.shards.shutdown import HandOver
-from worker_agent.state.interface import Elsewhere, HostedShard, Place
+from worker_agent.state.interface import Elsewhere, Endpoint, HostedShard
 from worker_agent.storage.files import prepare_set_aside_directory, set_all_aside
 from worker_agent.storage.queue import make_copies_pool
 from worker_agent.storage.store import StoreSettings
@@ -74,7 +74,7 @@ class Shards:
         directory: Path,
         clock: Clock,
         settings: StateSettings,
-        times: ReplicaTimes,
+        times: ReplicaSettings,
         has_session_lease: Callable[[Monotonic], bool],
         report: Callable[[session_pb2.ReplicaReport], None],
         on_serving: Callable[[Shard, bool], None] = lambda shard, is_serving: None,
@@ -102,7 +102,7 @@ class Shards:
         """Of parents, held by a child while it is made of one."""
         self._retained = RetainedCopies(node_id, directory, clock, settings.delete_delay_s, self._is_in_use)
         self._sweeping: asyncio.Task[None] | None = None
-        self._gone = GoneShards()
+        self._gone = Redirects()
         self._addresses: dict[str, str] = {}
         self._damaged: set[int] = set()
         """Shards that were given up because of damage: their files are not used again."""
@@ -112,7 +112,7 @@ class Shards:
         self._copies_pool = make_copies_pool()
         self._change: asyncio.Future[None] | None = None
         self._aside = prepare_set_aside_directory(directory, restored_cluster_id)
-        self._probes: dict[int, PeerSaid] = {}
+        self._probes: dict[int, PeerMessage] = {}
         """The latest question of a primary about each shard that is not open here; answered as soon as it is."""
         self._replication: Replication | None = None
         self._context = ShardContext(
@@ -178,7 +178,7 @@ class Shards:
                 cares = Scrub(
                     lambda: [shard.care for shard in self.shards],
                     self._settings.scrub_interval_s,
-                    self._context.scrub_tally,
+                    self._context.scrub_stats,
                     self._clock,
                 )
                 self._spawn(cares.run(), "scrub")
@@ -291,10 +291,10 @@ class Shards:
         """A peer said something about a shard."""
         shard = self._shards.get(message.shard_id)
         if shard is not None and shard.is_open:
-            shard.feed(PeerSaid(node_id, message, is_answer))
+            shard.feed(PeerMessage(node_id, message, is_answer))
         elif not is_answer:
             if message.WhichOneof("message") == "probe" and len(self._probes) < PROBES_MAX:
-                self._probes[message.shard_id] = PeerSaid(node_id, message, is_answer)
+                self._probes[message.shard_id] = PeerMessage(node_id, message, is_answer)
             is_opening = shard is not None and shard.is_opening
             has = "is about to open its store" if is_opening else "has no store"
             refusal = replication_pb2.Refuse(reason=f"worker {self._node_id} {has} of it", is_opening=is_opening)
@@ -305,8 +305,8 @@ class Shards:
         if self._replication is not None:
             self._replication.send(node_id, message, is_answer=is_answer)
 
-    def _place(self, node_id: str) -> Place:
-        return Place(node_id, self._addresses.get(node_id, ""))
+    def _place(self, node_id: str) -> Endpoint:
+        return Endpoint(node_id, self._addresses.get(node_id, ""))
 
     # The services
 
@@ -340,19 +340,19 @@ class Shards:
         return tuple(shard.last_report for shard in self.shards if shard.last_report is not None)
 
     @property
-    def handovers(self) -> HandoverTimes:
+    def handoffs(self) -> HandoffTimes:
         """For how long nobody served what was handed to other workers."""
-        return self._context.handovers
+        return self._context.handoffs
 
     @property
-    def scrub_tally(self) -> ScrubTally:
+    def scrub_stats(self) -> ScrubStats:
         """What the scrub has done."""
-        return self._context.scrub_tally
+        return self._context.scrub_stats
 
     @property
     def scrub_age_s(self) -> float:
         """Seconds since its last round ended, or since the start."""
-        ended_at = self._context.scrub_tally.round_ended_at
+        ended_at = self._context.scrub_stats.round_ended_at
         return self._clock.monotonic() - (self._started_at if ended_at is None else ended_at)
 
     async def figures(self) -> session_pb2.ShardStatsReport:

@@ -38,7 +38,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class ScrubTally:
+class ScrubStats:
     """What the scrub of a worker has done since its start, over all shards."""
 
     rounds: int = 0
@@ -72,7 +72,7 @@ class StoreCare:
     def __init__(
         self,
         shard_id: int,
-        tally: ScrubTally,
+        tally: ScrubStats,
         queue: Callable[[], StoreQueue | None],
         is_last_copy: Callable[[], bool],
         give_up: Callable[[CorruptData], None],

@@ -9,7 +9,7 @@ from __future__ import annotations
 from worker_agent.state.interface import Elsewhere
 
 
-class GoneShards:
+class Redirects:
     """Shards that this worker held, by their ranges."""
 
     def __init__(self) -> None:

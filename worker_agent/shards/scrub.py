@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from coordinator.model import Clock
-from worker_agent.shards.integrity import ScrubTally
+from worker_agent.shards.integrity import ScrubStats
 from worker_agent.storage.scan import SCRUB_ROWS
 
 EMPTY_WAIT_S_MAX = 5.0
@@ -42,7 +42,7 @@ class Scrub:
     """Checks all shards, round after round."""
 
     def __init__(
-        self, shards: Callable[[], Sequence[Scrubbed]], round_s: float, tally: ScrubTally, clock: Clock
+        self, shards: Callable[[], Sequence[Scrubbed]], round_s: float, tally: ScrubStats, clock: Clock
     ) -> None:
         """`round_s` above 0."""
         self._shards = shards

@@ -26,7 +26,7 @@ from worker_agent.shards.context import ShardContext
 from worker_agent.shards.integrity import StoreCare
 from worker_agent.shards.opening import FoundStore, Opening, find_store
 from worker_agent.shards.record_time import RecordTime
-from worker_agent.state.interface import Place
+from worker_agent.state.interface import Endpoint
 from worker_agent.storage.database import has_space_for_copy
 from worker_agent.storage.interface import Reader
 from worker_agent.storage.queue import CHUNK_BYTES, HUNG_WRITE_FACTOR, StoreQueue
@@ -61,7 +61,7 @@ class Shard:
         self._record_time = RecordTime()
         self._waiting: dict[int, asyncio.Future[int]] = {}
         self.care = StoreCare(
-            view.shard_id, context.scrub_tally, self._used_queue, self._is_last_copy, self._give_up_damaged
+            view.shard_id, context.scrub_stats, self._used_queue, self._is_last_copy, self._give_up_damaged
         )
         self._shown: tuple[object, ...] = ()
         self._was_serving = False
@@ -270,7 +270,7 @@ class Shard:
     def _give_up_damaged(self, error: CorruptData) -> None:
         self.feed(StoreFailed(interface.SeeEpoch(0), error, None))
 
-    def note_damage(self, error: CorruptData) -> bool:
+    def report_corruption(self, error: CorruptData) -> bool:
         return self.care.note(error)
 
     def _read_chunk(self, action: interface.ReadChunk, place: int) -> None:
@@ -317,7 +317,7 @@ class Shard:
         return (self._replica.primary_id if self._replica is not None else "") or self.view.primary
 
     @property
-    def primary(self) -> Place:
+    def primary(self) -> Endpoint:
         return self._context.place(self._primary_id)
 
     @property

@@ -1,0 +1,1 @@
+"""The user state service: request routing, write evaluation and linearizable reads."""

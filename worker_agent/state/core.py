@@ -1,20 +1,19 @@
-"""Reads and writes of users' state on this worker: for the gRPC service, and for applications beside it.
+"""Read and write user state on this worker, for the gRPC service and for local applications.
 
-A **read** is answered from applied rows while the shard may read, asked before and after; in doubt behind a barrier.
-A **write** is judged (writes.py) and submitted in one step of the event loop, so that what was judged still holds
-when it takes its place in the log. Where the judgement has to wait for pending writes of the same user, later writes of
-that user queue up behind, so that none is overtaken for ever. What waits is not submitted: it can end in a definite
-error, and does so when the deadline comes first.
+A read uses applied rows. The leases are checked before and after it; if either check fails, it waits for a barrier.
 
-Where fewer replicas are in sync than `min_in_sync`, a write is refused, and what was on its way when they became so few
-is **acknowledged** only once there are enough again: then it is on all of them. Until the deadline, that is; it may
-stay, so it ends as TimedOut.
+A write is evaluated (writes.py) and submitted in one event loop step, so its conditions still hold when it enters the
+log. If evaluation must wait for pending writes, later writes of that user queue behind it to prevent starvation. A
+queued write has not been submitted, so it fails with a definite error at its deadline.
 
-Where a read meets **damage** on the disk, the shard gives this replica up if there is another one, and the request goes
-to that one as after any failover; of a last copy the caller hears what is damaged.
+With fewer than `min_in_sync` in-sync replicas, new writes are rejected. Writes already in flight are acknowledged only
+once enough replicas are in sync again. If the deadline comes first they raise TimedOut, because they may persist.
 
-`StateCore.write`, `read`, `scan`, `describe` go to wherever the user's shard is; `try_write` and `try_read` answer at
-once or not at all, and are what makes a batch cheap.
+If a read finds corruption and another replica exists, this one is abandoned and the request is rerouted as in a
+failover. On the last copy, the caller gets the corruption error.
+
+`write`, `read`, `scan` and `describe` route to the user's primary. The `try_*` methods are fast paths that never wait,
+which makes batches cheap.
 """
 
 from __future__ import annotations
@@ -40,18 +39,18 @@ from coordinator.model.errors import (
 from worker_agent.state import bulk
 from worker_agent.state import writes as user_state
 from worker_agent.state.interface import Elsewhere, HostedShard, ShardHost
-from worker_agent.state.routing import Again, Router, Scope, with_doubt
+from worker_agent.state.routing import Reroute, Router, Scope, combine_retry_errors
 from worker_agent.state.write_times import WriteTimes
-from worker_agent.state.writes import Accept, Overlay, PendingWrite, Refuse, Repeat, SameAs, WaitFor
+from worker_agent.state.writes import Accept, AlreadyApplied, AlreadyPending, Overlay, PendingWrite, Refuse, WaitFor
 from worker_agent.storage.interface import Reader
 
-Answer = TypeVar("Answer", state_pb2.ReadResponse, state_pb2.ScanResponse, state_pb2.DescribeUserResponse)
-Looked = TypeVar("Looked")
+Response = TypeVar("Response", state_pb2.ReadResponse, state_pb2.ScanResponse, state_pb2.DescribeUserResponse)
+Result = TypeVar("Result")
 Submitted = asyncio.Future[int]
 
 
 class StateCore:
-    """Users' state as this worker sees it. Belongs to one event loop."""
+    """Executes user state requests. Not thread-safe."""
 
     def __init__(self, host: ShardHost, router: Router, settings: StateSettings) -> None:
         self._host = host
@@ -59,107 +58,109 @@ class StateCore:
         self._settings = settings
         self._overlay = Overlay()
         self._submitted: dict[PendingWrite, Submitted] = {}
-        self._lines: dict[str, _Line] = {}
-        """Users with a write that waits for others of the same user."""
+        self._user_queues: dict[str, _UserQueue] = {}
+        """Writes that are waiting for earlier writes, by user."""
         self.write_times = WriteTimes()
-        """Of all writes that were submitted here."""
+        """Latency of the writes submitted on this worker."""
 
-    # Wherever it is
+    # Routed requests
 
     async def write(self, request: state_pb2.WriteRequest, scope: Scope) -> state_pb2.WriteResponse:
-        """Applies the mutations, all or none."""
+        """Apply the mutations atomically."""
         user_state.check_write(request, self._settings)
 
-        async def here(shard: HostedShard) -> state_pb2.WriteResponse:
+        async def run_locally(shard: HostedShard) -> state_pb2.WriteResponse:
             return await self._write(shard, request, scope)
 
-        return await self._router.answer(key_hash(request.user), scope, here, request)
+        return await self._router.route(key_hash(request.user), scope, run_locally, request)
 
     async def read(self, request: state_pb2.ReadRequest, scope: Scope) -> state_pb2.ReadResponse:
-        """The keys that exist."""
+        """Return the requested keys that exist."""
         if (response := self.try_read(request)) is not None:
             return response
 
-        async def here(shard: HostedShard) -> state_pb2.ReadResponse:
-            return await self._look(shard, lambda reader: user_state.read(request, reader), scope)
+        async def run_locally(shard: HostedShard) -> state_pb2.ReadResponse:
+            return await self._linearizable_read(shard, lambda reader: user_state.read(request, reader), scope)
 
-        return await self._router.answer(key_hash(request.user), scope, here, request)
+        return await self._router.route(key_hash(request.user), scope, run_locally, request)
 
     async def scan(self, request: state_pb2.ScanRequest, scope: Scope) -> state_pb2.ScanResponse:
-        """A page of keys."""
+        """Return a page of a user's keys."""
         if (response := self.try_scan(request)) is not None:
             return response
 
-        async def here(shard: HostedShard) -> state_pb2.ScanResponse:
-            return await self._look(shard, lambda reader: user_state.scan(request, reader), scope)
+        async def run_locally(shard: HostedShard) -> state_pb2.ScanResponse:
+            return await self._linearizable_read(shard, lambda reader: user_state.scan(request, reader), scope)
 
-        return await self._router.answer(key_hash(request.user), scope, here, request)
+        return await self._router.route(key_hash(request.user), scope, run_locally, request)
 
     async def describe(self, request: state_pb2.DescribeUserRequest, scope: Scope) -> state_pb2.DescribeUserResponse:
-        """How much the user keeps."""
+        """Return a user's size, limits and shard."""
         user_state.check_user(request.user)
 
-        async def here(shard: HostedShard) -> state_pb2.DescribeUserResponse:
-            response = await self._look(shard, lambda reader: user_state.describe(request, reader), scope)
+        async def run_locally(shard: HostedShard) -> state_pb2.DescribeUserResponse:
+            response = await self._linearizable_read(shard, lambda reader: user_state.describe(request, reader), scope)
             response.keys_max, response.bytes_max = self._settings.user_keys_max, self._settings.user_bytes_max
             response.shard_id, response.key_hash = shard.shard_id, key_hash(request.user)
             return response
 
-        return await self._router.answer(key_hash(request.user), scope, here, request)
+        return await self._router.route(key_hash(request.user), scope, run_locally, request)
 
     async def users(self, shard_id: int, lo: int, after: str, limit: int, scope: Scope) -> list[str]:
-        """A page of the users of a shard that is served here, from behind `after` on, as of one moment."""
+        """Return a consistent page of the users that follow `after` in a locally served shard."""
 
-        async def here(shard: HostedShard) -> list[str]:
+        async def run_locally(shard: HostedShard) -> list[str]:
             if shard.shard_id != shard_id:
-                raise NotPrimary(f"shard {shard_id} was cut or joined; {shard.shard_id} is in its place")
-            return await self._look(shard, lambda reader: reader.users(after, limit), scope)
+                raise NotPrimary(f"shard {shard_id} was split or merged into shard {shard.shard_id}")
+            return await self._linearizable_read(shard, lambda reader: reader.users(after, limit), scope)
 
-        return await self._router.answer(lo, scope, here, None)
+        return await self._router.route(lo, scope, run_locally, None)
 
     # Whole shards; `scope.is_forwarded` must be set, because these requests cannot be forwarded
 
     async def list_users(self, request: state_pb2.ListUsersRequest, scope: Scope) -> state_pb2.ListUsersResponse:
         """Return a page of users from the shard that contains `request.from_hash`."""
 
-        async def here(shard: HostedShard) -> state_pb2.ListUsersResponse:
-            return await self._look(shard, lambda reader: bulk.list_users(request, reader, shard.hi), scope)
+        async def run_locally(shard: HostedShard) -> state_pb2.ListUsersResponse:
+            return await self._linearizable_read(
+                shard, lambda reader: bulk.list_users(request, reader, shard.hi), scope
+            )
 
-        return await self._router.answer(request.from_hash, scope, here, None)
+        return await self._router.route(request.from_hash, scope, run_locally, None)
 
     async def export_users(
         self, from_hash: int, scope: Scope, send: Callable[[state_pb2.ExportUsersResponse], Awaitable[None]]
     ) -> None:
         """Send a snapshot of a shard from `from_hash` on, with every write acknowledged before this call."""
 
-        async def here(shard: HostedShard) -> tuple[HostedShard, Reader]:
-            return shard, await self._look(shard, lambda reader: reader, scope)
+        async def run_locally(shard: HostedShard) -> tuple[HostedShard, Reader]:
+            return shard, await self._linearizable_read(shard, lambda reader: reader, scope)
 
-        shard, reader = await self._router.answer(from_hash, scope, here, None)
+        shard, reader = await self._router.route(from_hash, scope, run_locally, None)
         try:
-            with _noting_damage(shard), reader.snapshot() as snapshot:
+            with _report_corruption(shard), reader.snapshot() as snapshot:
                 for batch in bulk.export_users(snapshot, from_hash, shard.hi):
                     if shard.reader is None:
-                        raise _stopped(shard)
+                        raise _stopped_error(shard)
                     await send(batch)
-        except Again as again:
+        except Reroute as reroute:
             # Only the client can retry: it has to discard the batches that it has received.
-            raise again.cause from None
+            raise reroute.cause from None
 
     async def import_users(self, request: state_pb2.ImportUsersRequest, scope: Scope) -> None:
         """Commit a batch of backup data to a shard that is being restored from that backup."""
 
-        async def here(shard: HostedShard) -> None:
+        async def run_locally(shard: HostedShard) -> None:
             submitted = [shard.submit(payload) for payload in bulk.import_payloads(request, shard)]
 
             async def replicated() -> int:
-                return await self._when_copied(shard, max(await asyncio.gather(*submitted), default=0))
+                return await self._wait_for_min_in_sync(shard, max(await asyncio.gather(*submitted), default=0))
 
-            await self._applied(replicated(), scope)
+            await self._wait_applied(replicated(), scope)
 
-        await self._router.answer(request.from_hash, scope, here, None)
+        await self._router.route(request.from_hash, scope, run_locally, None)
 
-    # At once
+    # Fast paths
 
     def _locate(self, user: str) -> HostedShard | Elsewhere:
         """Find the user's shard for a fast path. A restoring shard is hidden, so the router refuses the request."""
@@ -167,146 +168,151 @@ class StateCore:
         return shard if isinstance(shard, Elsewhere) or not shard.restoring_from else Elsewhere()
 
     def try_write(self, request: state_pb2.WriteRequest) -> Submitted | state_pb2.WriteResponse | None:
-        """Submits a write when that can be done right now: the future has its version. None: use `write`.
+        """Submit a write if that needs no waiting. Raises the error if the write is certain to be rejected.
 
-        Raises what the write is refused with, when that is certain already.
+        Returns a future for the version, the original response for a duplicate, or None if the caller must use `write`.
         """
         user_state.check_write(request, self._settings)
         shard = self._locate(request.user)
-        if isinstance(shard, Elsewhere) or not shard.is_serving or request.user in self._lines or self._is_short(shard):
+        if (
+            isinstance(shard, Elsewhere)
+            or not shard.is_serving
+            or request.user in self._user_queues
+            or self._is_below_min_in_sync(shard)
+        ):
             return None
         try:
-            return self._step(shard, request, is_confirmed=False)
-        except Again:
+            return self._try_submit(shard, request, is_confirmed=False)
+        except Reroute:
             return None
 
     def try_read(self, request: state_pb2.ReadRequest) -> state_pb2.ReadResponse | None:
-        """The answer when it can be given right now. None: use `read`."""
+        """Read without waiting, or return None if the caller must use `read`."""
         user_state.check_read(request)
-        return self._at_once(request, lambda reader: user_state.read(request, reader))
+        return self._try_query(request, lambda reader: user_state.read(request, reader))
 
     def try_scan(self, request: state_pb2.ScanRequest) -> state_pb2.ScanResponse | None:
-        """The answer when it can be given right now. None: use `scan`."""
+        """Scan without waiting, or return None if the caller must use `scan`."""
         user_state.check_scan(request)
-        return self._at_once(request, lambda reader: user_state.scan(request, reader))
+        return self._try_query(request, lambda reader: user_state.scan(request, reader))
 
-    def _at_once(
-        self, request: state_pb2.ReadRequest | state_pb2.ScanRequest, look: Callable[[Reader], Answer]
-    ) -> Answer | None:
-        if request.stale and (stale := self._stale(request.user, look)) is not None:
+    def _try_query(
+        self, request: state_pb2.ReadRequest | state_pb2.ScanRequest, query: Callable[[Reader], Response]
+    ) -> Response | None:
+        if request.stale and (stale := self._stale_read(request.user, query)) is not None:
             return stale
         shard = self._locate(request.user)
         if isinstance(shard, Elsewhere) or not shard.may_read() or shard.reader is None:
             return None
         try:
-            with _noting_damage(shard):
-                response = look(shard.reader)
-        except Again:
+            with _report_corruption(shard):
+                response = query(shard.reader)
+        except Reroute:
             return None
         return response if shard.may_read() else None
 
-    async def settle(
+    async def finish_write(
         self, submitted: Submitted, request: state_pb2.WriteRequest, scope: Scope
     ) -> state_pb2.WriteResponse:
-        """The answer to what `try_write` submitted, by way of `write` where the shard stopped serving meanwhile."""
+        """Await a write from `try_write`, and retry it through `write` if the shard stopped serving."""
         try:
-            return state_pb2.WriteResponse(version=await self._applied(asyncio.shield(submitted), scope))
-        except Again as again:
-            first = again.cause
-        if isinstance(first, IndefiniteError) and not scope.may_repeat:
+            return state_pb2.WriteResponse(version=await self._wait_applied(asyncio.shield(submitted), scope))
+        except Reroute as reroute:
+            first = reroute.cause
+        if isinstance(first, IndefiniteError) and not scope.is_idempotent:
             raise first
         try:
             return await self.write(request, scope)
         except CoordinatorError as error:
             if isinstance(first, IndefiniteError):
-                raise with_doubt(first, error) from None
+                raise combine_retry_errors(first, error) from None
             raise
 
-    # Reading here
+    # Local reads
 
-    def _stale(self, user: str, look: Callable[[Reader], Answer]) -> Answer | None:
-        """What this replica has applied, and how old that may be; None when it has nothing to tell."""
+    def _stale_read(self, user: str, query: Callable[[Reader], Response]) -> Response | None:
+        """Read this replica's applied rows and report their age. Returns None if it cannot serve stale reads."""
         shard = self._locate(user)
         if isinstance(shard, Elsewhere) or shard.reader is None or (age_s := shard.stale_age_s()) is None:
             return None
         try:
-            with _noting_damage(shard):
-                response = look(shard.reader)
-        except Again:
+            with _report_corruption(shard):
+                response = query(shard.reader)
+        except Reroute:
             return None
         if not isinstance(response, state_pb2.DescribeUserResponse):
             response.age_s = age_s
         return response
 
-    async def _look(self, shard: HostedShard, look: Callable[[Reader], Looked], scope: Scope) -> Looked:
+    async def _linearizable_read(self, shard: HostedShard, query: Callable[[Reader], Result], scope: Scope) -> Result:
         if shard.may_read() and shard.reader is not None:
-            with _noting_damage(shard):
-                response = look(shard.reader)
+            with _report_corruption(shard):
+                response = query(shard.reader)
             if shard.may_read():
                 return response
         await self._barrier(shard, scope)
         if shard.reader is None:
-            raise Again(_stopped(shard))
-        with _noting_damage(shard):
-            return look(shard.reader)
+            raise Reroute(_stopped_error(shard))
+        with _report_corruption(shard):
+            return query(shard.reader)
 
     async def _barrier(self, shard: HostedShard, scope: Scope) -> None:
-        """Once it returns, what is applied at this moment may be shown. Raises Again, or Expired."""
+        """Wait until the applied rows are safe for a linearizable read. Raises Reroute or Expired."""
         try:
-            async with asyncio.timeout_at(scope.give_up_at_s):
+            async with asyncio.timeout_at(scope.deadline_s):
                 await shard.barrier()
         except TimeoutError:
-            message = f"the replicas of shard {shard.shard_id} did not confirm in time that it may be read; try again"
+            message = f"timed out waiting for the replicas of shard {shard.shard_id} to confirm a read; try again"
             raise Expired(message) from None
         except CoordinatorError as error:
-            # Nothing was changed, whatever became of the question.
-            raise Again(NotPrimary(f"shard {shard.shard_id} stopped serving: {error}")) from None
+            # A barrier changes nothing, so its failure is always definite.
+            raise Reroute(NotPrimary(f"shard {shard.shard_id} stopped serving: {error}")) from None
 
-    # Writing here
+    # Local writes
 
     async def _write(
         self, shard: HostedShard, request: state_pb2.WriteRequest, scope: Scope
     ) -> state_pb2.WriteResponse:
-        outcome = None if request.user in self._lines else self._step(shard, request, is_confirmed=False)
+        outcome = None if request.user in self._user_queues else self._try_submit(shard, request, is_confirmed=False)
         is_repeated = False
         if outcome is None:
-            line = self._lines.setdefault(request.user, _Line())
-            line.waiting += 1
+            queue = self._user_queues.setdefault(request.user, _UserQueue())
+            queue.waiting += 1
             try:
-                outcome, is_repeated = await self._in_line(line, shard, request, scope)
+                outcome, is_repeated = await self._submit_queued(queue, shard, request, scope)
             finally:
-                line.waiting -= 1
-                if not line.waiting:
-                    del self._lines[request.user]
+                queue.waiting -= 1
+                if not queue.waiting:
+                    del self._user_queues[request.user]
         if isinstance(outcome, state_pb2.WriteResponse):
-            if self._is_short(shard):
-                await self._applied(self._when_copied(shard, outcome.version), scope)
+            if self._is_below_min_in_sync(shard):
+                await self._wait_applied(self._wait_for_min_in_sync(shard, outcome.version), scope)
             return outcome
-        version = await self._applied(asyncio.shield(outcome), scope)
+        version = await self._wait_applied(asyncio.shield(outcome), scope)
         return state_pb2.WriteResponse(version=version, is_repeated=is_repeated)
 
-    async def _in_line(
-        self, line: _Line, shard: HostedShard, request: state_pb2.WriteRequest, scope: Scope
+    async def _submit_queued(
+        self, queue: _UserQueue, shard: HostedShard, request: state_pb2.WriteRequest, scope: Scope
     ) -> tuple[Submitted | state_pb2.WriteResponse, bool]:
-        """Waits for the user's writes before this one, then judges and submits it; True when it is pending already."""
+        """Wait for the user's earlier writes, then submit. The flag is True for a duplicate of a pending write."""
         try:
-            async with asyncio.timeout_at(scope.give_up_at_s):
-                async with line.turn:
-                    return await self._turn(shard, request, scope)
+            async with asyncio.timeout_at(scope.deadline_s):
+                async with queue.lock:
+                    return await self._submit_when_ready(shard, request, scope)
         except TimeoutError:
-            raise Expired("the deadline came while the write waited for others of the same user") from None
+            raise Expired("deadline exceeded while waiting for earlier writes of the same user") from None
 
-    async def _turn(
+    async def _submit_when_ready(
         self, shard: HostedShard, request: state_pb2.WriteRequest, scope: Scope
     ) -> tuple[Submitted | state_pb2.WriteResponse, bool]:
         is_confirmed = False
         while True:
             if not shard.is_serving or shard.reader is None:
-                raise Again(_stopped(shard))
-            with _noting_damage(shard):
-                verdict = user_state.judge(request, shard.reader, self._overlay, self._settings)
+                raise Reroute(_stopped_error(shard))
+            with _report_corruption(shard):
+                verdict = user_state.evaluate(request, shard.reader, self._overlay, self._settings)
             match verdict:
-                case SameAs(write):
+                case AlreadyPending(write):
                     return self._acknowledged(shard, self._submitted[write]), True
                 case WaitFor(writes):
                     is_confirmed = False
@@ -315,63 +321,63 @@ class StateCore:
                     await self._barrier(shard, scope)
                     is_confirmed = True
                 case _:
-                    outcome = self._step(shard, request, is_confirmed=is_confirmed)
+                    outcome = self._try_submit(shard, request, is_confirmed=is_confirmed)
                     if outcome is not None:
                         return outcome, False
 
-    def _step(
+    def _try_submit(
         self, shard: HostedShard, request: state_pb2.WriteRequest, *, is_confirmed: bool
     ) -> Submitted | state_pb2.WriteResponse | None:
-        """Judges, and submits what is accepted, in one step. None when the write has to wait. Raises a refusal.
+        """Evaluate and submit a write in one step. Returns None if it must wait, and raises if it is rejected.
 
-        A refusal shows what is applied, so it needs the right to read: now, or by a barrier (`is_confirmed`).
+        A rejection reveals applied state, so like a read it needs valid leases or a barrier (`is_confirmed`).
         """
         if shard.reader is None:
             return None
-        with _noting_damage(shard):
-            verdict = user_state.judge(request, shard.reader, self._overlay, self._settings)
+        with _report_corruption(shard):
+            verdict = user_state.evaluate(request, shard.reader, self._overlay, self._settings)
         match verdict:
-            case Repeat(version):
+            case AlreadyApplied(version):
                 return state_pb2.WriteResponse(version=version, is_repeated=True)
             case Refuse(error):
                 if is_confirmed or shard.may_read():
                     raise error
                 return None
-            case SameAs() | WaitFor():
+            case AlreadyPending() | WaitFor():
                 return None
             case Accept(payload, write):
-                if self._is_short(shard):
+                if self._is_below_min_in_sync(shard):
                     raise TooFewReplicas(
                         f"shard {shard.shard_id} has {shard.in_sync_count} in-sync replicas, and writes need "
                         f"{self._settings.min_in_sync} (state.min_in_sync); wait until it is repaired"
                     )
                 if shard.in_sync_count < 2:
-                    # The last copy stays in service with what is damaged in it. A record that cannot be applied there
-                    # would stop the shard for all its users, and for good.
-                    with _noting_damage(shard):
+                    # A corrupt last copy stays in service. A record that cannot be applied to it would permanently
+                    # block the shard for all users.
+                    with _report_corruption(shard):
                         shard.reader.check_readable(request.user, write.keys)
                 return self._acknowledged(shard, self._submit(shard, payload, write))
 
-    def _is_short(self, shard: HostedShard) -> bool:
+    def _is_below_min_in_sync(self, shard: HostedShard) -> bool:
         return shard.in_sync_count < self._settings.min_in_sync
 
     def _acknowledged(self, shard: HostedShard, submitted: Submitted) -> Submitted:
-        """Ends with what was submitted, and not before that is on as many replicas as writes need."""
+        """Return a future that resolves once the write is on at least `min_in_sync` replicas."""
         if self._settings.min_in_sync < 2:
             return submitted
 
         async def when_applied() -> int:
-            return await self._when_copied(shard, await asyncio.shield(submitted))
+            return await self._wait_for_min_in_sync(shard, await asyncio.shield(submitted))
 
-        return _ignored(when_applied())
+        return _detach(when_applied())
 
-    async def _when_copied(self, shard: HostedShard, version: int) -> int:
-        """Returns the version of what is applied here once as many replicas are in sync as writes need.
+    async def _wait_for_min_in_sync(self, shard: HostedShard, version: int) -> int:
+        """Wait until `min_in_sync` replicas are in sync, then return the locally applied `version`.
 
-        Replicas may have left while the write was on its way; who joins has it before it counts as in sync. Raises
-        OutcomeUnknown when the shard stops serving before: its next primary is asked again.
+        Replicas may have left while the write was in flight. A new one receives the write before it counts as in sync.
+        Raises OutcomeUnknown if the shard stops serving first, so that the write is retried on the next primary.
         """
-        while self._is_short(shard):
+        while self._is_below_min_in_sync(shard):
             if not shard.is_serving:
                 raise OutcomeUnknown(f"shard {shard.shard_id} stopped serving before enough replicas had the write")
             await self._host.changed()
@@ -383,57 +389,57 @@ class StateCore:
         self._overlay.add(write)
         self._submitted[write] = submitted
 
-        def ended(future: Submitted) -> None:
+        def on_done(future: Submitted) -> None:
             self.write_times.end(loop.time(), number)
             self._overlay.drop(write)
             del self._submitted[write]
-            _take(future)
+            _retrieve_exception(future)
 
-        submitted.add_done_callback(ended)
+        submitted.add_done_callback(on_done)
         return submitted
 
-    async def _applied(self, applied: Awaitable[int], scope: Scope) -> int:
-        """The version. Raises Again when the shard stopped serving, TimedOut when the deadline came first."""
+    async def _wait_applied(self, applied: Awaitable[int], scope: Scope) -> int:
+        """Await the write's version. Raises Reroute if the shard stops serving, and TimedOut at the deadline."""
         try:
-            async with asyncio.timeout_at(scope.give_up_at_s):
+            async with asyncio.timeout_at(scope.deadline_s):
                 return await applied
         except TimeoutError:
-            raise TimedOut("the write was begun and not confirmed within the deadline; it may still be") from None
+            raise TimedOut("deadline exceeded before the write was confirmed; it may still be applied") from None
         except (NotPrimary, IndefiniteError) as error:
-            raise Again(error) from None
+            raise Reroute(error) from None
 
 
-def _take(future: Submitted) -> None:
-    """Asks for the exception of what has ended: its writer may have gone, and then nobody else would."""
+def _retrieve_exception(future: Submitted) -> None:
+    """Retrieve a future's exception so that asyncio does not log it when the caller has gone."""
     if not future.cancelled():
         future.exception()
 
 
-def _ignored(work: Coroutine[Any, Any, int]) -> Submitted:
-    """A task that nobody need wait for."""
+def _detach(work: Coroutine[Any, Any, int]) -> Submitted:
+    """Start a task that does not have to be awaited."""
     task = asyncio.ensure_future(work)
-    task.add_done_callback(_take)
+    task.add_done_callback(_retrieve_exception)
     return task
 
 
-class _Line:
-    """The writes of one user that wait for their turn."""
+class _UserQueue:
+    """The queued writes of one user."""
 
     def __init__(self) -> None:
-        self.turn = asyncio.Lock()
+        self.lock = asyncio.Lock()
         self.waiting = 0
 
 
 @contextmanager
-def _noting_damage(shard: HostedShard) -> Iterator[None]:
-    """Raises Again where the replica is given up because of what the block reads."""
+def _report_corruption(shard: HostedShard) -> Iterator[None]:
+    """Report corruption found in the block, and raise Reroute if the replica is abandoned as a result."""
     try:
         yield
     except CorruptData as error:
-        if shard.note_damage(error):
-            raise Again(_stopped(shard)) from error
+        if shard.report_corruption(error):
+            raise Reroute(_stopped_error(shard)) from error
         raise
 
 
-def _stopped(shard: HostedShard) -> NotPrimary:
+def _stopped_error(shard: HostedShard) -> NotPrimary:
     return NotPrimary(f"shard {shard.shard_id} stopped serving", shard_id=shard.shard_id)

@@ -1,9 +1,6 @@
-"""What the state service asks of the host of the shards (shards.py), and what it is told.
+"""The interfaces through which the state service uses shards. `worker_agent.shards` implements them.
 
-    service (service.py) --> core (core.py) --> ShardHost, HostedShard (shards.py implements them)
-
-Everything here belongs to the event loop's thread. What a shard says of itself holds until the next `await`: the core
-looks again behind each one.
+Use them only on the event loop. A shard's properties can change at any `await`, so check them again afterwards.
 """
 
 from __future__ import annotations
@@ -18,57 +15,56 @@ from worker_agent.storage.interface import Reader
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
-    """Who answers for a shard, as far as this worker knows."""
+class Endpoint:
+    """A worker's ID and address."""
 
     node_id: str = ""
-    """Empty when it does not know."""
+    """Empty if unknown."""
     address: str = ""
-    """host:port of its gRPC server; empty when it does not know."""
+    """gRPC host:port; empty if unknown."""
 
 
 @dataclass(frozen=True, slots=True)
 class Elsewhere:
-    """This worker holds no replica of the shard that was looked for."""
+    """The result of looking up a shard that has no replica on this worker."""
 
     shard_id: int = 0
-    """0 when it never held it."""
+    """0 if this worker never hosted the shard."""
     epoch: int = 0
-    """Highest epoch of the shard that it has seen."""
-    primary: Place = Place()
-    """The last that it knew: whom it ceded to, or who was primary when it gave the shard up."""
+    """Highest epoch that this worker has seen for the shard."""
+    primary: Endpoint = Endpoint()
+    """Last known primary: the handoff successor, or the primary when this replica was removed."""
 
 
 class HostedShard(Protocol):
-    """One shard that this worker holds, in any role. Once it is given up, cut or joined it neither serves nor is
-    primary, for ever."""
+    """A local replica in any role. Once removed, split or merged, it never serves or becomes primary again."""
 
     @property
     def shard_id(self) -> int: ...
 
     @property
     def epoch(self) -> int:
-        """Of the assignment in force."""
+        """The epoch of the current assignment."""
         ...
 
     @property
     def primary_epoch(self) -> int:
-        """Epoch of which `primary` is spoken: that in force; once this worker has ceded, the one that comes next."""
+        """The epoch in which `primary` leads: the current one, or the next one after a handoff."""
         ...
 
     @property
-    def primary(self) -> Place:
-        """By the assignment in force; once this worker has ceded, whom it ceded to."""
+    def primary(self) -> Endpoint:
+        """The assigned primary, or the successor after a handoff."""
         ...
 
     @property
     def is_primary(self) -> bool:
-        """This worker is that primary. It need not serve: while it takes over, cedes or is sealed it does not."""
+        """Whether this worker is `primary`. A primary does not serve while recovering, handing off or sealed."""
         ...
 
     @property
     def is_serving(self) -> bool:
-        """It takes writes and answers reads now; only ever while `is_primary`."""
+        """Whether the shard accepts reads and writes. Implies `is_primary`."""
         ...
 
     @property
@@ -88,40 +84,46 @@ class HostedShard(Protocol):
 
     @property
     def in_sync_count(self) -> int:
-        """In-sync replicas by the assignment in force, this one among them."""
+        """The number of in-sync replicas in the current assignment, including this one."""
         ...
 
     @property
     def reader(self) -> Reader | None:
-        """None while there is no store to read. While `is_serving` there is one, and it shows all that was settled."""
+        """The store's reader, or None without a store. While serving, it exists and sees all completed writes."""
         ...
 
     def may_read(self) -> bool:
-        """It serves, and holds every lease that an answer needs, by the clock now."""
+        """Return True if the shard is serving and currently holds all required leases."""
         ...
 
     def barrier(self) -> Awaitable[None]:
-        """Ends once what is applied now is what a read may show. Raises a CoordinatorError when that cannot be."""
+        """Wait until the applied rows are safe for a linearizable read. Raises CoordinatorError on failure."""
         ...
 
     def submit(self, payload: bytes) -> asyncio.Future[int]:
-        """Replicates a serialized Effects; the future has the sequence once it is applied and `reader` shows it.
+        """Replicate a serialized Effects. The future resolves to its sequence number once `reader` sees it.
 
-        The write takes its place in the shard's order in this very call, so there must be no `await` between judging a
-        write and submitting it. The future ends in any case: with an error of model/errors.py when the shard stops
-        serving or the write fails, a definite one only when the record will never be applied. Cancelling the future
-        changes nothing. A shard that does not serve answers with a future that holds NotPrimary.
+        This call fixes the write's position in the log, so do not `await` between evaluating and submitting a write.
+
+        The future always completes. It fails with a CoordinatorError if the write fails or the shard stops serving, and
+        with NotPrimary if the shard is not serving now. The error is definite only if the record will never be applied.
+        Cancelling the future does not cancel the write.
         """
         ...
 
-    def note_damage(self, error: CorruptData) -> bool:
-        """A read has found what is on disk damaged. True when this replica is given up for it: another one answers
-        soon. False for the last copy, which goes on with what is sound."""
+    def report_corruption(self, error: CorruptData) -> bool:
+        """Report corruption found by a read.
+
+        Returns True if the replica is abandoned and another will take over, or False for the last copy, which keeps
+        serving its intact rows.
+        """
         ...
 
     def stale_age_s(self) -> float | None:
-        """How long ago, in seconds, this replica last knew itself to have all that was committed; 0 for a primary that
-        may read; None when it cannot answer at all: never, or its copy is not complete."""
+        """Return the seconds since this replica last knew that it had all committed writes.
+
+        Returns 0 on a primary with valid leases, and None if the replica is incomplete or was never up to date.
+        """
         ...
 
 
@@ -129,10 +131,12 @@ class ShardHost(Protocol):
     """The shards of this worker."""
 
     def locate(self, key_hash: int) -> HostedShard | Elsewhere:
-        """The shard whose range has the hash, as the assignment in force has it."""
+        """Find the shard whose range contains the hash in the current assignment."""
         ...
 
     def changed(self) -> Awaitable[None]:
-        """Ends at the next change, counted from this call, of any shard's role, epoch, serving or primary, and when a
-        shard comes or goes. A spurious end does no harm."""
+        """Wait until a shard is added or removed, or changes its role, epoch, primary or serving state.
+
+        Changes count from this call, not from the `await`. Spurious wake-ups are allowed.
+        """
         ...

@@ -1,12 +1,11 @@
-"""Users' state for an application on the worker: the methods of AsyncStateClient, answered by the replica beside it.
+"""In-process access to user state for an application on the worker, with the methods of AsyncStateClient.
 
-Reads and writes are those of the gRPC service (core.py), with the same linearizability, limits and errors, and
-without a hop. They never leave the worker: for a user whose shard is not served here they raise NotPrimary at once, and
-for one whose shard stops being served before the answer is certain they raise what is known then: NotPrimary when
-nothing was done, OutcomeUnknown when a write may be applied. Ask AsyncStateClient for users of other workers.
+Requests have the same linearizability, limits and errors as the gRPC service (core.py), but are never forwarded. They
+raise NotPrimary if the user's shard is not served here; use AsyncStateClient for those users. If the shard stops
+serving during a request, it raises NotPrimary if nothing was done, or OutcomeUnknown if a write may be applied.
 
-What an application remembers of a user is as of the version that it read: another worker may have been primary since,
-even though this one is again. So a write that builds on something read names that version (`expected_version`).
+A cached value can be outdated, because another worker may have been primary in between. Pass `expected_version`
+whenever a write depends on an earlier read.
 """
 
 from __future__ import annotations
@@ -57,26 +56,25 @@ class OwnedShard:
     hi: int
     """First key hash after the range, at most 2^64."""
     epoch: int
-    """When it began; later ones of the same tenure have the same object."""
+    """The epoch at acquisition. It is not updated while this worker remains primary."""
 
     def holds(self, user: str) -> bool:
-        """True when the user's state is in this shard."""
+        """Return True if the user belongs to this shard."""
         return self.lo <= key_hash(user) < self.hi
 
 
 class LocalState:
-    """State of the users whose shards this worker serves. Belongs to the worker's event loop."""
+    """The state of the users served by this worker. Use it only on the worker's event loop."""
 
     def __init__(self, worker_id: str, core: StateCore, host: ShardHost, *, timeout_s: float = TIMEOUT_S) -> None:
         self.worker_id = worker_id
-        """Id of this worker."""
         self.timeout_s = timeout_s
-        """Bounds each call that says nothing else."""
+        """Default timeout for each call."""
         self._core = core
         self._host = host
 
     def serves(self, user: str) -> bool:
-        """True while this worker answers for the user; what is asked in the same step of the event loop is begun."""
+        """Return True if this worker serves the user. The result is valid until the next `await`."""
         check_user(user)
         shard = self._host.locate(key_hash(user))
         return not isinstance(shard, Elsewhere) and shard.is_serving
@@ -84,24 +82,24 @@ class LocalState:
     # Reading
 
     async def get(self, user: str, key: str, *, timeout_s: float | None = None) -> Entry | None:
-        """One key of a user; None when it does not exist."""
+        """Return one key of a user, or None if it does not exist."""
         entries = (await self.read(user, [key], timeout_s=timeout_s)).entries
         return entries[0] if entries else None
 
     async def get_many(self, user: str, keys: Iterable[str], *, timeout_s: float | None = None) -> dict[str, Entry]:
-        """Some keys of a user, as of one moment; those that do not exist are left out."""
+        """Read several keys atomically and return those that exist, by key."""
         entries = (await self.read(user, list(keys), timeout_s=timeout_s)).entries
         return {entry.key: entry for entry in entries}
 
     async def read(self, user: str, keys: Sequence[str], *, timeout_s: float | None = None) -> Entries:
-        """Some keys of a user, 1,000 at most, as of one moment."""
+        """Read up to 1,000 keys of a user atomically."""
         request = state_pb2.ReadRequest(user=user, keys=keys)
         return entries_of(await self._core.read(request, self._scope(request, timeout_s)))
 
     async def scan(
         self, user: str, *, prefix: str = "", from_key: str = "", page_size: int = 0, timeout_s: float | None = None
     ) -> AsyncGenerator[Entry, None]:
-        """The user's keys in the order of their bytes; each page is as of one moment, the scan as a whole is not."""
+        """Yield a user's keys in byte order. Each page is a snapshot; the whole scan is not."""
         while True:
             page = await self.scan_page(Scan(user, from_key, prefix, page_size), timeout_s=timeout_s)
             for entry in page.entries:
@@ -111,7 +109,7 @@ class LocalState:
                 return
 
     async def scan_page(self, scan: Scan, *, timeout_s: float | None = None) -> Page:
-        """One page of a user's keys, and where the next one begins. Never a stale one: the primary is here."""
+        """Return a page of a user's keys and the start of the next page. Never stale, as the primary is local."""
         request = scan_message(scan)
         request.stale = False
         return page_of(await self._core.scan(request, self._scope(request, timeout_s)))
@@ -119,19 +117,19 @@ class LocalState:
     async def users(
         self, shard: OwnedShard, *, page_size: int = USERS_PAGE, timeout_s: float | None = None
     ) -> AsyncGenerator[str, None]:
-        """All users of a shard that is served here who keep at least one key, in no order that means anything.
+        """Yield the users of a locally served shard that have at least one key, in unspecified order.
 
-        They are read a page at a time, each as of one moment and within `timeout_s`. Users who come meanwhile may be
-        left out, those who were there before and still are never. Raises NotPrimary once the shard is not served here.
+        Each page is a snapshot, read within `timeout_s`. Users that exist throughout are always included; users created
+        meanwhile may be missed. Raises NotPrimary once the shard is no longer served here.
         """
         if page_size < 1:
-            raise InvalidRequest(f"a page has at least one user, not {page_size}")
+            raise InvalidRequest(f"page_size must be at least 1, got {page_size}")
         after = ""
         while True:
             found = self._host.locate(shard.lo)
             if isinstance(found, Elsewhere) or not found.is_serving or found.shard_id != shard.shard_id:
                 raise NotPrimary(f"{self.worker_id} does not serve shard {shard.shard_id}", shard_id=shard.shard_id)
-            scope = self._bounds(timeout_s)
+            scope = self._local_scope(timeout_s)
             users = await self._core.users(shard.shard_id, shard.lo, after, page_size, scope)
             for user in users:
                 yield user
@@ -140,7 +138,7 @@ class LocalState:
             after = users[-1]
 
     async def describe_user(self, user: str, *, timeout_s: float | None = None) -> UserDescription:
-        """How much a user keeps and may keep, and in which shard."""
+        """Return a user's size, limits and shard."""
         request = state_pb2.DescribeUserRequest(user=user)
         return description_of(await self._core.describe(request, self._scope(request, timeout_s)))
 
@@ -156,7 +154,7 @@ class LocalState:
         request_id: str = "",
         timeout_s: float | None = None,
     ) -> Written:
-        """Stores a value; with `expected_version` only if the key has that version now, 0 for one that is not there."""
+        """Store a value. If `expected_version` is set, the key must have that version (0: it must not exist)."""
         return await self.write(user, [Put(key, value, expected_version)], request_id=request_id, timeout_s=timeout_s)
 
     async def delete(
@@ -168,31 +166,31 @@ class LocalState:
         request_id: str = "",
         timeout_s: float | None = None,
     ) -> Written:
-        """Removes a key; one that is not there is no error, unless `expected_version` says that it is."""
+        """Delete a key. A missing key is not an error unless `expected_version` requires it to exist."""
         return await self.write(user, [Delete(key, expected_version)], request_id=request_id, timeout_s=timeout_s)
 
     async def write(
         self, user: str, mutations: Sequence[Mutation], *, request_id: str = "", timeout_s: float | None = None
     ) -> Written:
-        """Changes several keys of one user, all or none; they all get the same version."""
+        """Change several keys of one user atomically. They all get the same version."""
         request = write_message(Write(user, mutations), request_id or uuid.uuid4().hex)
         return written_of(await self._core.write(request, self._scope(request, timeout_s)))
 
     def _scope(self, request: Message, timeout_s: float | None) -> Scope:
-        """The bounds of a request that never leaves this worker. Raises NotPrimary, and InvalidRequest for no user."""
+        """Build the scope of a local request. Raises NotPrimary, or InvalidRequest for an invalid user name."""
         if not self.serves(request.user):
             found = self._host.locate(key_hash(request.user))
-            which = f"shard {found.shard_id}" if found.shard_id else "the user's shard"
+            shard_name = f"shard {found.shard_id}" if found.shard_id else "the user's shard"
             primary = found.primary if found.primary.node_id != self.worker_id else None
-            where = f"; ask {primary.node_id}" if primary is not None and primary.node_id else ""
+            hint = f"; ask {primary.node_id}" if primary is not None and primary.node_id else ""
             raise NotPrimary(
-                f"{self.worker_id} does not serve {which}{where}",
+                f"{self.worker_id} does not serve {shard_name}{hint}",
                 primary_id=primary.node_id if primary is not None else "",
                 primary_address=primary.address if primary is not None else "",
                 shard_id=found.shard_id,
             )
-        return self._bounds(timeout_s, request.ByteSize())
+        return self._local_scope(timeout_s, request.ByteSize())
 
-    def _bounds(self, timeout_s: float | None, size: int = 0) -> Scope:
-        give_up_at_s = asyncio.get_running_loop().time() + (self.timeout_s if timeout_s is None else timeout_s)
-        return Scope(give_up_at_s, is_forwarded=True, size=size)
+    def _local_scope(self, timeout_s: float | None, size: int = 0) -> Scope:
+        deadline_s = asyncio.get_running_loop().time() + (self.timeout_s if timeout_s is None else timeout_s)
+        return Scope(deadline_s, is_forwarded=True, size=size)

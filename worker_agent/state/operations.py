@@ -1,6 +1,6 @@
-"""One operation among many on users' state: begun at once, answered when it ends, with an outcome of its own.
+"""Run the individual operations of a batch or pipeline, each with its own outcome.
 
-What can be answered at once costs no task of its own.
+Operations that complete immediately do not need a task.
 """
 
 from __future__ import annotations
@@ -13,45 +13,45 @@ from coordinator.api.v1 import state_pb2
 from coordinator.model.errors import CoordinatorError, InvalidRequest
 from coordinator.runtime.grpc_errors import encode_error
 from worker_agent.state.core import StateCore, Submitted
-from worker_agent.state.routing import Known, Scope
+from worker_agent.state.routing import Scope, ShardHint
 
 CALL_TIMEOUT_S = 30.0
-"""Deadline of who set none, and the longest that there is."""
-TURN_S = 0.01
-"""So long operations may begin before the event loop's others have a turn: leases and heartbeats above all."""
-ANSWER_RESERVE_S = 0.05
-"""A request ends so long before its caller gives up, so that the caller hears whether it was begun."""
+"""The default and maximum timeout of a request."""
+TIME_SLICE_S = 0.01
+"""How long a batch may occupy the event loop before it yields, mainly to lease renewals and heartbeats."""
+RESPONSE_RESERVE_S = 0.05
+"""Requests expire this long before the caller's deadline, so that the caller learns whether they started."""
 
-NOTHING_KNOWN = Known()
+NO_HINT = ShardHint()
 
 Outcome = state_pb2.OperationOutcome
 Started: TypeAlias = Outcome | Submitted | Coroutine[Any, Any, Outcome]
-"""An operation that was answered at once, or submitted, or how it goes on."""
+"""An immediate outcome, a submitted write, or a coroutine that completes the operation."""
 Request = state_pb2.WriteRequest | state_pb2.ReadRequest | state_pb2.ScanRequest | state_pb2.DescribeUserRequest
 
 
-class Turns:
-    """Lets others go on while many operations begin one after the other. Belongs to one event loop."""
+class TimeSlice:
+    """Keeps a long batch from starving other tasks on the event loop."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._until_s = self._loop.time() + TURN_S
+        self._until_s = self._loop.time() + TIME_SLICE_S
 
-    async def take(self) -> None:
-        """Returns at once, or after everybody else once it has been long enough."""
+    async def yield_if_due(self) -> None:
+        """Yield to the event loop if the time slice is used up."""
         if self._loop.time() >= self._until_s:
             await asyncio.sleep(0)
-            self._until_s = self._loop.time() + TURN_S
+            self._until_s = self._loop.time() + TIME_SLICE_S
 
 
 class Operations:
-    """Begins and ends them."""
+    """Runs operations on a StateCore and turns errors into outcomes."""
 
     def __init__(self, core: StateCore) -> None:
         self._core = core
 
-    def start(self, operation: state_pb2.Operation, give_up_at_s: float, known: Known = NOTHING_KNOWN) -> Started:
-        """Answers an operation at once, or submits it, or says how it goes on."""
+    def start(self, operation: state_pb2.Operation, deadline_s: float, hint: ShardHint = NO_HINT) -> Started:
+        """Start an operation, using the fast path if possible."""
         try:
             match operation.WhichOneof("operation"):
                 case "write":
@@ -59,31 +59,33 @@ class Operations:
                     written = self._core.try_write(write)
                     if isinstance(written, state_pb2.WriteResponse):
                         return Outcome(write=written)
-                    return written or self._write(None, write, scope_of(write, give_up_at_s, known))
+                    return written or self._write(None, write, request_scope(write, deadline_s, hint))
                 case "read":
                     response = self._core.try_read(operation.read)
                     if response is not None:
                         return Outcome(read=response)
-                    return self._read(operation.read, scope_of(operation.read, give_up_at_s, known))
+                    return self._read(operation.read, request_scope(operation.read, deadline_s, hint))
                 case "scan":
                     page = self._core.try_scan(operation.scan)
                     if page is not None:
                         return Outcome(scan=page)
-                    return self._scan(operation.scan, scope_of(operation.scan, give_up_at_s, known))
+                    return self._scan(operation.scan, request_scope(operation.scan, deadline_s, hint))
                 case _:
-                    raise InvalidRequest("an operation is neither write nor read nor scan; is the caller newer?")
+                    raise InvalidRequest(
+                        "unknown operation type: expected write, read or scan; the client may be newer than this worker"
+                    )
         except CoordinatorError as error:
             return failed(error)
 
-    async def finish(self, submitted: Submitted, request: state_pb2.WriteRequest, give_up_at_s: float) -> Outcome:
-        """The outcome of a write that `start` submitted and that has not simply been applied."""
-        return await self._write(submitted, request, scope_of(request, give_up_at_s))
+    async def finish(self, submitted: Submitted, request: state_pb2.WriteRequest, deadline_s: float) -> Outcome:
+        """Return the outcome of a write from `start` that has failed or is still pending."""
+        return await self._write(submitted, request, request_scope(request, deadline_s))
 
     async def _write(self, submitted: Submitted | None, request: state_pb2.WriteRequest, scope: Scope) -> Outcome:
         try:
             if submitted is None:
                 return Outcome(write=await self._core.write(request, scope))
-            return Outcome(write=await self._core.settle(submitted, request, scope))
+            return Outcome(write=await self._core.finish_write(submitted, request, scope))
         except CoordinatorError as error:
             return failed(error)
 
@@ -100,21 +102,21 @@ class Operations:
             return failed(error)
 
 
-def scope_of(request: Request, give_up_at_s: float, known: Known = NOTHING_KNOWN) -> Scope:
-    """The bounds of one request."""
-    may_repeat = not isinstance(request, state_pb2.WriteRequest) or bool(request.request_id)
-    return Scope(give_up_at_s, request.is_forwarded, known, request.ByteSize(), may_repeat)
+def request_scope(request: Request, deadline_s: float, hint: ShardHint = NO_HINT) -> Scope:
+    """Build the scope of a request."""
+    is_idempotent = not isinstance(request, state_pb2.WriteRequest) or bool(request.request_id)
+    return Scope(deadline_s, request.is_forwarded, hint, request.ByteSize(), is_idempotent)
 
 
-def give_up_at_s(left_s: float | None) -> float:
-    """When a request ends whose caller waits for so long, by the event loop's clock."""
+def request_deadline_s(left_s: float | None) -> float:
+    """Convert the caller's remaining time into a deadline on the event loop's clock."""
     now_s = asyncio.get_running_loop().time()
     if left_s is None:
         return now_s + CALL_TIMEOUT_S
-    reserve_s = min(ANSWER_RESERVE_S, left_s / 10)
+    reserve_s = min(RESPONSE_RESERVE_S, left_s / 10)
     return now_s + min(left_s - reserve_s, CALL_TIMEOUT_S)
 
 
 def failed(error: CoordinatorError) -> Outcome:
-    """The outcome of an operation that ended with an error."""
+    """Wrap an error in an outcome."""
     return Outcome(error=encode_error(error).SerializeToString())

@@ -1,7 +1,7 @@
-"""The worker's end of a pipeline: one stream of one client, whose operations begin as they come and end as they may.
+"""The server side of a pipeline: a stream of operations that start on arrival and complete in any order.
 
-Answers that end while others are being written leave together. Who asks faster than this worker answers, or does not
-read the answers, is not read on: then gRPC's flow control holds him up, and no memory here.
+Responses that become ready during a write are batched. If the client sends too fast or does not read its responses, the
+worker stops reading, so gRPC flow control applies backpressure and memory stays bounded.
 """
 
 from __future__ import annotations
@@ -17,37 +17,37 @@ from coordinator.client.outbox import Outbox
 from coordinator.model.errors import Expired, NotPrimary, OutcomeUnknown
 from coordinator.runtime.grpc_errors import log_internal_error
 from worker_agent.state.core import Submitted
-from worker_agent.state.operations import Operations, Outcome, Started, Turns, failed, give_up_at_s
-from worker_agent.state.routing import Known
+from worker_agent.state.operations import Operations, Outcome, Started, TimeSlice, failed, request_deadline_s
+from worker_agent.state.routing import ShardHint
 
-OPEN_MAX = 10_000
-"""Operations of one stream that are begun and not answered."""
-ANSWER_BYTES_MAX = 16 << 20
-"""Of answers that wait to be sent; one more may come on top."""
+IN_FLIGHT_MAX = 10_000
+"""Maximum number of unanswered operations per stream."""
+RESPONSE_BYTES_MAX = 16 << 20
+"""Limit on buffered responses. It can be exceeded by one response."""
 
 Write = Callable[[state_pb2.PipelineResponse], Awaitable[None]]
 
 
 class Pipeline:
-    """One stream. Belongs to one event loop."""
+    """One client's stream. Not thread-safe."""
 
     def __init__(self, operations: Operations) -> None:
         self._operations = operations
         self._outbox: Outbox[state_pb2.NumberedOutcome] = Outbox()
-        self._open = 0
-        """Operations that came and whose answer has not been written."""
-        self._is_asked = True
-        """False once the client asks no more."""
+        self._in_flight = 0
+        """Operations received whose response has not been written."""
+        self._is_receiving = True
+        """False once the client has closed its side of the stream."""
         self._is_stopping = False
-        """True once what comes is refused."""
-        self._over = asyncio.Event()
+        """True once new operations are rejected."""
+        self._closed = asyncio.Event()
         self._written = asyncio.Event()
-        """Set, and replaced, whenever answers have been written."""
+        """Set and replaced after each batch of responses is written."""
         self._tasks: set[asyncio.Task[Outcome]] = set()
-        """Operations that wait for something else than the disks."""
+        """Operations on the slow path, which wait for more than a commit."""
 
     async def run(self, requests: AsyncIterator[state_pb2.PipelineRequest], write: Write) -> None:
-        """Returns when nothing more is asked and everything answered. Raises InvalidRequest for bytes that are none."""
+        """Serve until the client is done and has all responses. Raises InvalidRequest for a malformed message."""
         await write(state_pb2.PipelineResponse())
         reader = asyncio.create_task(self._read(requests))
         writer = asyncio.create_task(self._write(write))
@@ -55,7 +55,7 @@ class Pipeline:
             await writer
             await reader
         finally:
-            self._over.set()
+            self._closed.set()
             self._outbox.end()
             tasks = (reader, writer, *self._tasks)
             for task in tasks:
@@ -63,98 +63,102 @@ class Pipeline:
             await asyncio.gather(*tasks, return_exceptions=True)
 
     def stop(self) -> None:
-        """Begins nothing more, and says so."""
+        """Reject further operations and notify the client."""
         self._is_stopping = True
-        self._open += 1
-        self._answer(0, None)
+        self._in_flight += 1
+        self._respond(0, None)
 
     async def finish(self, within_s: float) -> None:
-        """Stops, and returns when the client has all answers, or the time is over."""
+        """Stop, and wait up to `within_s` for the client to receive all responses."""
         self.stop()
         with suppress(TimeoutError):
             async with asyncio.timeout(within_s):
-                await self._over.wait()
+                await self._closed.wait()
 
     async def _read(self, requests: AsyncIterator[state_pb2.PipelineRequest]) -> None:
         try:
             async for request in requests:
                 self._outbox.note_read(request.part)
-                came_s, turns = asyncio.get_running_loop().time(), Turns()
+                received_at_s, time_slice = asyncio.get_running_loop().time(), TimeSlice()
                 for numbered in request.operations:
-                    while self._open >= OPEN_MAX or self._outbox.bytes >= ANSWER_BYTES_MAX:
+                    while self._in_flight >= IN_FLIGHT_MAX or self._outbox.bytes >= RESPONSE_BYTES_MAX:
                         await self._written.wait()
-                    self._begin(numbered, came_s)
-                    await turns.take()
+                    self._begin(numbered, received_at_s)
+                    await time_slice.yield_if_due()
         finally:
-            self._is_asked = False
-            if not self._open:
+            self._is_receiving = False
+            if not self._in_flight:
                 self._outbox.end()
 
     async def _write(self, write: Write) -> None:
         while (outcomes := await self._outbox.take()) is not None:
             await write(state_pb2.PipelineResponse(outcomes=outcomes, read_part=self._outbox.take_ack()))
-            self._open -= len(outcomes)
+            self._in_flight -= len(outcomes)
             self._written.set()
             self._written = asyncio.Event()
-            if not self._open and not self._is_asked:
+            if not self._in_flight and not self._is_receiving:
                 return
 
-    def _begin(self, numbered: state_pb2.NumberedOperation, came_s: float) -> None:
-        self._open += 1
-        waited_s = asyncio.get_running_loop().time() - came_s
+    def _begin(self, numbered: state_pb2.NumberedOperation, received_at_s: float) -> None:
+        self._in_flight += 1
+        waited_s = asyncio.get_running_loop().time() - received_at_s
         left_s = numbered.timeout_ms / 1_000 - waited_s if numbered.timeout_ms else None
-        end_s = give_up_at_s(left_s)
+        deadline_s = request_deadline_s(left_s)
         started: Started
         if self._is_stopping:
-            started = failed(NotPrimary("this worker stops; ask again"))
+            started = failed(NotPrimary("the worker is shutting down; try again"))
         elif left_s is not None and left_s <= 0:
-            started = failed(Expired("the deadline came before the operation could be begun"))
+            started = failed(Expired("deadline exceeded before the operation started"))
         else:
             try:
-                started = self._operations.start(numbered.operation, end_s, Known(numbered.shard_id, numbered.epoch))
+                started = self._operations.start(
+                    numbered.operation, deadline_s, ShardHint(numbered.shard_id, numbered.epoch)
+                )
             except Exception as error:
-                started = _bug(error)
+                started = _internal_error(error)
         if isinstance(started, Outcome):
-            self._answer(numbered.number, started)
+            self._respond(numbered.number, started)
         elif isinstance(started, asyncio.Future):
-            self._await(numbered, end_s, started)
+            self._respond_when_done(numbered, deadline_s, started)
         else:
-            self._go_on(numbered.number, started)
+            self._spawn(numbered.number, started)
 
-    def _await(self, numbered: state_pb2.NumberedOperation, end_s: float, submitted: Submitted) -> None:
-        """Answers a write once it has ended, or its time is over."""
+    def _respond_when_done(
+        self, numbered: state_pb2.NumberedOperation, deadline_s: float, submitted: Submitted
+    ) -> None:
+        """Respond to a write when it completes or its deadline passes."""
 
-        def ended(_: object = None) -> None:
+        def on_done(_: object = None) -> None:
             timer.cancel()
-            submitted.remove_done_callback(ended)
+            submitted.remove_done_callback(on_done)
             if submitted.done() and not submitted.cancelled() and submitted.exception() is None:
-                self._answer(numbered.number, Outcome(write=state_pb2.WriteResponse(version=submitted.result())))
+                self._respond(numbered.number, Outcome(write=state_pb2.WriteResponse(version=submitted.result())))
             else:
-                self._go_on(numbered.number, self._operations.finish(submitted, numbered.operation.write, end_s))
+                self._spawn(numbered.number, self._operations.finish(submitted, numbered.operation.write, deadline_s))
 
-        timer = asyncio.get_running_loop().call_at(end_s, ended)
-        submitted.add_done_callback(ended)
+        timer = asyncio.get_running_loop().call_at(deadline_s, on_done)
+        submitted.add_done_callback(on_done)
 
-    def _go_on(self, number: int, rest: Coroutine[Any, Any, Outcome]) -> None:
+    def _spawn(self, number: int, coroutine: Coroutine[Any, Any, Outcome]) -> None:
         if self._outbox.is_over:
-            rest.close()
+            coroutine.close()
             return
-        task = asyncio.create_task(rest)
+        task = asyncio.create_task(coroutine)
         self._tasks.add(task)
-        task.add_done_callback(partial(self._on_ended, number))
+        task.add_done_callback(partial(self._on_task_done, number))
 
-    def _on_ended(self, number: int, task: asyncio.Task[Outcome]) -> None:
+    def _on_task_done(self, number: int, task: asyncio.Task[Outcome]) -> None:
         self._tasks.discard(task)
         if task.cancelled():
-            self._answer(number, failed(OutcomeUnknown("the worker stopped before this was answered")))
+            self._respond(number, failed(OutcomeUnknown("the worker stopped before the operation completed")))
         else:
             error = task.exception()
-            self._answer(number, task.result() if error is None else _bug(error))
+            self._respond(number, task.result() if error is None else _internal_error(error))
 
-    def _answer(self, number: int, outcome: Outcome | None) -> None:
+    def _respond(self, number: int, outcome: Outcome | None) -> None:
         self._outbox.put(state_pb2.NumberedOutcome(number=number, outcome=outcome))
 
 
-def _bug(error: BaseException) -> Outcome:
-    """What the client hears of an exception that nobody expected; the others of its operations go on."""
+def _internal_error(error: BaseException) -> Outcome:
+    """Log an unexpected exception and fail only the operation that raised it."""
     return failed(log_internal_error(error, "a pipeline"))

@@ -1,15 +1,13 @@
-"""Where a request of users' state is answered: here, by another worker, or nowhere yet.
+"""Decide whether to serve a state request locally, forward it, or hold it.
 
-Every change that is planned (a move, a drain, a cut) shows to clients as a pause, never as an error: while this worker
-is primary and does not serve (it takes over, cedes, or is sealed) requests wait, and go on here or are passed on as
-soon as that is decided. They wait within their deadline, and not too many of them.
+Clients see planned changes (moves, drains, splits) as a pause, never as an error. While the local primary is
+recovering, handing off or sealed, a bounded number of requests wait, each until its deadline at most.
 
-A request is passed on once at most (`is_forwarded`), as a client would ask it. A move opens the pipeline for that
-early: a call of its own would begin within the pause. With it goes the epoch that the sender knows of the shard: a
-worker whose assignment is older waits for the newer one instead of sending the request back. Clients say the epoch of
-their map in the same way.
+A request is forwarded at most once (`is_forwarded`), over an ordinary client pipeline. A move opens that pipeline in
+advance, to keep connection setup out of the pause. Workers and clients send the shard epoch that they know, so a worker
+with an older assignment waits for the new one instead of bouncing the request.
 
-What was not begun is told by definite errors; a failure that leaves the outcome open makes every later one open too.
+A request that never started fails with a definite error. After an indefinite failure, later ones are indefinite too.
 """
 
 from __future__ import annotations
@@ -32,238 +30,243 @@ from coordinator.model.errors import (
     Unreachable,
     VersionConflict,
 )
-from worker_agent.state.interface import Elsewhere, HostedShard, Place, ShardHost
+from worker_agent.state.interface import Elsewhere, Endpoint, HostedShard, ShardHost
 
-NEWS_WAIT_S = 1.0
-"""How long a request waits for an assignment that others seem to have already."""
-AGAIN_WAIT_S = 0.05
-"""How long one waits that was turned away by a shard that says that it serves."""
+ASSIGNMENT_WAIT_S = 1.0
+"""How long a request waits for an assignment that the sender seems to have already."""
+RETRY_DELAY_S = 0.05
+"""Delay before retrying on a shard that rejected the request but still reports that it is serving."""
 HELD_MAX = 10_000
 HELD_BYTES_MAX = 64 << 20
-"""Requests that wait, and their bytes; more are refused, and may come again later."""
+"""Limits on held requests. Further requests fail with Overloaded."""
 
-Answer = TypeVar("Answer")
+Response = TypeVar("Response")
 
 
 @dataclass(frozen=True, slots=True)
-class Known:
-    """What the sender of a request knows of its shard."""
+class ShardHint:
+    """The shard and epoch that the sender expects; 0 if unknown."""
 
     shard_id: int = 0
     epoch: int = 0
 
 
-def known_of(value: str) -> Known:
-    """The metadata's value read; nothing known when it cannot be."""
+def parse_shard_hint(value: str) -> ShardHint:
+    """Parse "SHARD:EPOCH" metadata. A malformed value gives an empty hint."""
     shard_id, _, epoch = value.partition(":")
     try:
-        return Known(int(shard_id), int(epoch))
+        return ShardHint(int(shard_id), int(epoch))
     except ValueError:
-        return Known()
+        return ShardHint()
 
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """The bounds of one request."""
+    """The deadline and routing options of one request."""
 
-    give_up_at_s: float
-    """By the event loop's clock."""
+    deadline_s: float
+    """On the event loop's clock."""
     is_forwarded: bool = False
-    known: Known = Known()
+    hint: ShardHint = ShardHint()
     size: int = 0
-    """Bytes of the request."""
-    may_repeat: bool = True
-    """It only reads, or has a request id: doing it again after an unknown outcome does no harm."""
+    """Request size in bytes."""
+    is_idempotent: bool = True
+    """Safe to retry after an unknown outcome: a read, or a write with a request ID."""
     is_import: bool = False
     """The request loads backup data, so it may use a shard that is being restored."""
 
 
-class Again(Exception):
-    """The shard stopped serving meanwhile: look again where the request belongs. `cause` may leave the outcome open."""
+class Reroute(Exception):
+    """The shard stopped serving, so the request must be routed again. `cause` may be indefinite."""
 
     def __init__(self, cause: CoordinatorError) -> None:
         super().__init__(str(cause))
         self.cause = cause
 
 
-def with_doubt(doubt: CoordinatorError, error: CoordinatorError) -> CoordinatorError:
-    """What a caller hears of a write that ended with `error`, when `doubt` left open what became of an earlier try.
+def combine_retry_errors(earlier: CoordinatorError, error: CoordinatorError) -> CoordinatorError:
+    """Return the error to report when a retry fails with `error` after an indefinite `earlier` attempt.
 
-    A definite error is about the try that it ends; the earlier one may be applied later. So it is with a full disk:
-    what was sent before it was full keeps its place in the log, what is tried again is refused. Only a conflict counts
-    for both: it is judged on applied rows, where an earlier try that is in the log would be recognised.
+    A definite error covers only its own attempt; the earlier one may still be applied. For example, a write sent before
+    the disk filled up stays in the log while its retry is rejected. Only a version conflict covers both, because it is
+    evaluated on applied rows, where the earlier attempt would be recognized as a duplicate.
     """
     if not error.DEFINITE or isinstance(error, VersionConflict):
         return error
-    return OutcomeUnknown(f"{doubt}; then: {error}")
+    return OutcomeUnknown(f"{earlier}; then: {error}")
 
 
 class Wait(enum.Enum):
     """How long to wait for a change."""
 
     UNTIL_DEADLINE = enum.auto()
-    FOR_NEWS = enum.auto()
+    FOR_ASSIGNMENT = enum.auto()
 
 
 @dataclass(frozen=True, slots=True)
-class PassOn:
-    """To this worker."""
+class Forward:
+    """Forward the request to the primary."""
 
-    primary: Place
-    known: Known
+    primary: Endpoint
+    hint: ShardHint
 
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """Wait for a change; `error` is the answer when none comes."""
+    """Wait for a shard change, and fail with `error` if none comes."""
 
     wait: Wait
     error: NotPrimary
 
 
-Direction = HostedShard | PassOn | Hold | NotPrimary
+Route = HostedShard | Forward | Hold | NotPrimary
 
 
-def direct(found: HostedShard | Elsewhere, scope: Scope, node_id: str) -> Direction:
-    """Where the request goes as things stand. Pure."""
+def choose_route(found: HostedShard | Elsewhere, scope: Scope, node_id: str) -> Route:
+    """Choose the route for a request. Pure."""
     primary, shard_id = found.primary, found.shard_id
-    is_behind = scope.known.shard_id == shard_id != 0 and scope.known.epoch > found.epoch
+    is_behind = scope.hint.shard_id == shard_id != 0 and scope.hint.epoch > found.epoch
     if not isinstance(found, Elsewhere):
         if found.restoring_from and not scope.is_import:
             message = f"shard {shard_id} is being restored from a backup; see `clusterctl status`"
-            return Hold(Wait.FOR_NEWS, NotPrimary(message, shard_id=shard_id))
-        if found.is_serving:  # Also in an older epoch than others know: its leases say whether it may answer.
+            return Hold(Wait.FOR_ASSIGNMENT, NotPrimary(message, shard_id=shard_id))
+        if found.is_serving:  # Even if the sender knows a newer epoch: the leases decide whether the shard may respond.
             return found
         if is_behind:
-            return Hold(Wait.FOR_NEWS, _not_primary(found, node_id))
+            return Hold(Wait.FOR_ASSIGNMENT, _not_primary(found, node_id))
         if found.is_primary:
-            error = NotPrimary(f"{node_id} is primary of shard {shard_id} and does not serve yet", shard_id=shard_id)
+            error = NotPrimary(f"{node_id} is primary of shard {shard_id} but is not serving yet", shard_id=shard_id)
             return Hold(Wait.UNTIL_DEADLINE, error)
         if not primary.node_id:
             error = NotPrimary(f"shard {shard_id} has no primary, as far as {node_id} knows", shard_id=shard_id)
             return Hold(Wait.UNTIL_DEADLINE, error)
     elif is_behind or scope.is_forwarded:
-        # Somebody believes that it is here: its assignment may be on the way.
-        return Hold(Wait.FOR_NEWS, _not_primary(found, node_id))
+        # The sender expects the shard here, so its assignment may be about to arrive.
+        return Hold(Wait.FOR_ASSIGNMENT, _not_primary(found, node_id))
     if scope.is_forwarded or not primary.address or primary.node_id == node_id:
         return _not_primary(found, node_id)
-    # One that this worker has ceded to may not know it yet: it holds the request for the next epoch.
-    return PassOn(primary, Known(shard_id, found.epoch if isinstance(found, Elsewhere) else found.primary_epoch))
+    # A successor may not know of the handoff yet. Sending the next epoch makes it hold the request.
+    return Forward(primary, ShardHint(shard_id, found.epoch if isinstance(found, Elsewhere) else found.primary_epoch))
 
 
 def _not_primary(found: HostedShard | Elsewhere, node_id: str) -> NotPrimary:
-    which = f"shard {found.shard_id}" if found.shard_id else "the user's shard"
-    known = f"ask {found.primary.node_id}" if found.primary.node_id else "ask a master where it is"
-    primary = found.primary if found.primary.node_id != node_id else Place()
+    shard_name = f"shard {found.shard_id}" if found.shard_id else "the user's shard"
+    hint = f"ask {found.primary.node_id}" if found.primary.node_id else "refresh the shard map"
+    primary = found.primary if found.primary.node_id != node_id else Endpoint()
     return NotPrimary(
-        f"{node_id} does not answer for {which}; {known}", primary.node_id, primary.address, found.shard_id
+        f"{node_id} does not serve {shard_name}; {hint}", primary.node_id, primary.address, found.shard_id
     )
 
 
 class Router:
-    """Brings requests to where they are answered."""
+    """Runs, forwards or holds requests."""
 
     def __init__(self, host: ShardHost, links: WorkerLinks, node_id: str) -> None:
         self._host = host
         self._links = links
         self._node_id = node_id
         self.held = 0
-        """Requests that wait now."""
+        """Requests currently waiting."""
         self.held_bytes = 0
         self.forwarded = 0
-        """Requests that were passed on since the start."""
+        """Requests forwarded since startup."""
 
-    async def answer(
+    async def route(
         self,
         key_hash: int,
         scope: Scope,
-        here: Callable[[HostedShard], Awaitable[Answer]],
+        run_locally: Callable[[HostedShard], Awaitable[Response]],
         request: Any,
-    ) -> Answer:
-        """Runs `here` on the shard when it serves here, else passes `request` on to the primary.
+    ) -> Response:
+        """Call `run_locally` if the shard is served here; otherwise forward `request` to its primary.
 
-        `here` raises Again when the shard stops serving before it is done. Raises what the primary raised; NotPrimary
-        and Expired when nobody could be asked in time.
+        `run_locally` must raise Reroute if the shard stops serving. The primary's errors propagate. Raises NotPrimary
+        or Expired if no primary is reached in time.
         """
-        doubt: CoordinatorError | None = None
+        earlier: CoordinatorError | None = None
         while True:
-            direction = direct(self._host.locate(key_hash), scope, self._node_id)
+            route = choose_route(self._host.locate(key_hash), scope, self._node_id)
             try:
-                match direction:
-                    case PassOn():
-                        if (response := await self._pass_on(direction, scope, request)) is not None:
-                            return cast("Answer", response)
+                match route:
+                    case Forward():
+                        if (response := await self._forward(route, scope, request)) is not None:
+                            return cast("Response", response)
                     case Hold():
-                        await self._hold(direction, scope)
+                        await self._hold(route, scope)
                     case NotPrimary():
-                        raise direction
+                        raise route
                     case _:
-                        return await here(direction)
-            except Again as again:
-                if isinstance(again.cause, IndefiniteError):
-                    if not scope.may_repeat:
-                        raise again.cause from None
-                    doubt = again.cause
-                next_direction = direct(self._host.locate(key_hash), scope, self._node_id)
-                if not isinstance(next_direction, PassOn | Hold | NotPrimary):
-                    await self._wait(scope, AGAIN_WAIT_S, again.cause)
+                        return await run_locally(route)
+            except Reroute as reroute:
+                if isinstance(reroute.cause, IndefiniteError):
+                    if not scope.is_idempotent:
+                        raise reroute.cause from None
+                    earlier = reroute.cause
+                next_route = choose_route(self._host.locate(key_hash), scope, self._node_id)
+                if not isinstance(next_route, Forward | Hold | NotPrimary):
+                    await self._wait(scope, RETRY_DELAY_S, reroute.cause)
             except CoordinatorError as error:
-                if doubt is not None:
-                    raise with_doubt(doubt, error) from None
+                if earlier is not None:
+                    raise combine_retry_errors(earlier, error) from None
                 raise
 
-    async def _pass_on(self, direction: PassOn, scope: Scope, request: Any) -> Any:
-        """The primary's answer; None when nothing could be sent, and then came a change. Raises NotPrimary without."""
-        primary, shard_id = direction.primary, direction.known.shard_id
-        left_s = scope.give_up_at_s - asyncio.get_running_loop().time()
+    async def _forward(self, route: Forward, scope: Scope, request: Any) -> Any:
+        """Return the primary's response.
+
+        If it is unreachable, wait for a shard change and return None. Raises NotPrimary if no change comes.
+        """
+        primary, shard_id = route.primary, route.hint.shard_id
+        left_s = scope.deadline_s - asyncio.get_running_loop().time()
         try:
             link = await self._links.connect(primary.address, left_s)
-            return await self._ask(link, direction.known, scope, request)
+            return await self._send(link, route.hint, scope, request)
         except Unreachable as error:
-            # Nothing was sent. If it is gone for good, word of its successor will come.
-            told = NotPrimary(f"{error}; it is {primary.node_id}, primary of shard {shard_id}", shard_id=shard_id)
-        await self._hold(Hold(Wait.FOR_NEWS, told), scope)
+            # Nothing was sent. If the primary is dead, a new assignment will name its successor.
+            not_primary = NotPrimary(
+                f"{error}; it is {primary.node_id}, primary of shard {shard_id}", shard_id=shard_id
+            )
+        await self._hold(Hold(Wait.FOR_ASSIGNMENT, not_primary), scope)
         return None
 
-    async def _ask(self, link: WorkerLink, known: Known, scope: Scope, request: Any) -> Any:
-        left_s = scope.give_up_at_s - asyncio.get_running_loop().time()
+    async def _send(self, link: WorkerLink, hint: ShardHint, scope: Scope, request: Any) -> Any:
+        left_s = scope.deadline_s - asyncio.get_running_loop().time()
         if left_s <= 0:
-            raise Expired("the deadline came before the request could be passed on")
+            raise Expired("deadline exceeded before the request could be forwarded")
         self.forwarded += 1
         request.is_forwarded = True
         try:
             with translate_rpc_errors(link.address):
-                response = await link.ask(request, left_s, known.shard_id, known.epoch)
+                response = await link.ask(request, left_s, hint.shard_id, hint.epoch)
         except IndefiniteError as error:
             if str(error) != CLOSED:
                 raise
-            # A client that hears that it was closed asks no more; but it is this worker that stops.
+            # CLOSED would stop the client from retrying, but only this worker's link was closed.
             raise OutcomeUnknown(f"{self._node_id} stopped before {link.address} answered") from None
-        if not getattr(request, "stale", False):  # What may be stale any replica answers.
+        if not getattr(request, "stale", False):  # Any replica serves stale reads, so they need no redirect.
             response.answered_by = link.address
         return response
 
     async def _hold(self, hold: Hold, scope: Scope) -> None:
-        """Returns at the next change; raises the error of `hold` when none comes in time."""
+        """Wait for the next shard change. Raises `hold.error` on timeout."""
         match hold.wait:
             case Wait.UNTIL_DEADLINE:
                 wait_s = float("inf")
-            case Wait.FOR_NEWS:
-                wait_s = NEWS_WAIT_S
+            case Wait.FOR_ASSIGNMENT:
+                wait_s = ASSIGNMENT_WAIT_S
         if not await self._wait(scope, wait_s, hold.error):
             raise hold.error
 
     async def _wait(self, scope: Scope, wait_s: float, error: CoordinatorError) -> bool:
-        """Waits for a change within the deadline; False when none came. Raises Overloaded when too many wait."""
+        """Wait for a shard change and return False on timeout. Raises Overloaded if too many requests are held."""
         now_s = asyncio.get_running_loop().time()
-        if scope.give_up_at_s <= now_s:
-            raise Expired(f"the deadline came before the request could be begun: {error}")
+        if scope.deadline_s <= now_s:
+            raise Expired(f"deadline exceeded before the request started: {error}")
         if self.held >= HELD_MAX or (self.held and self.held_bytes + scope.size > HELD_BYTES_MAX):
-            raise Overloaded(f"{self.held} requests wait for their shards at {self._node_id} already; try again later")
+            raise Overloaded(f"{self.held} requests are already waiting for shards on {self._node_id}; try again later")
         self.held += 1
         self.held_bytes += scope.size
         try:
-            async with asyncio.timeout_at(min(scope.give_up_at_s, now_s + wait_s)):
+            async with asyncio.timeout_at(min(scope.deadline_s, now_s + wait_s)):
                 await self._host.changed()
         except TimeoutError:
             return False

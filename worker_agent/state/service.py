@@ -1,7 +1,7 @@
-"""The gRPC StateService of a worker: requests in, the core's answers out, deadlines and forwarding hints between.
+"""The worker's gRPC StateService, which passes requests to StateCore with their deadlines and routing hints.
 
-`Execute` starts all its operations before it waits for any, so that their writes reach the disks together; `Pipeline`
-(pipeline.py) does the same with whatever has come, and is what the Python client and other workers use.
+`Execute` starts all its operations before awaiting any, so their writes share a group commit. `Pipeline` (pipeline.py)
+does the same for a stream; the Python client and forwarding workers use it.
 """
 
 from __future__ import annotations
@@ -27,19 +27,19 @@ from worker_agent.state.operations import (
     Outcome,
     Request,
     Started,
-    Turns,
+    TimeSlice,
     failed,
-    give_up_at_s,
-    scope_of,
+    request_deadline_s,
+    request_scope,
 )
 from worker_agent.state.pipeline import Pipeline
-from worker_agent.state.routing import Known, Router, Scope, known_of
+from worker_agent.state.routing import Router, Scope, ShardHint, parse_shard_hint
 
 OPERATIONS_MAX = 1_000
-FINISH_S = 1.0
-"""How long what pipelines have begun may take when the worker stops."""
+DRAIN_TIMEOUT_S = 1.0
+"""Grace period for in-flight pipeline operations at shutdown."""
 EXECUTE_BYTES_MAX = 12 << 20
-"""Answers of one Execute: a message has at most 16 MiB."""
+"""Size limit of an Execute response, below the 16 MiB message limit."""
 
 _log = logging.getLogger(__name__)
 
@@ -47,7 +47,7 @@ Context = aio.ServicerContext[Any, Any]
 
 
 class StateService(state_pb2_grpc.StateServiceServicer):
-    """Serves users' state. `core` is for applications on the same worker."""
+    """Serves user state over gRPC. Local applications use `core` directly."""
 
     def __init__(self, host: ShardHost, settings: StateSettings, node_id: str, credentials: Credentials | None) -> None:
         self._links = WorkerLinks(credentials)
@@ -58,41 +58,43 @@ class StateService(state_pb2_grpc.StateServiceServicer):
         self._is_closed = False
 
     def register(self, server: aio.Server) -> None:
-        """Adds the service to a server that has not started."""
+        """Add the service to a server that has not started yet."""
         state_pb2_grpc.add_StateServiceServicer_to_server(self, generic_handlers_only(server))
 
     def expect(self, address: str) -> None:
-        """A shard may go to the worker there soon: what is still asked here is passed on to it."""
+        """Connect in advance to a worker that may take over a shard, ready to forward requests to it."""
         if not self._is_closed:
             self._links.expect(address)
 
     async def close(self) -> None:
-        """Answers what pipelines have begun, takes no more, and ends the connections to other workers."""
+        """Drain the pipelines and close the connections to other workers."""
         self._is_closed = True
-        await asyncio.gather(*(pipeline.finish(FINISH_S) for pipeline in self._pipelines))
+        await asyncio.gather(*(pipeline.finish(DRAIN_TIMEOUT_S) for pipeline in self._pipelines))
         await self._links.close()
 
     async def Write(self, request: state_pb2.WriteRequest, context: Context) -> state_pb2.WriteResponse:
-        """Applies mutations of one user."""
+        """Apply one user's mutations atomically."""
         return await self.core.write(request, _call_scope(request, context))
 
     async def Read(self, request: state_pb2.ReadRequest, context: Context) -> state_pb2.ReadResponse:
-        """Keys of one user."""
+        """Read keys of one user."""
         return await self.core.read(request, _call_scope(request, context))
 
     async def Scan(self, request: state_pb2.ScanRequest, context: Context) -> state_pb2.ScanResponse:
-        """A page of one user's keys."""
+        """Return a page of one user's keys."""
         return await self.core.scan(request, _call_scope(request, context))
 
     async def DescribeUser(
         self, request: state_pb2.DescribeUserRequest, context: Context
     ) -> state_pb2.DescribeUserResponse:
-        """How much one user keeps."""
+        """Return a user's size, limits and shard."""
         return await self.core.describe(request, _call_scope(request, context))
 
     async def ListUsers(self, request: state_pb2.ListUsersRequest, context: Context) -> state_pb2.ListUsersResponse:
         """List a page of users from one shard."""
-        return await self.core.list_users(request, Scope(give_up_at_s(context.time_remaining()), is_forwarded=True))
+        return await self.core.list_users(
+            request, Scope(request_deadline_s(context.time_remaining()), is_forwarded=True)
+        )
 
     async def ExportUsers(  # type: ignore[override]  # The generated types do not allow `context.write` handlers.
         self, request: state_pb2.ExportUsersRequest, context: Context
@@ -107,7 +109,7 @@ class StateService(state_pb2_grpc.StateServiceServicer):
             except TimeoutError:
                 raise TimedOut(f"export aborted: the client read nothing for {CALL_TIMEOUT_S:g} s") from None
 
-        scope = Scope(give_up_at_s(context.time_remaining()), is_forwarded=True)
+        scope = Scope(request_deadline_s(context.time_remaining()), is_forwarded=True)
         await self.core.export_users(request.from_hash, scope, send)
 
     async def ImportUsers(
@@ -115,42 +117,46 @@ class StateService(state_pb2_grpc.StateServiceServicer):
     ) -> state_pb2.ImportUsersResponse:
         """Load backup data into a shard that is being restored."""
         scope = Scope(
-            give_up_at_s(context.time_remaining()), is_forwarded=True, size=request.ByteSize(), is_import=True
+            request_deadline_s(context.time_remaining()), is_forwarded=True, size=request.ByteSize(), is_import=True
         )
         await self.core.import_users(request, scope)
         return state_pb2.ImportUsersResponse()
 
     async def Execute(self, request: state_pb2.ExecuteRequest, context: Context) -> state_pb2.ExecuteResponse:
-        """Many operations, each with an outcome of its own."""
+        """Run a batch of independent operations."""
         count = len(request.operations)
         if count > OPERATIONS_MAX:
-            raise InvalidRequest(f"one call has at most {OPERATIONS_MAX} operations, this one {count}; make several")
-        end_s = give_up_at_s(context.time_remaining())
-        started = await self._start_all(request.operations, end_s)
-        # Those that wait for something else than the disks go on meanwhile, each in a task of its own.
-        tasks = {index: asyncio.ensure_future(one) for index, one in enumerate(started) if isinstance(one, Coroutine)}
+            raise InvalidRequest(f"too many operations: {count}; send at most {OPERATIONS_MAX} per call")
+        deadline_s = request_deadline_s(context.time_remaining())
+        started = await self._start_all(request.operations, deadline_s)
+        # Slow-path operations run concurrently, each in its own task.
+        tasks = {
+            index: asyncio.ensure_future(result)
+            for index, result in enumerate(started)
+            if isinstance(result, Coroutine)
+        }
         try:
-            submitted = {index: one for index, one in enumerate(started) if isinstance(one, asyncio.Future)}
+            submitted = {index: result for index, result in enumerate(started) if isinstance(result, asyncio.Future)}
             if submitted:
-                await asyncio.wait(submitted.values(), timeout=end_s - asyncio.get_running_loop().time())
+                await asyncio.wait(submitted.values(), timeout=deadline_s - asyncio.get_running_loop().time())
             outcomes: dict[int, Outcome] = {}
-            for index, one in submitted.items():
-                if one.done() and one.exception() is None:
-                    outcomes[index] = Outcome(write=state_pb2.WriteResponse(version=one.result()))
+            for index, result in submitted.items():
+                if result.done() and result.exception() is None:
+                    outcomes[index] = Outcome(write=state_pb2.WriteResponse(version=result.result()))
                 else:
-                    finish = self._operations.finish(one, request.operations[index].write, end_s)
+                    finish = self._operations.finish(result, request.operations[index].write, deadline_s)
                     tasks[index] = asyncio.ensure_future(finish)
             outcomes |= {index: await task for index, task in tasks.items()}
         finally:
             for task in tasks.values():
                 task.cancel()
-        in_order = [one if isinstance(one, Outcome) else outcomes[index] for index, one in enumerate(started)]
-        return state_pb2.ExecuteResponse(outcomes=_fitting(in_order))
+        in_order = [result if isinstance(result, Outcome) else outcomes[index] for index, result in enumerate(started)]
+        return state_pb2.ExecuteResponse(outcomes=_limit_response_size(in_order))
 
-    async def Pipeline(  # type: ignore[override]  # A coroutine that writes, which the generated types do not know.
+    async def Pipeline(  # type: ignore[override]  # The generated types do not allow `context.write` handlers.
         self, request_iterator: AsyncIterator[state_pb2.PipelineRequest], context: Context
     ) -> None:
-        """Operations as they come, answers as they end."""
+        """Run a stream of operations, responding to each as it completes."""
         pipeline = Pipeline(self._operations)
         if self._is_closed:
             pipeline.stop()
@@ -160,39 +166,39 @@ class StateService(state_pb2_grpc.StateServiceServicer):
         finally:
             self._pipelines.discard(pipeline)
 
-    async def _start_all(self, operations: Iterable[state_pb2.Operation], end_s: float) -> list[Started]:
-        """Starts each; once what was read fills the answer, no more is read."""
+    async def _start_all(self, operations: Iterable[state_pb2.Operation], deadline_s: float) -> list[Started]:
+        """Start the operations, rejecting further reads once the response is full."""
         started: list[Started] = []
-        read_bytes, turns = 0, Turns()
+        read_bytes, time_slice = 0, TimeSlice()
         for operation in operations:
             is_full = read_bytes >= EXECUTE_BYTES_MAX and operation.WhichOneof("operation") in ("read", "scan")
-            one = _too_much() if is_full else self._operations.start(operation, end_s)
-            read_bytes += one.ByteSize() if isinstance(one, Outcome) else 0
-            started.append(one)
-            await turns.take()
+            result = _response_full() if is_full else self._operations.start(operation, deadline_s)
+            read_bytes += result.ByteSize() if isinstance(result, Outcome) else 0
+            started.append(result)
+            await time_slice.yield_if_due()
         return started
 
 
 def _call_scope(request: Request, context: Context) -> Scope:
-    """The bounds of a call."""
-    known = Known()
+    """Build a request's scope from the call's deadline and metadata."""
+    hint = ShardHint()
     for name, value in context.invocation_metadata() or ():
         if name == SHARD_METADATA and isinstance(value, str):
-            known = known_of(value)
-    return scope_of(request, give_up_at_s(context.time_remaining()), known)
+            hint = parse_shard_hint(value)
+    return request_scope(request, request_deadline_s(context.time_remaining()), hint)
 
 
-def _too_much() -> Outcome:
-    return failed(Overloaded("the answers of one call are full; ask for this one again"))
+def _response_full() -> Outcome:
+    return failed(Overloaded("the batch response is full; retry this operation"))
 
 
-def _fitting(outcomes: list[Outcome]) -> list[Outcome]:
-    """The outcomes, as far as they fit into one message; reads behind that are to be asked for again."""
+def _limit_response_size(outcomes: list[Outcome]) -> list[Outcome]:
+    """Replace the read results that do not fit in one message with retryable errors."""
     total = 0
     for index, outcome in enumerate(outcomes):
         size = outcome.ByteSize()
         if total + size > EXECUTE_BYTES_MAX and outcome.WhichOneof("outcome") in ("read", "scan"):
-            outcomes[index] = outcome = _too_much()
+            outcomes[index] = outcome = _response_full()
             size = outcome.ByteSize()
         total += size
     return outcomes

@@ -1,19 +1,18 @@
-"""What a write to one user's state becomes: judged here, before it is replicated as effects without conditions. Pure.
+"""Evaluate a user's write and turn it into unconditional effects for replication. Pure.
 
-A primary judges a write against the rows that are applied, and against its **pending** writes: those that it has
-submitted and that are not applied yet (the Overlay). The rules:
+The primary evaluates a write against the applied rows and the pending writes (the Overlay), which are submitted but not
+yet applied.
 
-1. A request id that is known, applied or pending, is the same request again: it gets the first one's answer.
-2. A condition is judged on applied rows only. While a pending write touches one of its keys, the judgement waits for
-   that write: its version is not known before, and it may still fail.
-3. A user's limits are judged on an upper bound first (applied size, plus everything that pending writes put). Only a
-   write that may go over waits until nothing of the user is pending, and is then judged on exact figures.
+1. A write whose request ID is already applied or pending is a duplicate, and gets the original's response.
+2. Conditions use applied rows only. If a pending write touches a conditional key, evaluation waits for it, because its
+   version is not known yet and it may still fail.
+3. Limits are first checked against an upper bound: the applied size plus all pending puts. Only a write that might
+   exceed a limit waits for the user's pending writes, and is then checked exactly.
 
-So an accepted write never depends on a pending one: what was judged true stays true until the write takes its place
-behind the others in the shard's log, which must happen in the same step of the event loop. And a refusal tells of
-applied rows only, so it is a read: whoever hands it out first makes sure that it may read (core.py).
+An accepted write therefore never depends on a pending one, provided it enters the log in the same event loop step. A
+rejection reveals applied rows, so the caller must treat it as a read and check its leases (core.py).
 
-A write that shrinks a user passes even above a limit (that was lowered): one must be able to tidy up.
+A write that shrinks a user is allowed even above a limit, so that users can clean up after a limit is lowered.
 """
 
 from __future__ import annotations
@@ -29,47 +28,47 @@ from worker_agent.storage.interface import Reader, StateItem
 
 MUTATIONS_MAX = 1_000
 WRITE_BYTES_MAX = 8 << 20
-"""Keys and values of one write: it travels to the replicas in one message of at most 16 MiB, with others."""
+"""Limit on the keys and values of one write, which shares a replication message of at most 16 MiB."""
 DELETE_USER_KEYS_MAX = WRITE_BYTES_MAX // KEY_BYTES_MAX
 """Deleting a user is one log record that names every key. This many (16,384) always fit."""
 KEYS_READ_MAX = 1_000
 SCAN_ITEMS_DEFAULT = 100
 SCAN_ITEMS_MAX = 1_000
 READ_BYTES_MAX = 8 << 20
-"""Values of one answer; a scan ends its page there, a read is refused."""
+"""Limit on the values in one response. A scan ends its page there; a read is rejected."""
 REQUEST_ID_BYTES_MAX = 128
-AT_ONCE = 8
-"""So many values are loaded without asking for their sizes first: 8 of 4 MiB are 32 MiB."""
+LOAD_BATCH_ITEMS = 8
+"""Values loaded without first checking their size: 8 values of 4 MiB are 32 MiB."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class PendingWrite:
-    """A write that was submitted and is not applied yet. Equal to nothing but itself."""
+    """A write that is submitted but not yet applied. Compared by identity."""
 
     user: str
     request_id: str
     keys: frozenset[str]
     keys_put: int
     bytes_put: int
-    """Bytes of the keys and values that it puts."""
+    """Total size of the keys and values that it puts."""
 
 
 class Overlay:
-    """The pending writes of a worker, by user. An entry goes when its write is applied or has failed."""
+    """A worker's pending writes, by user."""
 
     def __init__(self) -> None:
         self._by_user: dict[str, dict[PendingWrite, None]] = {}
 
     def of(self, user: str) -> Sequence[PendingWrite]:
-        """The user's pending writes, in the order of the log."""
+        """Return the user's pending writes in log order."""
         return tuple(self._by_user.get(user, ()))
 
     def add(self, write: PendingWrite) -> None:
-        """It has been submitted."""
+        """Track a submitted write."""
         self._by_user.setdefault(write.user, {})[write] = None
 
     def drop(self, write: PendingWrite) -> None:
-        """It is applied, or never will be by this primary."""
+        """Forget a write that was applied, or that this primary will never apply."""
         writes = self._by_user.get(write.user, {})
         writes.pop(write, None)
         if not writes:
@@ -78,53 +77,53 @@ class Overlay:
 
 @dataclass(frozen=True, slots=True)
 class Accept:
-    """Submit this now, and put `write` into the overlay."""
+    """Submit `payload` now and add `write` to the overlay."""
 
     payload: bytes
     write: PendingWrite
 
 
 @dataclass(frozen=True, slots=True)
-class Repeat:
-    """The request was applied before, with this version."""
+class AlreadyApplied:
+    """The request was already applied with this version."""
 
     version: int
 
 
 @dataclass(frozen=True, slots=True)
-class SameAs:
-    """The request is a pending one: what becomes of that one is the answer."""
+class AlreadyPending:
+    """The request duplicates a pending write and shares its outcome."""
 
     write: PendingWrite
 
 
 @dataclass(frozen=True, slots=True)
 class WaitFor:
-    """Judge again once none of these is pending; no other write of the user may overtake this one meanwhile."""
+    """Evaluate again after these writes complete. Later writes of the user must not overtake this one."""
 
     writes: tuple[PendingWrite, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Refuse:
-    """It cannot be done, as the applied rows stand."""
+    """The write is rejected, based on the applied rows."""
 
     error: CoordinatorError
 
 
-Verdict = Accept | Repeat | SameAs | WaitFor | Refuse
+Verdict = Accept | AlreadyApplied | AlreadyPending | WaitFor | Refuse
 
 
-def judge(request: state_pb2.WriteRequest, reader: Reader, overlay: Overlay, settings: StateSettings) -> Verdict:
-    """The verdict on a write that `check_write` has passed."""
+def evaluate(request: state_pb2.WriteRequest, reader: Reader, overlay: Overlay, settings: StateSettings) -> Verdict:
+    """Decide what to do with a write that has passed `check_write`."""
     user, pending = request.user, overlay.of(request.user)
     if request.request_id:
         version = reader.request(user, request.request_id)
         if version is not None:
-            return Repeat(version)
+            return AlreadyApplied(version)
         for write in pending:
             if write.request_id == request.request_id:
-                return SameAs(write)
+                return AlreadyPending(write)
     if request.delete_user:
         # Pending writes may add keys that the applied rows do not show yet.
         return WaitFor(tuple(pending)) if pending else _delete_user(request, reader)
@@ -142,7 +141,7 @@ def judge(request: state_pb2.WriteRequest, reader: Reader, overlay: Overlay, set
     if keys_bound > settings.user_keys_max or bytes_bound > settings.user_bytes_max:
         if pending:
             return WaitFor(tuple(pending))
-        if excess := _excess(request, reader, settings):
+        if excess := _limit_error(request, reader, settings):
             return Refuse(excess)
     return Accept(_effects(request).SerializeToString(), write)
 
@@ -163,28 +162,25 @@ def _conflict(user: str, conditional: Sequence[state_pb2.Mutation], reader: Read
     for mutation in conditional:
         version, expected = found.get(mutation.key, 0), mutation.expected_version
         if version != expected:
-            there = f"has version {version}" if version else "does not exist"
+            actual = f"has version {version}" if version else "does not exist"
             wanted = f"version {expected}" if expected else "a key that does not exist"
-            message = f"key {mutation.key!r} {there}, and the write is for {wanted}; read it again"
+            message = f"key {mutation.key!r} {actual}, but the write expected {wanted}; read it again"
             return VersionConflict(message, mutation.key, version)
     return None
 
 
 def _items(user: str, keys: Sequence[str], reader: Reader) -> Iterator[StateItem]:
-    """Items of many keys, a few at a time: their values may be large, and nobody needs them all at once.
-
-    Raises InvalidRequest when they are more than may be read in one step.
-    """
+    """Yield items in small batches to bound memory. Raises InvalidRequest above READ_BYTES_MAX in total."""
     total = 0
-    for start in range(0, len(keys), AT_ONCE):
-        for item in reader.get(user, keys[start : start + AT_ONCE]):
+    for start in range(0, len(keys), LOAD_BATCH_ITEMS):
+        for item in reader.get(user, keys[start : start + LOAD_BATCH_ITEMS]):
             total += len(item.value)
-            _check_answer(total)
+            _check_response_size(total)
             yield item
 
 
-def _excess(request: state_pb2.WriteRequest, reader: Reader, settings: StateSettings) -> Refused | None:
-    """The limit that the write would exceed, by the applied rows alone; None when it may pass."""
+def _limit_error(request: state_pb2.WriteRequest, reader: Reader, settings: StateSettings) -> Refused | None:
+    """Return an error if the write would exceed a per-user limit, counting applied rows only."""
     before = reader.size(request.user)
     keys_after, bytes_after = before.keys, before.bytes
     for item in _items(request.user, [mutation.key for mutation in request.mutations], reader):
@@ -197,18 +193,18 @@ def _excess(request: state_pb2.WriteRequest, reader: Reader, settings: StateSett
     if keys_after > max(settings.user_keys_max, before.keys):
         return Refused(
             RefusalReason.PRECONDITION,
-            f"the user would keep {keys_after} keys, and {settings.user_keys_max} are allowed; delete some first",
+            f"the user would have {keys_after} keys, above the limit of {settings.user_keys_max}; delete some first",
         )
     if bytes_after > max(settings.user_bytes_max, before.bytes):
         return Refused(
             RefusalReason.PRECONDITION,
-            f"the user would keep {bytes_after} bytes, and {settings.user_bytes_max} are allowed; delete some first",
+            f"the user would have {bytes_after} bytes, above the limit of {settings.user_bytes_max}; delete some first",
         )
     return None
 
 
 def item_bytes(key: str, value: bytes) -> int:
-    """What one key counts for in a user's size."""
+    """Return the bytes that an item counts towards its user's limit."""
     return len(key.encode("utf-8")) + len(value)
 
 
@@ -234,95 +230,97 @@ def _effects(request: state_pb2.WriteRequest) -> replication_pb2.Effects:
     )
 
 
-# What can never be right
+# Request validation
 
 
 def check_user(user: str) -> None:
-    """Raises InvalidRequest for a name that no user can have."""
+    """Raise InvalidRequest if the user name is invalid."""
     _check_name("user", user)
 
 
 def check_write(request: state_pb2.WriteRequest, settings: StateSettings) -> None:
-    """Raises InvalidRequest for a write that is wrong whatever the state is."""
+    """Raise InvalidRequest if the write is malformed or too large."""
     check_user(request.user)
     count = len(request.mutations)
     if request.delete_user and count:
         raise InvalidRequest("delete_user cannot be combined with mutations; send two writes")
     if not request.delete_user and not 1 <= count <= MUTATIONS_MAX:
-        raise InvalidRequest(f"a write has 1 to {MUTATIONS_MAX} mutations, this one has {count}")
+        raise InvalidRequest(f"a write must have 1 to {MUTATIONS_MAX} mutations, got {count}")
     total = 0
     seen: set[str] = set()
     for mutation in request.mutations:
         _check_name("key", mutation.key)
         if mutation.key in seen:
-            raise InvalidRequest(f"key {mutation.key!r} stands twice in one write; write each key once")
+            raise InvalidRequest(f"key {mutation.key!r} appears twice in one write; write each key once")
         seen.add(mutation.key)
         if mutation.WhichOneof("operation") is None or not (mutation.HasField("put") or mutation.delete):
-            raise InvalidRequest(f"the mutation of key {mutation.key!r} says neither put nor delete; say one")
+            raise InvalidRequest(f"the mutation of key {mutation.key!r} sets neither put nor delete; set one")
         if len(mutation.put) > settings.value_bytes_max:
             raise InvalidRequest(
-                f"the value of key {mutation.key!r} has {len(mutation.put)} bytes, and {settings.value_bytes_max} are "
-                "allowed; cut it into several keys"
+                f"the value of key {mutation.key!r} has {len(mutation.put)} bytes, above the limit of "
+                f"{settings.value_bytes_max}; split it across several keys"
             )
         total += item_bytes(mutation.key, mutation.put)
     if total > WRITE_BYTES_MAX:
-        raise InvalidRequest(f"a write has at most {WRITE_BYTES_MAX} bytes, this one has {total}; make several of it")
+        raise InvalidRequest(
+            f"a write must have at most {WRITE_BYTES_MAX} bytes, got {total}; split it into several writes"
+        )
     if (size := len(request.request_id.encode("utf-8"))) > REQUEST_ID_BYTES_MAX:
-        raise InvalidRequest(f"a request id has at most {REQUEST_ID_BYTES_MAX} bytes, this one has {size}")
+        raise InvalidRequest(f"a request id must have at most {REQUEST_ID_BYTES_MAX} bytes, got {size}")
 
 
 def check_read(request: state_pb2.ReadRequest) -> None:
-    """Raises InvalidRequest for a read that is wrong whatever the state is."""
+    """Raise InvalidRequest if the read is malformed or too large."""
     check_user(request.user)
     if not 1 <= len(request.keys) <= KEYS_READ_MAX:
-        raise InvalidRequest(f"a read has 1 to {KEYS_READ_MAX} keys, this one has {len(request.keys)}")
+        raise InvalidRequest(f"a read must have 1 to {KEYS_READ_MAX} keys, got {len(request.keys)}")
     for key in request.keys:
         _check_name("key", key)
 
 
 def check_scan(request: state_pb2.ScanRequest) -> None:
-    """Raises InvalidRequest for a scan that is wrong whatever the state is."""
+    """Raise InvalidRequest if the scan is malformed or too large."""
     check_user(request.user)
     if request.limit > SCAN_ITEMS_MAX:
-        raise InvalidRequest(f"a page has at most {SCAN_ITEMS_MAX} items, this scan asks for {request.limit}")
+        raise InvalidRequest(f"a page must have at most {SCAN_ITEMS_MAX} items, got {request.limit}")
     for what, name in (("from_key", request.from_key), ("prefix", request.prefix)):
         if name:
             _check_name(what, name)
 
 
 def _check_name(what: str, name: str) -> None:
-    if not name or len(name) * 4 > KEY_BYTES_MAX:  # Else its bytes are few enough, whatever they are.
+    if not name or len(name) * 4 > KEY_BYTES_MAX:  # Shorter names fit even at 4 bytes per character.
         try:
             check_key(name)
         except InvalidRequest:
             size = len(name.encode("utf-8", "surrogatepass"))
-            raise InvalidRequest(f"a {what} has 1 to {KEY_BYTES_MAX} bytes of UTF-8, this one has {size}") from None
+            raise InvalidRequest(f"a {what} must have 1 to {KEY_BYTES_MAX} bytes of UTF-8, got {size}") from None
 
 
 # Reading
 
 
 def read(request: state_pb2.ReadRequest, reader: Reader) -> state_pb2.ReadResponse:
-    """The keys that exist, as of one moment. Raises InvalidRequest when they are more than an answer holds."""
+    """Read the existing keys from one snapshot. Raises InvalidRequest if the response would be too large."""
     keys = list(request.keys)
     with reader.transaction():
-        if len(keys) > AT_ONCE and reader.size(request.user).bytes > READ_BYTES_MAX:
+        if len(keys) > LOAD_BATCH_ITEMS and reader.size(request.user).bytes > READ_BYTES_MAX:
             for _ in _items(request.user, keys, reader):
                 pass
         items = reader.get(request.user, keys)
-    _check_answer(sum(len(item.value) for item in items))
+    _check_response_size(sum(len(item.value) for item in items))
     return state_pb2.ReadResponse(items=map(_item, items))
 
 
-def _check_answer(total: int) -> None:
+def _check_response_size(total: int) -> None:
     if total > READ_BYTES_MAX:
         raise InvalidRequest(
-            f"the values of these keys are more than the {READ_BYTES_MAX} bytes that are read at once; name fewer keys"
+            f"the values of these keys exceed the read limit of {READ_BYTES_MAX} bytes; request fewer keys"
         )
 
 
 def scan(request: state_pb2.ScanRequest, reader: Reader) -> state_pb2.ScanResponse:
-    """A page, as of one moment: as many items as asked for, fewer when they are large."""
+    """Read a page from one snapshot. Large values shorten the page."""
     with reader.transaction():
         return _scan(request, reader)
 
@@ -335,7 +333,7 @@ def _scan(request: state_pb2.ScanRequest, reader: Reader) -> state_pb2.ScanRespo
     total = 0
     while len(found) <= limit:
         wanted = limit + 1 - len(found)
-        step = wanted if is_small else min(wanted, AT_ONCE)
+        step = wanted if is_small else min(wanted, LOAD_BATCH_ITEMS)
         items = reader.scan(request.user, start, request.prefix, step)
         for item in items:
             total += len(item.value)
@@ -349,12 +347,12 @@ def _scan(request: state_pb2.ScanRequest, reader: Reader) -> state_pb2.ScanRespo
 
 
 def _after(key: str) -> str:
-    """The first string that sorts behind `key` by its bytes."""
+    """Return the smallest string that sorts after `key` in byte order."""
     return key + "\0"
 
 
 def describe(request: state_pb2.DescribeUserRequest, reader: Reader) -> state_pb2.DescribeUserResponse:
-    """How much the user keeps; the rest of the answer is the service's."""
+    """Return the user's size. The caller fills in the limits and the shard."""
     size = reader.size(request.user)
     return state_pb2.DescribeUserResponse(keys=size.keys, bytes=size.bytes)
 

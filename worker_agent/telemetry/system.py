@@ -1,8 +1,7 @@
-"""What the worker measures of itself and of its machine.
+"""Sample process and machine metrics with psutil.
 
-`read_counters` asks the operating system (psutil); `figures` is pure and makes rates from two readings.
-Reading may wait for a disk that hangs, so the agent reads in a thread; processor use is computed here from
-the times, because psutil's own `cpu_percent` remembers its last call per thread.
+`read_counters` can block on a hung disk, so the agent calls it in a thread. CPU usage is computed from CPU times,
+because psutil's `cpu_percent` keeps its previous sample per thread.
 """
 
 from __future__ import annotations
@@ -22,11 +21,11 @@ Value = TypeVar("Value")
 
 @dataclass(frozen=True, slots=True)
 class Counters:
-    """One reading. Counters only grow; a platform that lacks one gives 0."""
+    """One sample. Counters are cumulative, and 0 if the platform lacks them."""
 
     at: Monotonic
     cpu_busy_s: float = 0.0
-    """Processor time spent on work since the machine started, all processors together."""
+    """Non-idle CPU time since boot, summed over all CPUs."""
     cpu_total_s: float = 0.0
     memory_percent: float = 0.0
     disk_percent: float = 0.0
@@ -38,28 +37,28 @@ class Counters:
 
 
 def read_counters(now: Monotonic, directory: Path) -> Counters:
-    """Reads them; `directory` is on the file system whose use is wanted. Never raises for a missing counter."""
-    times = _value(psutil.cpu_times, None)
-    network = _value(psutil.net_io_counters, None)
-    disk = _value(psutil.disk_io_counters, None)
+    """Take a sample, with the disk usage of `directory`'s file system. Missing counters are not errors."""
+    times = _read_or(psutil.cpu_times, None)
+    network = _read_or(psutil.net_io_counters, None)
+    disk = _read_or(psutil.disk_io_counters, None)
     total_s = 0.0 if times is None else sum(times) - getattr(times, "guest", 0.0) - getattr(times, "guest_nice", 0.0)
     idle_s = 0.0 if times is None else times.idle + getattr(times, "iowait", 0.0)
     return Counters(
         at=now,
         cpu_busy_s=total_s - idle_s,
         cpu_total_s=total_s,
-        memory_percent=_value(lambda: float(psutil.virtual_memory().percent), 0.0),
-        disk_percent=_value(lambda: float(psutil.disk_usage(str(directory)).percent), 0.0),
+        memory_percent=_read_or(lambda: float(psutil.virtual_memory().percent), 0.0),
+        disk_percent=_read_or(lambda: float(psutil.disk_usage(str(directory)).percent), 0.0),
         network_received_bytes=0 if network is None else network.bytes_recv,
         network_sent_bytes=0 if network is None else network.bytes_sent,
         disk_read_bytes=0 if disk is None else disk.read_bytes,
         disk_written_bytes=0 if disk is None else disk.write_bytes,
-        resident_memory_bytes=_value(lambda: int(psutil.Process().memory_info().rss), 0),
+        resident_memory_bytes=_read_or(lambda: int(psutil.Process().memory_info().rss), 0),
     )
 
 
-def figures(before: Counters, after: Counters) -> session_pb2.NodeMetrics:
-    """The figures of the time between two readings; rates are 0 when no time passed or a counter started over."""
+def compute_metrics(before: Counters, after: Counters) -> session_pb2.NodeMetrics:
+    """Compute metrics between two samples. A rate is 0 if no time passed or its counter was reset."""
     seconds = after.at - before.at
 
     def rate(old: int, new: int) -> float:
@@ -79,9 +78,9 @@ def figures(before: Counters, after: Counters) -> session_pb2.NodeMetrics:
     )
 
 
-def _value(read: Callable[[], Value], otherwise: Value) -> Value:
-    """What `read` gives, or `otherwise` where this platform or this container does not tell."""
+def _read_or(read: Callable[[], Value], default: Value) -> Value:
+    """Return `read()`, or `default` if the platform or container does not expose the value."""
     try:
         return read()
     except (OSError, RuntimeError, NotImplementedError, AttributeError, ValueError, psutil.Error):
-        return otherwise
+        return default

@@ -20,7 +20,7 @@ from tests.sim.linearizability import Operation
 from tests.sim.replica import clients
 from tests.sim.replica.clients import ATTEMPT_S_MAX, ATTEMPTS_MAX
 from tests.sim.replica.worker import Reply, Request
-from worker_agent.state.routing import Known
+from worker_agent.state.routing import ShardHint
 
 if TYPE_CHECKING:
     from tests.sim.cluster.master import Master
@@ -132,7 +132,7 @@ class Client(clients.Client):
         def back(reply: Reply) -> None:
             world.after(world.net.delay_s(), lambda: self._answered(request, reply, attempt, called_s, name))
 
-        known = Known(shard.id, shard.epoch) if shard is not None else Known()
+        known = ShardHint(shard.id, shard.epoch) if shard is not None else ShardHint()
         arrival = Arrival(request, back, called_s + ATTEMPT_S_MAX, known)
         if target.is_up:
             world.after(world.net.delay_s(), lambda: target.enqueue(lambda _: target.ask(arrival)))

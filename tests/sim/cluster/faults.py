@@ -22,7 +22,7 @@ from coordinator.model.errors import CoordinatorError, CorruptData
 from tests.sim.raft import faults
 from tests.sim.replica import faults as replica_faults
 from tests.sim.replica.faults import DURATIONS_S, _between
-from worker_agent.replication.interface import ReplicaTimes, SeeEpoch, StoreFailed
+from worker_agent.replication.interface import ReplicaSettings, SeeEpoch, StoreFailed
 
 if TYPE_CHECKING:
     from tests.sim.cluster.worker import Worker
@@ -55,7 +55,7 @@ TAKES_COPIES = ("restart", "replicas")
 CHANGES = (
     *("move", "transfer", "split", "merge", "drain", "undrain", "weight", "abort", "replicas", "restart", "hand_over"),
 )
-TIMES = ReplicaTimes(replica_lease_s=1.0, heartbeat_s=0.3, lag_timeout_s=0.8, cede_wait_s=0.3)
+TIMES = ReplicaSettings(replica_lease_s=1.0, heartbeat_s=0.3, lag_timeout_s=0.8, cede_wait_s=0.3)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""Where a simulated worker answers a request: plays the Router of state/routing.py around its real `direct`.
+"""Where a simulated worker answers a request: plays the Router of state/routing.py around its real `choose_route`.
 
 A request that the worker cannot answer now waits for a change, or is passed on once, or is sent back to its client.
 """
@@ -13,7 +13,7 @@ from coordinator.model import key_hash
 from coordinator.model.errors import NotPrimary
 from tests.sim.replica.worker import Reply, Request
 from worker_agent.state.interface import Elsewhere, HostedShard
-from worker_agent.state.routing import NEWS_WAIT_S, Hold, Known, PassOn, Scope, Wait, direct
+from worker_agent.state.routing import ASSIGNMENT_WAIT_S, Forward, Hold, Scope, ShardHint, Wait, choose_route
 
 if TYPE_CHECKING:
     from tests.sim.cluster.worker import Slot, Worker
@@ -27,7 +27,7 @@ class Arrival:
     answer: Callable[[Reply], None]
     give_up_s: float
     """By the world's clock: its client waits no longer."""
-    known: Known = Known()  # noqa: RUF009 - frozen
+    known: ShardHint = ShardHint()  # noqa: RUF009 - frozen
     is_forwarded: bool = False
 
 
@@ -46,9 +46,9 @@ class Routes:
         worker = self._worker
         found = worker.locate(key_hash(arrival.request.register))
         scope = Scope(arrival.give_up_s, arrival.is_forwarded, arrival.known)
-        direction = direct(cast("HostedShard | Elsewhere", found), scope, worker.name)
+        direction = choose_route(cast("HostedShard | Elsewhere", found), scope, worker.name)
         match direction:
-            case PassOn():
+            case Forward():
                 self._pass_on(arrival, direction)
             case Hold():
                 self._hold(arrival, direction)
@@ -59,27 +59,29 @@ class Routes:
                 assert hosted is not None
                 hosted.handle(arrival.request, arrival.answer)
 
-    def _pass_on(self, arrival: Arrival, direction: PassOn) -> None:
+    def _pass_on(self, arrival: Arrival, direction: Forward) -> None:
         worker = self._worker
         net, workers = worker.world.net, worker.cluster.workers.workers
         target = workers[direction.primary.node_id]
         there, back = (worker.name, target.name), (target.name, worker.name)
         if not target.is_up or {there, back} & net.holes:
-            error = NotPrimary(f"{target.name} accepts no connection", shard_id=direction.known.shard_id)
-            self._hold(arrival, Hold(Wait.FOR_NEWS, error))
+            error = NotPrimary(f"{target.name} accepts no connection", shard_id=direction.hint.shard_id)
+            self._hold(arrival, Hold(Wait.FOR_ASSIGNMENT, error))
             return
 
         def answer(reply: Reply) -> None:
             if back not in net.holes:
                 worker.world.after(net.delay_s(), lambda: worker.enqueue(lambda _: arrival.answer(reply)))
 
-        forwarded = replace(arrival, answer=answer, known=direction.known, is_forwarded=True)
+        forwarded = replace(arrival, answer=answer, known=direction.hint, is_forwarded=True)
         worker.cluster.counts["passed on"] += 1
         worker.world.after(net.delay_s(), lambda: target.enqueue(lambda _: target.ask(forwarded)))
 
     def _hold(self, arrival: Arrival, hold: Hold) -> None:
         worker, now_s = self._worker, self._worker.world.now_s
-        until_s = min(arrival.give_up_s, now_s + (NEWS_WAIT_S if hold.wait is Wait.FOR_NEWS else float("inf")))
+        until_s = min(
+            arrival.give_up_s, now_s + (ASSIGNMENT_WAIT_S if hold.wait is Wait.FOR_ASSIGNMENT else float("inf"))
+        )
         if until_s <= now_s:
             arrival.answer(Reply(error=hold.error))
             return

@@ -22,7 +22,7 @@ from tests.sim.cluster.route import Arrival, Routes
 from tests.sim.cluster.store import cut
 from tests.sim.replica import worker as replica_worker
 from tests.sim.replica.store import ModelBacked, SimStore
-from worker_agent.agent import HAND_OVER_S
+from worker_agent.agent import HANDOFF_TIMEOUT_S
 from worker_agent.replication.interface import (
     Assigned,
     Foresee,
@@ -39,9 +39,9 @@ from worker_agent.session.assignments import AssignmentTracker, Persist, decode
 from worker_agent.session.driver import PERSIST_RETRY_S
 from worker_agent.session.machine import WorkerSession
 from worker_agent.shards.opening import QUIET_ATTEMPTS, open_again_s
-from worker_agent.shards.redirects import GoneShards
+from worker_agent.shards.redirects import Redirects
 from worker_agent.shards.shard import NEVER_PROMISED
-from worker_agent.state.interface import Elsewhere, Place
+from worker_agent.state.interface import Elsewhere, Endpoint
 from worker_agent.storage.interface import StoreFull
 
 if TYPE_CHECKING:
@@ -98,9 +98,9 @@ class Slot:
         return self.view.epoch + 1 if has_ceded else self.view.epoch
 
     @property
-    def primary(self) -> Place:
+    def primary(self) -> Endpoint:
         name = (self.hosted.machine.primary_id if self.hosted is not None else "") or self.view.primary
-        return Place(name, name)
+        return Endpoint(name, name)
 
     @property
     def is_primary(self) -> bool:
@@ -254,7 +254,7 @@ class Worker(replica_worker.Worker):
         self._wake: Monotonic | None = None
         self._reports: dict[int, session_pb2.ReplicaReport] = {}
         self._dropped_at: dict[int, Monotonic] = {}
-        self._gone = GoneShards()
+        self._gone = Redirects()
         self._ranges: dict[int, tuple[int, int]] = {}
         self.is_stopping = False
         self._lows: list[int] = []
@@ -303,7 +303,7 @@ class Worker(replica_worker.Worker):
             generation=stored.assignment.generation if stored is not None else 0,
         )
         self._hosting = AssignmentTracker(stored)
-        self.slots, self._streams, self._reports, self._dropped_at, self._gone = {}, {}, {}, {}, GoneShards()
+        self.slots, self._streams, self._reports, self._dropped_at, self._gone = {}, {}, {}, {}, Redirects()
         self.is_stopping = False
         self._lows, self._by_range = [], []
         self._events.clear()
@@ -333,7 +333,7 @@ class Worker(replica_worker.Worker):
         handing = [slot for slot in self.slots.values() if slot.is_serving and len(slot.view.in_sync) > 1]
         for slot in handing:
             slot.assign(replace(slot.view, is_sealed=True))
-        self._leave(handing, self.clock() + HAND_OVER_S)
+        self._leave(handing, self.clock() + HANDOFF_TIMEOUT_S)
 
     def _leave(self, handing: list[Slot], give_up_at: float) -> None:
         states = [(slot, slot.hosted.machine.state) for slot in handing if slot.hosted is not None]

@@ -6,7 +6,7 @@ import random
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from worker_agent.replication.interface import ReplicaTimes
+from worker_agent.replication.interface import ReplicaSettings
 
 if TYPE_CHECKING:
     from tests.sim.replica.master import Config
@@ -53,7 +53,7 @@ class Plan:
     log_kept: int = 20
     has_model_stores: bool = False
     """With the model of the real store, instead of one that only counts what the machine may rely on."""
-    times: ReplicaTimes = field(default_factory=ReplicaTimes)
+    times: ReplicaSettings = field(default_factory=ReplicaSettings)
 
     @staticmethod
     def of_seed(seed: int) -> Plan:

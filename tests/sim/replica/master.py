@@ -49,7 +49,7 @@ class Config:
 
 
 @dataclass(slots=True)
-class Known:
+class ShardHint:
     """What the master knows of a worker."""
 
     life: int = 0
@@ -68,7 +68,7 @@ class Master:
         self.generation = 0
         self.cut_off: set[str] = set()
         """Workers that neither hear it nor are heard."""
-        self.known = {name: Known() for name in world.names}
+        self.known = {name: ShardHint() for name in world.names}
         self.shards: dict[int, Config] = {}
         self.changes = 0
         self.damaged: set[tuple[int, str]] = set()

@@ -26,7 +26,7 @@ from worker_agent.replication.interface import (
     Foresee,
     PeerConnected,
     PeerLost,
-    PeerSaid,
+    PeerMessage,
     ReadChunk,
     ReadLog,
     ReplicaEvent,
@@ -381,7 +381,7 @@ class Worker:
             return
         hosted = self.hosted.get(message.shard_id)
         if hosted is not None:
-            hosted.feed(PeerSaid(sender, message, is_answer))
+            hosted.feed(PeerMessage(sender, message, is_answer))
         elif not is_answer:
             refusal = replication_pb2.ShardMessage(shard_id=message.shard_id, epoch=message.epoch)
             refusal.refuse.reason = "not held here"

@@ -13,11 +13,11 @@ from coordinator.model import Monotonic, WallMs
 from coordinator.runtime.files import read_if_exists, write_durably
 from worker_agent.replication.interface import ReplicaRole as Role
 from worker_agent.session.interface import Phase
-from worker_agent.shards.handoff_times import HandoverTimes
-from worker_agent.telemetry.health import View, health_document, make_registry
-from worker_agent.telemetry.system import Counters, figures, read_counters
+from worker_agent.shards.handoff_times import HandoffTimes
+from worker_agent.telemetry.health import WorkerStatus, health_document, make_registry
+from worker_agent.telemetry.system import Counters, compute_metrics, read_counters
 
-VIEW = View(
+VIEW = WorkerStatus(
     worker_id="w1",
     zone="z1",
     version="0.1.0",
@@ -34,7 +34,7 @@ VIEW = View(
     jobs_backed=("loop_03",),
     jobs_failing=frozenset({"loop_02", "loop_99"}),
     replicas_by_role={Role.PRIMARY: 4},
-    launches_by_end={"failed": 1, "succeeded": 9},
+    launches_by_outcome={"failed": 1, "succeeded": 9},
 )
 
 
@@ -70,7 +70,7 @@ def test_the_health_document_has_the_form_of_the_specification() -> None:
         (replace(VIEW, is_stopping=True), 503, "unhealthy"),
     ],
 )
-def test_the_status_follows_the_table(view: View, status: int, word: str) -> None:
+def test_the_status_follows_the_table(view: WorkerStatus, status: int, word: str) -> None:
     """Each row of the table in telemetry/health.py."""
     got, document = health_document(view, WallMs(0))
     assert (got, document["status"]) == (status, word)
@@ -81,7 +81,7 @@ def test_shards_that_take_no_writes_are_said_with_the_reason() -> None:
     full = replace(VIEW, metrics=session_pb2.NodeMetrics(unwritable_shards=2), write_problem="shard 3: no space left")
     _, document = health_document(full, WallMs(0))
     assert document["status"] == "degraded"
-    assert document["services"]["storage"] == "2 shards take no writes: shard 3: no space left"
+    assert document["services"]["storage"] == "2 shards are unwritable: shard 3: no space left"
 
 
 def test_metrics_are_made_of_the_view() -> None:
@@ -105,7 +105,7 @@ def test_metrics_are_made_of_the_view() -> None:
 
 def test_a_handover_lasts_until_the_next_primary_speaks() -> None:
     """Also one that comes back counts; not what is closed, or never stopped."""
-    times = HandoverTimes()
+    times = HandoffTimes()
     for now_s, shard_id, state in (
         (1.0, 1, "serving"), (2.0, 1, "ceding"), (2.01, 1, "ceded"), (2.02, 1, "following"), (9.0, 1, "following"),
         (3.0, 2, "ceding"), (7.0, 2, "opening"), (3.0, 3, "ceding"), (3.01, 3, "recovering"),
@@ -115,9 +115,9 @@ def test_a_handover_lasts_until_the_next_primary_speaks() -> None:
     assert [(bound, count) for bound, count in times.buckets if bound in ("0.015", "0.025", "5.0", "+Inf")] == [
         ("0.015", 0), ("0.025", 1), ("5.0", 1), ("+Inf", 2)
     ]  # fmt: skip
-    text = generate_latest(make_registry(lambda: replace(VIEW, handovers=times))).decode()
-    assert 'coordinator_worker_handover_seconds_bucket{le="0.025"} 1.0' in text
-    assert "coordinator_worker_handover_seconds_sum 7.02" in text
+    text = generate_latest(make_registry(lambda: replace(VIEW, handoffs=times))).decode()
+    assert 'coordinator_worker_handoff_seconds_bucket{le="0.025"} 1.0' in text
+    assert "coordinator_worker_handoff_seconds_sum 7.02" in text
 
 
 def test_rates_come_from_two_readings() -> None:
@@ -132,7 +132,7 @@ def test_rates_come_from_two_readings() -> None:
         disk_written_bytes=2_000,
         resident_memory_bytes=123,
     )
-    made = figures(before, after)
+    made = compute_metrics(before, after)
     assert (made.cpu_percent, made.memory_percent, made.resident_memory_bytes) == (25.0, 50.0, 123)
     assert (made.network_received_bytes_per_s, made.disk_write_bytes_per_s) == (2_000.0, 1_000.0)
 
@@ -140,9 +140,9 @@ def test_rates_come_from_two_readings() -> None:
 def test_rates_are_never_negative_nor_divided_by_nothing() -> None:
     """A counter that started over, or two readings at one time, give 0."""
     high = Counters(Monotonic(10.0), cpu_busy_s=9.0, cpu_total_s=9.0, network_sent_bytes=10_000)
-    assert figures(high, Counters(Monotonic(11.0))).network_sent_bytes_per_s == 0.0
-    assert figures(high, high).network_sent_bytes_per_s == 0.0
-    assert figures(high, Counters(Monotonic(11.0))).cpu_percent == 0.0
+    assert compute_metrics(high, Counters(Monotonic(11.0))).network_sent_bytes_per_s == 0.0
+    assert compute_metrics(high, high).network_sent_bytes_per_s == 0.0
+    assert compute_metrics(high, Counters(Monotonic(11.0))).cpu_percent == 0.0
 
 
 def test_this_machine_can_be_read(tmp_path: Path) -> None:

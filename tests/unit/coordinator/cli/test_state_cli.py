@@ -105,7 +105,7 @@ async def test_what_is_refused_is_told_in_one_line(
         assert await terminal.run("put", "ann", "seen", "-") == (0, b"stored 13 bytes as version 1\n")
         assert await terminal.run("get", "ann", "seen", "--raw") == (0, b"from\xff a pipe\n")
         for arguments, expected_status, expected in (
-            (("put", "ann", "seen", "x", "--expected-version", "0"), 1, b"key 'seen' has version 1, and the write"),
+            (("put", "ann", "seen", "x", "--expected-version", "0"), 1, b"key 'seen' has version 1, but the write"),
             (("get", "ann", "name"), 1, b"user ann has no key 'name'; `clusterctl state scan ann` lists"),
             (("get", "", "name"), 1, b"a user has 1 to 512 bytes of UTF-8, this one has 0"),
             (("put", "ann", "name"), 2, b"specify exactly one of VALUE, - (standard input) or --file"),

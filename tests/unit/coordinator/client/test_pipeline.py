@@ -74,7 +74,7 @@ async def test_no_operation_waits_for_another() -> None:
 
 async def test_operations_gather_while_their_worker_is_behind(monkeypatch: pytest.MonkeyPatch) -> None:
     """What is asked one by one of a worker that reads nothing leaves in a few messages, and is answered after all."""
-    monkeypatch.setattr("worker_agent.state.pipeline.OPEN_MAX", 1)
+    monkeypatch.setattr("worker_agent.state.pipeline.IN_FLIGHT_MAX", 1)
     async with pipeline() as (shard, _worker, client), pipeline() as (_, _, other):
         await client.ask(read("nobody"), 5.0, 1, 1)
         shard.is_held = True
@@ -270,7 +270,7 @@ async def test_an_operation_that_is_too_large_harms_nobody_else() -> None:
 
 async def test_what_was_given_up_is_not_begun_later(monkeypatch: pytest.MonkeyPatch) -> None:
     """A worker that was busy for long does not work for callers who have gone, but for what was on the wire."""
-    monkeypatch.setattr("worker_agent.state.pipeline.OPEN_MAX", 1)
+    monkeypatch.setattr("worker_agent.state.pipeline.IN_FLIGHT_MAX", 1)
     async with pipeline() as (shard, _, client):
         shard.is_held = True
         first = client.ask(write(), 5.0, 1, 1)
@@ -287,13 +287,13 @@ async def test_what_was_given_up_is_not_begun_later(monkeypatch: pytest.MonkeyPa
 
 async def test_a_write_that_does_not_end_frees_its_place(monkeypatch: pytest.MonkeyPatch) -> None:
     """When its time is over the worker says so, and takes the next operation."""
-    monkeypatch.setattr("worker_agent.state.pipeline.OPEN_MAX", 1)
+    monkeypatch.setattr("worker_agent.state.pipeline.IN_FLIGHT_MAX", 1)
     async with pipeline() as (shard, _, client):
         shard.is_held = True
         stuck = client.ask(write(), 0.2, 1, 1)
         await shard.has_submitted.wait()
         assert await client.ask(read("nobody"), 5.0, 1, 1) == state_pb2.ReadResponse()
-        assert "begun and not confirmed" in str(await error_of(stuck))
+        assert "before the write was confirmed" in str(await error_of(stuck))
 
 
 async def test_who_waits_when_the_client_is_closed_hears_it() -> None:
@@ -364,7 +364,7 @@ async def test_closing_waits_for_the_end_of_the_last_write(is_ever_told: bool, m
 
 async def test_who_asks_faster_than_he_is_answered_is_held_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """The worker begins only so many operations at once, and answers all of them in the end."""
-    monkeypatch.setattr("worker_agent.state.pipeline.OPEN_MAX", 3)
+    monkeypatch.setattr("worker_agent.state.pipeline.IN_FLIGHT_MAX", 3)
     async with pipeline() as (shard, worker, client):
         shard.is_held = True
         answers = [client.ask(write(), 5.0, 1, 1) for _ in range(20)]

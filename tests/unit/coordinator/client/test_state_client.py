@@ -82,7 +82,7 @@ async def test_refusals_arrive_as_they_are() -> None:
         with pytest.raises(VersionConflict) as caught:
             await c.client.put(ANN, "a", b"2", expected_version=0)
         assert (caught.value.key, caught.value.found_version) == ("a", 1)
-        with pytest.raises(Refused, match="would keep 2 keys, and 1 are allowed"):
+        with pytest.raises(Refused, match="would have 2 keys, above the limit of 1"):
             await c.client.put(ANN, "b", b"1")
         with pytest.raises(InvalidRequest):
             await c.client.put("", "a", b"1")

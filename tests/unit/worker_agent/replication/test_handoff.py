@@ -9,7 +9,7 @@ from coordinator.model import Monotonic
 from coordinator.model.errors import CorruptData, NotPrimary
 from tests.support.replica_driver import PROMISE_S, TIMES, Cluster, Node
 from worker_agent.replication.ceding import QUIET_S
-from worker_agent.replication.interface import ApplyLog, Foresee, PeerSaid, Progress, SeeEpoch, StoreFailed
+from worker_agent.replication.interface import ApplyLog, Foresee, PeerMessage, Progress, SeeEpoch, StoreFailed
 
 
 def stop(cluster: Cluster, node: Node) -> None:
@@ -151,7 +151,7 @@ def test_lent_leases_end_in_time_by_every_clock(old_rate: float, new_rate: float
         old.work()
     while cluster.mail:
         _, mail = cluster.mail.popleft()
-        new.feed(PeerSaid("w1", mail.message, is_answer=False))
+        new.feed(PeerMessage("w1", mail.message, is_answer=False))
         new.work()
         cluster.mail = type(cluster.mail)(each for each in cluster.mail if each[0] == "w1")
     assert new.replica.may_read(new.now)

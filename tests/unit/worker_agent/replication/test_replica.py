@@ -18,7 +18,7 @@ from worker_agent.replication.interface import (
     AppendRecords,
     Barrier,
     PeerConnected,
-    PeerSaid,
+    PeerMessage,
     Progress,
     SendToPeer,
     StoreFailed,
@@ -449,7 +449,7 @@ def opening(cluster: Cluster, primary: Node, name: str, seconds: float) -> None:
     while cluster.now < end:
         message = replication_pb2.ShardMessage(shard_id=SHARD, epoch=1)
         message.refuse.is_opening = True
-        primary.feed(PeerSaid(name, message, True))
+        primary.feed(PeerMessage(name, message, True))
         cluster.pass_time(0.1)
 
 

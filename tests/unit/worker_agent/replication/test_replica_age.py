@@ -9,7 +9,7 @@ import pytest
 from coordinator.api.v1 import replication_pb2
 from coordinator.model import Monotonic
 from tests.support.replica_driver import SHARD, Cluster
-from worker_agent.replication.interface import BeginCopy, PeerSaid
+from worker_agent.replication.interface import BeginCopy, PeerMessage
 from worker_agent.replication.messages import fill_chunk
 from worker_agent.storage.interface import CopyChunk, StoreFull
 
@@ -45,7 +45,7 @@ def test_a_copy_that_begins_anew_has_no_age() -> None:
     message = replication_pb2.ShardMessage(shard_id=SHARD, epoch=2)
     applied = joining.store.position().applied
     fill_chunk(message.copy_chunk, CopyChunk(b"", b"next", False, applied, 0, b""), applied, 1)
-    joining.feed(PeerSaid("w1", message, False))
+    joining.feed(PeerMessage("w1", message, False))
     assert any(isinstance(operation, BeginCopy) for operation in joining.queue)
     assert joining.replica.age_s(cluster.now) == math.inf
 
@@ -64,7 +64,7 @@ def test_an_old_message_that_is_read_late_makes_nothing_new() -> None:
     assert held
     cluster.now = Monotonic(cluster.now + 60.0)
     for sender, action in held:
-        backup.feed(PeerSaid(sender, action.message, action.is_answer))
+        backup.feed(PeerMessage(sender, action.message, action.is_answer))
     assert backup.replica.age_s(cluster.now) > 60.0
 
 

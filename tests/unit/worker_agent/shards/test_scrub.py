@@ -12,7 +12,7 @@ import pytest
 from coordinator.model import HASH_SPACE, ManualClock
 from coordinator.model.errors import CorruptData
 from worker_agent.replication.interface import ReadChunk, SeeEpoch, StoreDone, StoreFailed
-from worker_agent.shards.integrity import ScrubTally
+from worker_agent.shards.integrity import ScrubStats
 from worker_agent.shards.scrub import EMPTY_WAIT_S_MAX, Scrub, stretches
 from worker_agent.storage.queue import StoreQueue
 from worker_agent.storage.scan import SCRUB_ROWS
@@ -36,7 +36,7 @@ class Played:
         return b"%d" % number if number < self.steps else b""
 
 
-class Turns:
+class TimeSlice:
     """Lets the scrub sleep without time passing, and adds up how long it wanted to."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, count: int) -> None:
@@ -61,9 +61,9 @@ class EndOfTest(Exception):
 async def test_a_round_visits_every_stretch_and_takes_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each shard is checked from its beginning to its end; a large one gets its share of the round's time."""
     small, large, closed = Played(10, 3), Played(4 * SCRUB_ROWS, 7), Played(0, 1)
-    tally, clock = ScrubTally(), ManualClock()
+    tally, clock = ScrubStats(), ManualClock()
     scrub = Scrub(lambda: [small, large, closed], 1_000.0, tally, clock)
-    turns = Turns(monkeypatch, 3 + 7 + 2)
+    turns = TimeSlice(monkeypatch, 3 + 7 + 2)
     with pytest.raises(EndOfTest):
         await scrub.run()
     assert [cursor for _, cursor in small.asked] == [b"", b"1", b"2"]
@@ -75,9 +75,9 @@ async def test_a_round_visits_every_stretch_and_takes_its_time(monkeypatch: pyte
 
 async def test_a_worker_without_shards_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Where there is nothing to check it looks again after a while, and does not spin."""
-    turns = Turns(monkeypatch, 2)
+    turns = TimeSlice(monkeypatch, 2)
     with pytest.raises(EndOfTest):
-        await Scrub(lambda: [], 86_400.0, ScrubTally(), ManualClock()).run()
+        await Scrub(lambda: [], 86_400.0, ScrubStats(), ManualClock()).run()
     assert turns.slept_s == [EMPTY_WAIT_S_MAX] * 3
 
 

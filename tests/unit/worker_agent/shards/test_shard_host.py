@@ -21,10 +21,10 @@ from coordinator.model.errors import CorruptData, OutcomeUnknown
 from worker_agent.replication import core, follower
 from worker_agent.replication.interface import (
     PeerConnected,
-    PeerSaid,
+    PeerMessage,
     ReadLog,
     ReplicaRole,
-    ReplicaTimes,
+    ReplicaSettings,
     SeeEpoch,
     ShardView,
     StoreDone,
@@ -33,10 +33,10 @@ from worker_agent.replication.interface import (
 from worker_agent.shards import shard as shard_module
 from worker_agent.shards.context import CopyRate, ShardContext
 from worker_agent.shards.host import Shards
-from worker_agent.shards.integrity import ScrubTally
+from worker_agent.shards.integrity import ScrubStats
 from worker_agent.shards.opening import find_store
 from worker_agent.shards.shard import Shard
-from worker_agent.state.interface import Place
+from worker_agent.state.interface import Endpoint
 from worker_agent.storage import queue as store_queue
 from worker_agent.storage.database import SyncFailed
 from worker_agent.storage.interface import LogRecord
@@ -58,7 +58,7 @@ class AssignmentTracker:
     reports: list[session_pb2.ReplicaReport] = field(default_factory=list)
     sent: list[replication_pb2.ShardMessage] = field(default_factory=list)
     told: asyncio.Event = field(default_factory=asyncio.Event)
-    tally: ScrubTally = field(default_factory=ScrubTally)
+    tally: ScrubStats = field(default_factory=ScrubStats)
     changed: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def next_change(self) -> None:
@@ -123,18 +123,18 @@ async def hosting(tmp_path: Path) -> AsyncIterator[AssignmentTracker]:
             copies_pool=pool,
             clock=SystemClock(),
             store_settings=StoreSettings(),
-            times=ReplicaTimes(replica_lease_s=0.1, heartbeat_s=0.02),
+            times=ReplicaSettings(replica_lease_s=0.1, heartbeat_s=0.02),
             has_session_lease=lambda now: True,
             report=lambda report: made.say(made.reports, report),
             send=lambda node_id, message, is_answer: made.say(made.sent, message),
             connected_peers=lambda: (),
-            place=lambda node_id: Place(node_id, ""),
+            place=lambda node_id: Endpoint(node_id, ""),
             on_changed=lambda: made.changed.set(),
             changed=lambda: made.next_change(),
             on_serving=lambda shard, is_serving: made.serving.append(is_serving),
         )
         shard = Shard(ALONE, tmp_path / "1.sqlite", context, Monotonic(0.0))
-        made = AssignmentTracker(tmp_path / "1.sqlite", shard, tally=context.scrub_tally)
+        made = AssignmentTracker(tmp_path / "1.sqlite", shard, tally=context.scrub_stats)
         await shard.open()
         shard.assign(replace(ALONE, is_initialized=True))
         await made.until_serving(True)
@@ -267,7 +267,7 @@ async def test_damage_behind_the_scrub_is_not_forgiven_by_it(hosting: Assignment
     """A row is found damaged in a round that has passed it: only the next round can say that no damage is left."""
     await hosting.put("a")
     cursor = await hosting.shard.care.scrub(b"")
-    assert not hosting.shard.note_damage(CorruptData("key 'a' does not match"))
+    assert not hosting.shard.report_corruption(CorruptData("key 'a' does not match"))
     while cursor:
         cursor = await hosting.shard.care.scrub(cursor)
     assert await hosting.damage_told()
@@ -295,7 +295,7 @@ async def test_a_copy_of_a_damaged_last_copy_fails_and_harms_nothing(hosting: As
     hosting.shard.feed(PeerConnected("w2"))
     standing = replication_pb2.ShardMessage(shard_id=1, epoch=2, standing=replication_pb2.Standing())
     await hosting.until(lambda: any(message.HasField("probe") for message in hosting.sent))
-    hosting.shard.feed(PeerSaid("w2", standing, True))
+    hosting.shard.feed(PeerMessage("w2", standing, True))
     await hosting.until(lambda: bool(hosting.reports[-1].lagging))
     assert list(hosting.reports[-1].lagging) == ["w1", "w2"]
     assert "w1 cannot read its rows: " in hosting.reports[-1].reason
@@ -322,7 +322,7 @@ async def test_a_damaged_record_costs_a_last_copy_nothing(
     for _ in range(2):
         await hosting.until(lambda: any(message.HasField("probe") for message in hosting.sent))
         hosting.sent.clear()
-        hosting.shard.feed(PeerSaid("w2", replication_pb2.ShardMessage(shard_id=1, epoch=2, standing=stands), True))
+        hosting.shard.feed(PeerMessage("w2", replication_pb2.ShardMessage(shard_id=1, epoch=2, standing=stands), True))
     await hosting.until(lambda: any(message.HasField("copy_chunk") for message in hosting.sent))
     assert hosting.shard.is_serving
     assert "log record 2 does not match" in await hosting.damage_told()
@@ -353,7 +353,7 @@ async def test_a_disk_that_hangs_is_told(hosting: AssignmentTracker, monkeypatch
 async def test_a_damaged_last_copy_is_not_cut(hosting: AssignmentTracker) -> None:
     """It does not stop for a cut that could not be made of it; a sound one does."""
     await hosting.put("a")
-    assert not hosting.shard.note_damage(CorruptData("a row"))
+    assert not hosting.shard.report_corruption(CorruptData("a row"))
     hosting.shard.assign(replace(ALONE, is_initialized=True, is_sealed=True))
     assert hosting.shard.is_serving
     hosting.shard.care.damage = ""
@@ -387,12 +387,12 @@ async def test_a_write_that_fails_says_nothing_of_the_rows(hosting: AssignmentTr
 async def test_a_read_that_finds_damage_gives_the_copy_up(hosting: AssignmentTracker) -> None:
     """Beside another copy the replica goes at once, not at the next scrub; a last copy stays and tells."""
     await hosting.put("a")
-    assert not hosting.shard.note_damage(CorruptData("a row"))
+    assert not hosting.shard.report_corruption(CorruptData("a row"))
     assert (hosting.shard.is_serving, await hosting.damage_told()) == (True, "a row")
     hosting.shard.care.damage = ""
     hosting.shard.assign(replace(ALONE, is_initialized=True, epoch=2, in_sync=("w1", "w2")))
-    assert hosting.shard.note_damage(CorruptData("a row"))
-    assert hosting.shard.note_damage(CorruptData("another row"))
+    assert hosting.shard.report_corruption(CorruptData("a row"))
+    assert hosting.shard.report_corruption(CorruptData("another row"))
     assert hosting.shard.state == "lost"
     assert (hosting.tally.found, hosting.serving) == (1, [True, False])
 
@@ -445,7 +445,7 @@ async def host(tmp_path: Path) -> AsyncIterator[tuple[Shards, Peers]]:
     """A worker's shards, none yet."""
     shards, peers = (
         Shards(
-            "w1", tmp_path, SystemClock(), StateSettings(), ReplicaTimes(), lambda now: True,
+            "w1", tmp_path, SystemClock(), StateSettings(), ReplicaSettings(), lambda now: True,
             lambda report: peers.reported.set(),
         ),
         Peers(),

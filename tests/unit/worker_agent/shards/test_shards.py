@@ -14,12 +14,12 @@ import pytest
 from coordinator.api.v1 import replication_pb2, session_pb2
 from coordinator.config.settings import StateSettings
 from coordinator.model import HASH_SPACE, SystemClock, WallMs
-from worker_agent.replication.interface import ReplicaRole, ReplicaTimes, ShardView
+from worker_agent.replication.interface import ReplicaRole, ReplicaSettings, ShardView
 from worker_agent.shards import opening
 from worker_agent.shards import shard as shard_module
 from worker_agent.shards.host import Shards
 from worker_agent.shards.opening import find_store
-from worker_agent.state.interface import Elsewhere, Place
+from worker_agent.state.interface import Elsewhere, Endpoint
 from worker_agent.storage.files import prepare_set_aside_directory
 from worker_agent.storage.interface import LogRecord
 from worker_agent.storage.store import create_store, open_store
@@ -52,7 +52,7 @@ def make(path: Path, restored_cluster_id: str = "", **settings: Any) -> tuple[Sh
         path,
         SystemClock(),
         StateSettings(scrub_interval_s=0, **settings),
-        ReplicaTimes(),
+        ReplicaSettings(),
         lambda now: True,
         lambda report: None,
         restored_cluster_id=restored_cluster_id,
@@ -134,7 +134,7 @@ async def test_who_has_a_shard_that_has_gone_is_known_although_nothing_is_shared
         shards.follow([], {}, 0)
         found = shards.locate(7)
         assert isinstance(found, Elsewhere)
-        assert found.primary == Place("w1", "here:1")
+        assert found.primary == Endpoint("w1", "here:1")
     finally:
         await shards.close()
 
@@ -153,7 +153,7 @@ async def test_after_a_cut_a_half_that_moved_on_is_asked_for_where_it_went(tmp_p
         shards.follow([first, second], {}, 0)
         shards.follow([replace(first, epoch=5, role=ReplicaRole.IN_SYNC, primary="w3"), second], {"w3": "there:3"}, 0)
         shards.follow([second], {}, 0)
-        assert shards.locate(7) == Elsewhere(2, 5, Place("w3", "there:3"))
+        assert shards.locate(7) == Elsewhere(2, 5, Endpoint("w3", "there:3"))
         assert not isinstance(shards.locate(middle), Elsewhere)
     finally:
         await shards.close()

@@ -24,7 +24,7 @@ from coordinator.model.errors import (
 from tests.support.played_state import PlayedHost, PlayedShard, Rows, played_workers
 from worker_agent.state import application as module
 from worker_agent.state.application import Handlers, OwnedShard, load_application
-from worker_agent.state.interface import Elsewhere, Place
+from worker_agent.state.interface import Elsewhere, Endpoint
 from worker_agent.state.local import LocalState
 
 ANN = "ann"
@@ -301,7 +301,7 @@ async def test_local_state_lists_the_users_of_a_shard() -> None:
         played.has_lease = False
         assert len([user async for user in state.users(shard())]) == 24
         assert played.barriers == 1, "without the lease the replicas are asked"
-        with pytest.raises(InvalidRequest, match="at least one"):
+        with pytest.raises(InvalidRequest, match="at least 1"):
             await anext(state.users(shard(), page_size=0))
         with pytest.raises(NotPrimary, match="does not serve shard 2"):
             await anext(state.users(shard(2)))
@@ -324,7 +324,7 @@ async def test_local_state_never_leaves_the_worker() -> None:
             await state.put(ANN, "a", b"1")
         assert (caught.value.primary_id, caught.value.primary_address) == ("w2", two.address)
         host.shards.clear()
-        host.elsewhere = Elsewhere(1, 3, Place("w2", two.address))
+        host.elsewhere = Elsewhere(1, 3, Endpoint("w2", two.address))
         for call in (state.get(ANN, "a"), state.describe_user(ANN), anext(state.scan(ANN))):
             with pytest.raises(NotPrimary):
                 await call
@@ -341,7 +341,7 @@ async def test_local_state_tells_how_sure_an_error_is() -> None:
             await state.put(ANN, "a", b"1", timeout_s=0.05)
         writing = asyncio.create_task(state.put(ANN, "b", b"1"))
         await turns()
-        played.primary = Place("w2", "")
+        played.primary = Endpoint("w2", "")
         played.stop_serving(OutcomeUnknown("closed"), is_primary=False)
         with pytest.raises(OutcomeUnknown):
             await writing

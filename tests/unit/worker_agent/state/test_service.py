@@ -28,10 +28,10 @@ from coordinator.model.errors import (
 )
 from tests.support.played_state import PlayedHost, PlayedShard, PlayedWorker, Rows, played_workers
 from worker_agent.state import routing
-from worker_agent.state.interface import Elsewhere, Place
-from worker_agent.state.operations import Operations
+from worker_agent.state.interface import Elsewhere, Endpoint
+from worker_agent.state.operations import NO_HINT, Operations
 from worker_agent.state.pipeline import Pipeline
-from worker_agent.state.routing import Known, Scope, known_of
+from worker_agent.state.routing import Scope, ShardHint, parse_shard_hint
 from worker_agent.storage.interface import StateItem, StoreFull
 
 ANN = "ann"
@@ -47,8 +47,10 @@ def get(*keys: str, stale: bool = False) -> state_pb2.ReadRequest:
     return state_pb2.ReadRequest(user=ANN, keys=keys, stale=stale)
 
 
-def scope(seconds: float = 5.0, *, may_repeat: bool = True, known: Known = Known(), forwarded: bool = False) -> Scope:  # noqa: B008
-    return Scope(asyncio.get_running_loop().time() + seconds, forwarded, known, 100, may_repeat)
+def scope(
+    seconds: float = 5.0, *, is_idempotent: bool = True, hint: ShardHint = NO_HINT, forwarded: bool = False
+) -> Scope:
+    return Scope(asyncio.get_running_loop().time() + seconds, forwarded, hint, 100, is_idempotent)
 
 
 @asynccontextmanager
@@ -246,7 +248,7 @@ async def test_a_write_is_not_acknowledged_on_too_few_replicas() -> None:
         write = put("b")
         submitted = worker.core.try_write(write)
         assert isinstance(submitted, asyncio.Future)
-        calls.append(asyncio.ensure_future(worker.core.settle(submitted, write, scope())))
+        calls.append(asyncio.ensure_future(worker.core.finish_write(submitted, write, scope())))
         await until(lambda: len(shard.submitted) == 2)
         shard.in_sync_count = 1
         shard.apply_next()
@@ -263,7 +265,7 @@ async def test_a_write_is_not_acknowledged_on_too_few_replicas() -> None:
         worker.host.tell()
         assert [(await call).version for call in calls] == [2, 2, 1, 2]
         shard.is_held = True
-        last = asyncio.ensure_future(worker.core.write(put("c"), scope(may_repeat=False)))
+        last = asyncio.ensure_future(worker.core.write(put("c"), scope(is_idempotent=False)))
         await until(lambda: shard.submitted)
         shard.in_sync_count = 1
         shard.apply_next()
@@ -280,14 +282,14 @@ async def test_deadlines_say_how_sure_they_are() -> None:
         shard.is_held = True
         with pytest.raises(TimedOut, match="it may still be"):
             await worker.core.write(put("a"), scope(SOON_S))
-        with pytest.raises(Expired, match="waited for others of the same user"):
+        with pytest.raises(Expired, match="waiting for earlier writes of the same user"):
             await worker.core.write(put("a", expected=1), scope(SOON_S))
         shard.has_lease = False
         shard.barrier_gate.clear()
-        with pytest.raises(Expired, match="did not confirm in time"):
+        with pytest.raises(Expired, match="to confirm a read"):
             await worker.core.read(get("a"), scope(SOON_S))
         shard.is_serving = False
-        with pytest.raises(NotPrimary, match="does not serve yet"):
+        with pytest.raises(NotPrimary, match="is not serving yet"):
             await worker.core.write(put("b"), scope(SOON_S))
         # What was submitted and given up is judged against all the same.
         shard.is_serving = shard.has_lease = True
@@ -308,7 +310,7 @@ async def test_requests_wait_out_a_change_and_are_passed_on() -> None:
         await one.core.write(put("a"), scope())
         old.is_serving = new.is_serving = new.is_primary = False
         new.primary = one.place
-        writing = asyncio.create_task(one.core.write(put("a", expected=1), scope(may_repeat=False)))
+        writing = asyncio.create_task(one.core.write(put("a", expected=1), scope(is_idempotent=False)))
         reading = asyncio.create_task(one.core.read(get("a"), scope()))
         await until(lambda: one.service.router.held == 2)
         # The old primary hears of the change first: what it passes on waits at the new one for its assignment.
@@ -333,7 +335,7 @@ async def test_what_a_shard_passes_on_that_has_ceded_waits_for_the_next_epoch() 
     async with played_workers(*hosts) as [one, two]:
         old.is_serving = old.is_primary = new.is_serving = new.is_primary = False
         old.has_ceded, old.primary, new.primary = True, two.place, one.place
-        writing = asyncio.create_task(one.core.write(put("a"), scope(may_repeat=False)))
+        writing = asyncio.create_task(one.core.write(put("a"), scope(is_idempotent=False)))
         await hosts[1].waits.wait()
         assert not writing.done()
         new.epoch, new.primary, new.is_primary, new.is_serving = 2, two.place, True, True
@@ -391,7 +393,7 @@ async def test_what_a_stream_never_took_waits_for_news(monkeypatch: pytest.Monke
 
     monkeypatch.setattr(Pipeline, "run", ends_at_once)
     async with after_a_cutover() as (_, one, _two):
-        writing = asyncio.create_task(one.core.write(put("a"), scope(may_repeat=False)))
+        writing = asyncio.create_task(one.core.write(put("a"), scope(is_idempotent=False)))
         await asyncio.wait_for(one.host.waits.wait(), 10)
         one.host.shards[0].is_serving = True
         one.host.tell()
@@ -420,7 +422,7 @@ async def test_a_write_in_flight_goes_on_when_the_shard_stops() -> None:
         host = PlayedHost(shard)
         async with played_workers(host) as [worker]:
             shard.is_held = True
-            bounds = scope(may_repeat=bool(request.request_id))
+            bounds = scope(is_idempotent=bool(request.request_id))
             writing = asyncio.create_task(worker.core.write(request, bounds))
             await until(lambda shard=shard: shard.submitted)
             shard.stop_serving(error)
@@ -446,7 +448,7 @@ async def test_doubt_is_never_forgotten() -> None:
         await host.waits.wait()
         host.shards.clear()
         host.tell()
-        with pytest.raises(OutcomeUnknown, match="stopped in the middle; then: w1 does not answer"):
+        with pytest.raises(OutcomeUnknown, match="stopped in the middle; then: w1 does not serve"):
             await writing
 
 
@@ -471,7 +473,7 @@ async def test_what_ends_the_second_try_is_not_said_of_the_first(
             if calls_execute:
                 submitted = worker.core.try_write(write)
                 assert isinstance(submitted, asyncio.Future)
-                writing = asyncio.ensure_future(worker.core.settle(submitted, write, bounds))
+                writing = asyncio.ensure_future(worker.core.finish_write(submitted, write, bounds))
             else:
                 writing = asyncio.ensure_future(worker.core.write(write, bounds))
             for number, error in enumerate((OutcomeUnknown("the disk became full"), second), 1):
@@ -494,25 +496,25 @@ async def test_a_request_for_elsewhere_is_passed_on_once() -> None:
         assert (await one.core.write(put("a"), scope())).version == 1
         assert two.asked == ["write"]
         held.is_primary = held.is_serving = False
-        held.primary, held.epoch = Place("w3", "127.0.0.1:9"), 4
+        held.primary, held.epoch = Endpoint("w3", "127.0.0.1:9"), 4
         with pytest.raises(NotPrimary) as caught:
             await one.core.write(put("a"), scope())
         assert (caught.value.primary_id, caught.value.primary_address) == ("w3", "127.0.0.1:9")
         assert caught.value.shard_id == 1
         far.elsewhere = Elsewhere()
-        with pytest.raises(NotPrimary, match="ask a master where it is"):
+        with pytest.raises(NotPrimary, match="refresh the shard map"):
             await one.core.read(get("a"), scope())
 
 
 async def test_news_are_waited_for_within_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
     """A worker that is behind what the sender knows waits for its assignment, and for no longer than that takes."""
-    monkeypatch.setattr(routing, "NEWS_WAIT_S", SOON_S)
+    monkeypatch.setattr(routing, "ASSIGNMENT_WAIT_S", SOON_S)
     shard = PlayedShard(Rows())
     host = PlayedHost(shard)
     async with played_workers(host) as [worker]:
         shard.is_primary = shard.is_serving = False
-        shard.primary = Place("w9", "127.0.0.1:9")
-        ahead = scope(known=Known(1, 2), forwarded=True)
+        shard.primary = Endpoint("w9", "127.0.0.1:9")
+        ahead = scope(hint=ShardHint(1, 2), forwarded=True)
         with pytest.raises(NotPrimary, match="ask w9"):
             await worker.core.read(get("a"), ahead)
         host.waits.clear()
@@ -525,15 +527,15 @@ async def test_news_are_waited_for_within_bounds(monkeypatch: pytest.MonkeyPatch
 
 async def test_a_primary_that_is_gone_is_not_a_reason_to_fail_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """When the primary cannot be reached the request waits a moment for its successor, then names who was asked."""
-    monkeypatch.setattr(routing, "NEWS_WAIT_S", SOON_S)
+    monkeypatch.setattr(routing, "ASSIGNMENT_WAIT_S", SOON_S)
     shard = PlayedShard(Rows())
     host = PlayedHost(shard)
     async with played_workers(host) as [worker]:
         shard.is_primary = shard.is_serving = False
-        shard.primary = Place("w9", "127.0.0.1:9")
+        shard.primary = Endpoint("w9", "127.0.0.1:9")
         with pytest.raises(NotPrimary, match=r"cannot connect to worker at \S+; it is w9, primary of shard 1"):
             await worker.core.read(get("a"), scope())
-        monkeypatch.setattr(routing, "NEWS_WAIT_S", 5.0)
+        monkeypatch.setattr(routing, "ASSIGNMENT_WAIT_S", 5.0)
         host.waits.clear()
         reading = asyncio.create_task(worker.core.read(get("a"), scope()))
         await host.waits.wait()
@@ -551,7 +553,7 @@ async def test_only_so_many_requests_wait(monkeypatch: pytest.MonkeyPatch) -> No
         shard.is_serving = False
         waiting = [asyncio.create_task(worker.core.read(get("a"), scope())) for _ in range(2)]
         await until(lambda: worker.service.router.held == 2)
-        with pytest.raises(Overloaded, match="2 requests wait for their shards at w1"):
+        with pytest.raises(Overloaded, match="2 requests are already waiting for shards on w1"):
             await worker.core.read(get("a"), scope())
         monkeypatch.setattr(routing, "HELD_MAX", 10)
         monkeypatch.setattr(routing, "HELD_BYTES_MAX", 250)
@@ -678,5 +680,5 @@ async def test_a_user_is_described_with_its_limits_and_its_shard() -> None:
 
 def test_metadata_reads_back() -> None:
     """What is known of a shard travels as metadata; what cannot be read is nothing known."""
-    assert known_of("7:3") == Known(7, 3)
-    assert known_of("seven") == known_of("7:") == Known()
+    assert parse_shard_hint("7:3") == ShardHint(7, 3)
+    assert parse_shard_hint("seven") == parse_shard_hint("7:") == ShardHint()

@@ -17,18 +17,18 @@ from worker_agent.state.writes import (
     READ_BYTES_MAX,
     SCAN_ITEMS_MAX,
     Accept,
+    AlreadyApplied,
+    AlreadyPending,
     Overlay,
     PendingWrite,
     Refuse,
-    Repeat,
-    SameAs,
     Verdict,
     WaitFor,
     check_read,
     check_scan,
     check_user,
     check_write,
-    judge,
+    evaluate,
     read,
     scan,
 )
@@ -59,11 +59,11 @@ class Shard:
         self.overlay = Overlay()
         self.log: list[tuple[bytes, PendingWrite]] = []
 
-    def judge(self, request: state_pb2.WriteRequest) -> Verdict:
-        return judge(request, self.rows, self.overlay, SETTINGS)
+    def evaluate(self, request: state_pb2.WriteRequest) -> Verdict:
+        return evaluate(request, self.rows, self.overlay, SETTINGS)
 
     def submit(self, *mutations: state_pb2.Mutation, request_id: str = "") -> PendingWrite:
-        verdict = self.judge(write(*mutations, request_id=request_id))
+        verdict = self.evaluate(write(*mutations, request_id=request_id))
         assert isinstance(verdict, Accept), verdict
         self.overlay.add(verdict.write)
         self.log.append((verdict.payload, verdict.write))
@@ -79,7 +79,7 @@ class Shard:
 def test_an_accepted_write_becomes_effects_without_conditions() -> None:
     """The record has the rows to put and to remove, and the request id; nothing of the conditions."""
     shard = Shard()
-    verdict = shard.judge(write(put("a", b"1", expected=0), delete("b"), put("c", b""), request_id="r1"))
+    verdict = shard.evaluate(write(put("a", b"1", expected=0), delete("b"), put("c", b""), request_id="r1"))
     assert isinstance(verdict, Accept)
     effects = replication_pb2.Effects.FromString(verdict.payload)
     assert (effects.user, effects.request_id) == (ANN, "r1")
@@ -106,7 +106,7 @@ def test_conditions(mutations: Sequence[state_pb2.Mutation], found: tuple[str, i
     shard = Shard()
     shard.submit(put("a"))
     shard.apply_all()
-    verdict = shard.judge(write(*mutations))
+    verdict = shard.evaluate(write(*mutations))
     if found is None:
         assert isinstance(verdict, Accept)
     else:
@@ -120,17 +120,17 @@ def test_a_condition_waits_for_pending_writes_of_its_key_only() -> None:
     shard = Shard()
     first = shard.submit(put("a"))
     shard.submit(put("b"))
-    assert shard.judge(write(put("a", expected=0))) == WaitFor((first,))
-    assert isinstance(shard.judge(write(put("c", expected=0))), Accept)
+    assert shard.evaluate(write(put("a", expected=0))) == WaitFor((first,))
+    assert isinstance(shard.evaluate(write(put("c", expected=0))), Accept)
     shard.apply_all()
-    assert isinstance(shard.judge(write(put("a", expected=1))), Accept)
+    assert isinstance(shard.evaluate(write(put("a", expected=1))), Accept)
 
 
 def test_a_pending_write_that_fails_leaves_no_trace() -> None:
     """When the pending write is dropped unapplied, the next one is judged as if it had never been."""
     shard = Shard()
     shard.overlay.drop(shard.submit(put("a"), request_id="r1"))
-    assert isinstance(shard.judge(write(put("a", expected=0), request_id="r1")), Accept)
+    assert isinstance(shard.evaluate(write(put("a", expected=0), request_id="r1")), Accept)
     assert shard.overlay.of(ANN) == ()
 
 
@@ -138,24 +138,24 @@ def test_a_request_id_is_one_request() -> None:
     """A repeat of a pending request is that request; one of an applied request has its version, whatever it says."""
     shard = Shard()
     first = shard.submit(put("a", expected=0), request_id="r1")
-    assert shard.judge(write(put("a", expected=0), request_id="r1")) == SameAs(first)
+    assert shard.evaluate(write(put("a", expected=0), request_id="r1")) == AlreadyPending(first)
     shard.apply_all()
-    assert shard.judge(write(put("a", expected=0), request_id="r1")) == Repeat(1)
-    assert isinstance(shard.judge(write(put("a", expected=0), request_id="r2")), Refuse)
+    assert shard.evaluate(write(put("a", expected=0), request_id="r1")) == AlreadyApplied(1)
+    assert isinstance(shard.evaluate(write(put("a", expected=0), request_id="r2")), Refuse)
 
 
 @pytest.mark.parametrize(
     ("mutations", "expected"),
     [
         ((put("a"), put("b"), put("c")), None),
-        ((put("a"), put("b"), put("c"), put("d")), "would keep 4 keys, and 3 are allowed"),
+        ((put("a"), put("b"), put("c"), put("d")), "would have 4 keys, above the limit of 3"),
         ((put("a", b"x" * 49), put("b", b"x" * 49)), None),
-        ((put("a", b"x" * 50), put("b", b"x" * 49)), "would keep 101 bytes, and 100 are allowed"),
+        ((put("a", b"x" * 50), put("b", b"x" * 49)), "would have 101 bytes, above the limit of 100"),
     ],
 )
 def test_limits(mutations: Sequence[state_pb2.Mutation], expected: str | None) -> None:
     """A user keeps at most so many keys, and so many bytes of keys and values; a refusal has both figures."""
-    verdict = Shard().judge(write(*mutations))
+    verdict = Shard().evaluate(write(*mutations))
     if expected is None:
         assert isinstance(verdict, Accept)
     else:
@@ -168,12 +168,12 @@ def test_limits_count_pending_writes_and_are_exact() -> None:
     """What might go over waits for the pending writes, and is then judged on exact figures: replacing is not adding."""
     shard = Shard()
     pending = tuple(shard.submit(put(key, b"x" * 30)) for key in "abc")
-    assert shard.judge(write(put("d"))) == WaitFor(pending)
-    assert shard.judge(write(put("a", b"y" * 30))) == WaitFor(pending)
+    assert shard.evaluate(write(put("d"))) == WaitFor(pending)
+    assert shard.evaluate(write(put("a", b"y" * 30))) == WaitFor(pending)
     shard.apply_all()
-    assert isinstance(shard.judge(write(put("a", b"y" * 30))), Accept)
-    assert isinstance(shard.judge(write(delete("b"), put("d"))), Accept)
-    assert isinstance(shard.judge(write(put("d"))), Refuse)
+    assert isinstance(shard.evaluate(write(put("a", b"y" * 30))), Accept)
+    assert isinstance(shard.evaluate(write(delete("b"), put("d"))), Accept)
+    assert isinstance(shard.evaluate(write(put("d"))), Refuse)
 
 
 def test_above_a_limit_a_user_may_still_tidy_up() -> None:
@@ -185,9 +185,9 @@ def test_above_a_limit_a_user_may_still_tidy_up() -> None:
                 user=ANN, effects=[replication_pb2.Effect(key=f"k{number}", value=b"x" * 30)]
             ).SerializeToString()
         )
-    assert isinstance(shard.judge(write(delete("k0"))), Accept)
-    assert isinstance(shard.judge(write(put("k0", b"y" * 30))), Accept)
-    assert isinstance(shard.judge(write(put("k0", b"y" * 31))), Refuse)
+    assert isinstance(shard.evaluate(write(delete("k0"))), Accept)
+    assert isinstance(shard.evaluate(write(put("k0", b"y" * 30))), Accept)
+    assert isinstance(shard.evaluate(write(put("k0", b"y" * 31))), Refuse)
 
 
 LONG = "é" * 257
@@ -196,16 +196,16 @@ LONG = "é" * 257
 @pytest.mark.parametrize(
     ("request_", "expected"),
     [
-        (write(), f"1 to {MUTATIONS_MAX} mutations, this one has 0"),
-        (write(*(put(f"k{n}") for n in range(MUTATIONS_MAX + 1))), "this one has 1001"),
-        (write(put("")), "a key has 1 to 512 bytes of UTF-8, this one has 0"),
-        (write(put(LONG)), "a key has 1 to 512 bytes of UTF-8, this one has 514"),
-        (write(put("a"), delete("a")), "key 'a' stands twice"),
+        (write(), f"1 to {MUTATIONS_MAX} mutations, got 0"),
+        (write(*(put(f"k{n}") for n in range(MUTATIONS_MAX + 1))), "got 1001"),
+        (write(put("")), "a key must have 1 to 512 bytes of UTF-8, got 0"),
+        (write(put(LONG)), "a key must have 1 to 512 bytes of UTF-8, got 514"),
+        (write(put("a"), delete("a")), "key 'a' appears twice"),
         (write(state_pb2.Mutation(key="a")), "neither put nor delete"),
         (write(state_pb2.Mutation(key="a", delete=False)), "neither put nor delete"),
-        (write(put("a", b"x" * 51)), "has 51 bytes, and 50 are allowed"),
-        (write(put("a"), request_id="r" * 129), "a request id has at most 128 bytes"),
-        (state_pb2.WriteRequest(user="", mutations=[put("a")]), "a user has 1 to 512 bytes of UTF-8, this one has 0"),
+        (write(put("a", b"x" * 51)), "has 51 bytes, above the limit of 50"),
+        (write(put("a"), request_id="r" * 129), "a request id must have at most 128 bytes"),
+        (state_pb2.WriteRequest(user="", mutations=[put("a")]), "a user must have 1 to 512 bytes of UTF-8, got 0"),
     ],
 )
 def test_what_can_never_be_right_is_refused(request_: state_pb2.WriteRequest, expected: str) -> None:
@@ -224,13 +224,13 @@ def test_a_write_of_many_large_values_is_refused_whole() -> None:
 def test_reads_and_scans_are_checked_too() -> None:
     """So are faulty reads and scans; names of 512 bytes are the longest."""
     check_user("é" * 256)
-    with pytest.raises(InvalidRequest, match="this one has 514"):
+    with pytest.raises(InvalidRequest, match="got 514"):
         check_user(LONG)
-    with pytest.raises(InvalidRequest, match="1 to 1000 keys, this one has 0"):
+    with pytest.raises(InvalidRequest, match="1 to 1000 keys, got 0"):
         check_read(state_pb2.ReadRequest(user=ANN))
     with pytest.raises(InvalidRequest, match="at most 1000 items"):
         check_scan(state_pb2.ScanRequest(user=ANN, limit=SCAN_ITEMS_MAX + 1))
-    with pytest.raises(InvalidRequest, match="a prefix has"):
+    with pytest.raises(InvalidRequest, match="a prefix must have"):
         check_scan(state_pb2.ScanRequest(user=ANN, prefix=LONG))
 
 
@@ -268,7 +268,7 @@ def test_large_values_make_short_pages_and_long_reads_are_refused() -> None:
     assert [len(page) for page in pages(rows)] == [3, 3, 3, 3]
     assert [key for page in pages(rows) for key in page] == keys
     for asked in (keys, keys[:4]):
-        with pytest.raises(InvalidRequest, match="name fewer keys"):
+        with pytest.raises(InvalidRequest, match="request fewer keys"):
             read(state_pb2.ReadRequest(user=ANN, keys=asked), rows)
     assert [item.key for item in read(state_pb2.ReadRequest(user=ANN, keys=keys[:3]), rows).items] == keys[:3]
 
@@ -309,9 +309,9 @@ def test_deleting_a_user_includes_pending_writes() -> None:
     """The deletion waits for earlier writes, so it also removes the keys they add."""
     shard, request = Shard(), state_pb2.WriteRequest(user=ANN, delete_user=True)
     pending = shard.submit(put("a"), put("b"))
-    assert shard.judge(request) == WaitFor((pending,))
+    assert shard.evaluate(request) == WaitFor((pending,))
     shard.apply_all()
-    verdict = shard.judge(request)
+    verdict = shard.evaluate(request)
     assert isinstance(verdict, Accept)
     shard.rows.apply(verdict.payload)
     assert shard.rows.users("", 10) == []
