@@ -49,8 +49,8 @@ from worker_agent.session.interface import End, SessionTimeouts
 from worker_agent.session.machine import WorkerSession
 from worker_agent.shards.context import replica_settings
 from worker_agent.shards.host import Shards
-from worker_agent.shards.shard import Shard
 from worker_agent.state.application import Handlers, OwnedShard, load_application
+from worker_agent.state.interface import HostedShard
 from worker_agent.state.local import LocalState
 from worker_agent.state.service import StateService
 from worker_agent.telemetry.health import WorkerStatus, health_document, make_registry
@@ -132,7 +132,7 @@ class WorkerAgent:
                 # Stop the runs before sending Goodbye, which allows the leader to restart them elsewhere.
                 self._launcher.decline_all(SHUTDOWN_REASON)
                 await asyncio.gather(self._launcher.stop_all(SHUTDOWN_REASON), self._release())
-                await self._shards.hand_over(HANDOFF_TIMEOUT_S)
+                await self._shards.hand_off(HANDOFF_TIMEOUT_S)
                 self._driver.stop(self._stop_reason)
             self._stop.set()
             return await self._driver.ended
@@ -308,7 +308,7 @@ class WorkerAgent:
         """Report shard statistics to the leader periodically."""
         while True:
             await asyncio.sleep(STATS_INTERVAL_S)
-            self._driver.report_figures(await self._shards.figures())
+            self._driver.report_figures(await self._shards.stats())
 
     def _node_metrics(self) -> session_pb2.NodeMetrics:
         metrics = session_pb2.NodeMetrics()
@@ -320,10 +320,9 @@ class WorkerAgent:
         metrics.unwritable_shards = sum(bool(shard.problem) for shard in self._shards.shards)
         return metrics
 
-    def _on_serving(self, shard: Shard, is_serving: bool) -> None:
+    def _on_serving(self, shard: HostedShard, is_serving: bool) -> None:
         if self._handlers is not None:
-            view = shard.view
-            self._handlers.on_serving(OwnedShard(view.shard_id, view.lo, view.hi, view.epoch), is_serving)
+            self._handlers.on_serving(OwnedShard(shard.shard_id, shard.lo, shard.hi, shard.epoch), is_serving)
 
     async def _release(self) -> None:
         """Make the application release its shards."""
@@ -358,7 +357,7 @@ class WorkerAgent:
             handoffs=self._shards.handoffs,
             scrub=self._shards.scrub_stats,
             scrub_age_s=self._shards.scrub_age_s,
-            corrupt_shards=sum(bool(shard.care.damage) for shard in shards),
+            corrupt_shards=sum(bool(shard.integrity.corruption) for shard in shards),
             write_problem=next((f"shard {each.shard_id}: {each.problem}" for each in shards if each.problem), ""),
             storage_problem=self._driver.storage_problem,
             is_stopping=self._stop.is_set(),

@@ -165,7 +165,7 @@ class MovingWorld(World):
             ends = [self._letters.get(name), self._letters.get(action.node_id)]
             is_step = message.shard_id == self._shard_id and all(ends) and self._is_on()
             if is_step and self._step(f"{ends[0]} to {ends[1]}: {message.WhichOneof('message')}"):
-                opener, other = (action.node_id, name) if action.is_answer else (name, action.node_id)
+                opener, other = (action.node_id, name) if action.is_response else (name, action.node_id)
                 if (stream := self.net.streams.get((opener, other))) is not None:
                     self.net.drop(stream)
                 return

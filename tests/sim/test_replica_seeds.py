@@ -95,8 +95,8 @@ WITHOUT = {
         20,
         STALE,
     ),
-    "needs_before_report": Row(
-        Protections(needs_before_report=False),
+    "requires_before_report": Row(
+        Protections(requires_before_report=False),
         Plan(seconds=6.0, fault_every_s=0.15, kinds=("move", "suspect", "slow_net", "hole"), think_s=0.01, clients=5),
         60,
         (*LOST, *STALE),

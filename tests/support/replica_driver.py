@@ -240,7 +240,7 @@ class Cluster:
 
     def post(self, sender: str, action: SendToPeer) -> None:
         """A message sets out; its bytes are taken at once, as they are sent."""
-        opener = (action.node_id, sender) if action.is_answer else (sender, action.node_id)
+        opener = (action.node_id, sender) if action.is_response else (sender, action.node_id)
         if opener not in self.cuts:
             self.mail.append((sender, action))
 
@@ -265,7 +265,7 @@ class Cluster:
 
     def _lose(self, is_lost: Callable[[str, str], bool]) -> None:
         def of(sender: str, action: SendToPeer) -> tuple[str, str]:
-            return (action.node_id, sender) if action.is_answer else (sender, action.node_id)
+            return (action.node_id, sender) if action.is_response else (sender, action.node_id)
 
         self.mail = deque((sender, action) for sender, action in self.mail if not is_lost(*of(sender, action)))
 
@@ -275,7 +275,7 @@ class Cluster:
         while self.mail and len(arrived) < count:
             sender, action = self.mail.popleft()
             arrived.append((sender, action.node_id, action.message))
-            self.nodes[action.node_id].feed(PeerMessage(sender, action.message, action.is_answer))
+            self.nodes[action.node_id].feed(PeerMessage(sender, action.message, action.is_response))
         return arrived
 
     def settle(self) -> None:

@@ -1,12 +1,11 @@
-"""What both roles of a replica share: its view of the store, the epoch it has seen, its promises. See replica.py.
+"""State shared by the primary and backup roles: the store's position, epochs and granted leases. See replica.py.
 
-`Disk` is what the machine knows of its store. Operations are asked for in order and end in order, so it keeps two
-places: `position`, durable as the last end said it, and `last`/`applying`, where the store will be once all that was
-asked for is done. An operation that fails takes those behind it along, and everything starts again from what the
-store says: no role keeps a wish that cannot be derived from its own state once more.
+Store operations complete in the order they were issued, so `Disk` tracks two positions. `position` is durable; `last`
+and `applying` are where the store will be after all pending operations. A failure drops all later operations and resets
+both, so each role must be able to derive its pending work again from its own state.
 
-Epochs of the log are kept as runs: they never fall along a log, and change a few times in its life. They are known
-from `applied` of the start on: further down logs of replicas never differ, so nobody asks.
+Log epochs are run-length encoded, since they never decrease and rarely change. They are known only from the applied
+position at startup onwards; replicas' logs cannot differ before that.
 """
 
 from __future__ import annotations
@@ -19,7 +18,6 @@ from coordinator.api.v1 import replication_pb2
 from coordinator.model import Monotonic
 from coordinator.model.errors import CorruptData
 from coordinator.model.shard import Fork
-from worker_agent.replication.handoff import Cession
 from worker_agent.replication.interface import (
     AppendRecords,
     ApplyLog,
@@ -40,12 +38,13 @@ from worker_agent.replication.interface import (
     TruncateLog,
     TryWrite,
 )
+from worker_agent.replication.messages import ReceivedHandoff
 from worker_agent.storage.interface import Digest, LogRecord, StoreFull, StorePosition
 
 STORE_RETRY_S = 0.5
-"""How long after a failure of the store (a full disk) it is tried again."""
-TRY_S = 5.0
-"""How long after a failure it is looked whether writes are possible, where nobody writes."""
+"""Delay before retrying after a store failure, such as a full disk."""
+WRITE_PROBE_INTERVAL_S = 5.0
+"""Interval between test writes to a failed store that is otherwise idle."""
 NEVER = Monotonic(float("inf"))
 LONG_AGO = Monotonic(float("-inf"))
 EMPTY = StorePosition(epoch_seen=0, first=1, last=0, last_epoch=0, applied=0, applied_epoch=0, is_complete=False)
@@ -53,55 +52,55 @@ EMPTY = StorePosition(epoch_seen=0, first=1, last=0, last_epoch=0, applied=0, ap
 
 @dataclass(frozen=True, slots=True)
 class Protections:
-    """What the protocol rests on, each to be switched off by the tests that show why it is there."""
+    """The protocol's safety rules. Tests disable each one to show that it is necessary."""
 
     waits_out_promise: bool = True
-    """A new primary waits until the lease that it granted has run out."""
-    needs_before_report: bool = True
-    """A joining replica is needed from before the leader hears that it has caught up."""
+    """A new primary waits for the lease that it granted to expire."""
+    requires_before_report: bool = True
+    """A joining replica becomes required before it is reported as caught up."""
     checks_lease: bool = True
-    """A primary answers only while its leases hold."""
+    """A primary serves reads only while its leases are valid."""
     truncates_conflicts: bool = True
-    """A replica drops records of its own that the primary has otherwise."""
+    """A backup truncates records that conflict with the primary's log."""
     persists_epoch: bool = True
-    """An epoch is on disk before it is shown."""
+    """An epoch is durable before any message reveals it."""
 
 
 class Disk:
-    """The store as its replica knows it.
+    """The replica's model of its store.
 
-    Invariant: position.applied <= applying <= last; position.last <= last unless a truncation is on its way.
+    Invariant: position.applied <= applying <= last; position.last <= last unless a truncation is pending.
     """
 
-    def __init__(self, act: Callable[[StoreOperation], object]) -> None:
-        self._act = act
+    def __init__(self, emit: Callable[[StoreOperation], object]) -> None:
+        self._emit = emit
         self.position = EMPTY
         self.last = 0
         self.last_epoch = 0
         self.applying = 0
         self.digest: Digest | None = None
-        """Of the last application, or of the last time that it was asked for."""
+        """The digest returned by the latest ApplyLog."""
         self.operations: deque[StoreOperation] = deque()
         self._counts: dict[type, int] = {}
         self._runs: list[tuple[int, int]] = [(0, 0)]
-        """(first sequence, epoch), ascending; the first one is of `applied` at the start."""
+        """(first sequence, epoch) in ascending order, starting at the position that was applied at startup."""
         self.known_until = 0
-        """The epochs of the log are known up to here; below `last` only after a start with a tail."""
+        """Log epochs are known up to here. Below `last` only after starting with unapplied records."""
 
     def load(self, position: StorePosition) -> None:
-        """Starts with a store."""
+        """Initialize from a newly opened store."""
         self._forget_operations()
         self.digest = None
-        self._rest_at(position)
+        self._reset_to(position)
         self._runs = [(position.applied, position.applied_epoch)]
         self.known_until = position.applied
         if position.last == position.applied or position.last_epoch == position.applied_epoch:
-            # Epochs never fall along a log: equal at both ends, equal between them.
+            # Epochs never decrease, so if both ends have the same epoch, all records between do too.
             self.known_until = position.last
         elif position.last == position.applied + 1:
             self.learn(position.last, position.last_epoch)
 
-    def _rest_at(self, position: StorePosition) -> None:
+    def _reset_to(self, position: StorePosition) -> None:
         self.position = position
         self.last, self.last_epoch, self.applying = position.last, position.last_epoch, position.applied
 
@@ -111,8 +110,8 @@ class Disk:
 
     # Operations
 
-    def do(self, operation: StoreOperation) -> None:
-        """Asks for an operation."""
+    def issue(self, operation: StoreOperation) -> None:
+        """Issue a store operation and update the expected position."""
         match operation:
             case AppendRecords(records):
                 self.last, self.last_epoch = records[-1].sequence, records[-1].epoch
@@ -120,7 +119,7 @@ class Disk:
                     if record.sequence > self.known_until:
                         self.learn(record.sequence, record.epoch)
             case TruncateLog(last):
-                self.cut(last)
+                self.truncate(last)
             case ApplyLog(up_to):
                 self.applying = up_to
             case BeginCopy(start, start_epoch):
@@ -132,21 +131,21 @@ class Disk:
         if not isinstance(operation, ReadChunk):
             self.operations.append(operation)
         self._counts[type(operation)] = self.pending(type(operation)) + 1
-        self._act(operation)
+        self._emit(operation)
 
     def pending(self, kind: type) -> int:
-        """Operations of a kind that have not ended."""
+        """Return the number of pending operations of a type."""
         return self._counts.get(kind, 0)
 
     def done(self, event: StoreDone) -> None:
-        """An operation has ended well."""
+        """Record a completed operation."""
         operation = event.operation
         if not isinstance(operation, ReadChunk):
             expected = self.operations.popleft()
-            assert operation is expected or operation == expected, f"{expected} was to end, not {operation}"
+            assert operation is expected or operation == expected, f"expected {expected}, got {operation}"
         if isinstance(operation, ReadChunk):
             self.chunk_ended()
-            return  # Read beside the others: it does not say which of those have ended.
+            return  # Chunk reads are unordered, so their position says nothing about other operations.
         self._counts[type(operation)] -= 1
         self.position = event.position
         if event.digest is not None:
@@ -155,52 +154,52 @@ class Disk:
             self.digest = None
 
     def read_failed(self) -> None:
-        """The first operation, a ReadLog, brought nothing; the others are asked for again."""
+        """Drop the failed ReadLog at the head of the queue and reissue the operations after it."""
         self._counts[ReadLog] -= 1
         self.operations.popleft()
         for operation in self.operations:
-            self._act(operation)
+            self._emit(operation)
 
     def chunk_ended(self) -> None:
-        """A ReadChunk has ended, well or not; all others go on."""
-        # It may have waited for the throttle since before a failure, after which nobody counts on it.
+        """Record that a ReadChunk completed or failed. Other operations are unaffected."""
+        # A store failure may have reset the count while this read waited for the throttle.
         self._counts[ReadChunk] = max(0, self.pending(ReadChunk) - 1)
 
     def failed(self, position: StorePosition) -> None:
-        """An operation has failed, and all others were dropped."""
+        """Reset to `position` after a failure has dropped all pending operations."""
         self._forget_operations()
-        self._rest_at(position)
+        self._reset_to(position)
         self.known_until = min(self.known_until, position.last)
-        self._cut_runs(position.last)
+        self._truncate_runs(position.last)
 
     # Epochs of the log
 
     @property
-    def knows_its_tail(self) -> bool:
+    def is_tail_known(self) -> bool:
         """True once the epoch of every record is known."""
         return self.known_until >= self.last
 
     def learn(self, sequence: int, epoch: int) -> None:
-        """The record behind `known_until` has this epoch."""
-        assert sequence == self.known_until + 1, f"{sequence} is not behind {self.known_until}"
+        """Record the epoch of the record that follows `known_until`."""
+        assert sequence == self.known_until + 1, f"{sequence} does not follow {self.known_until}"
         if epoch != self._runs[-1][1]:
             self._runs.append((sequence, epoch))
         self.known_until = sequence
 
-    def ask_for_tail(self, node_id: str) -> None:
-        """Reads on where the epochs are not known, unless that is on its way."""
-        if not self.knows_its_tail and not self.pending(ReadLog):
-            self.do(ReadLog(node_id, self.known_until + 1))
+    def read_tail(self, node_id: str) -> None:
+        """Read the records whose epochs are unknown, unless a read is already pending."""
+        if not self.is_tail_known and not self.pending(ReadLog):
+            self.issue(ReadLog(node_id, self.known_until + 1))
 
-    def take_tail(self, records: Sequence[LogRecord], node_id: str) -> None:
-        """Learns from records that were read, and asks for the next ones."""
+    def on_tail_read(self, records: Sequence[LogRecord], node_id: str) -> None:
+        """Record the epochs of records that were read, and request the next ones."""
         for record in records:
             if record.sequence == self.known_until + 1:
                 self.learn(record.sequence, record.epoch)
-        self.ask_for_tail(node_id)
+        self.read_tail(node_id)
 
     def epoch_at(self, sequence: int) -> int | None:
-        """Epoch of a record, or None where it is not known."""
+        """Return a record's epoch, or None if it is unknown."""
         if sequence > self.known_until:
             return None
         for first, epoch in reversed(self._runs):
@@ -208,113 +207,113 @@ class Disk:
                 return epoch
         return None
 
-    def cut(self, last: int) -> None:
-        """Forgets what is known behind `last`."""
+    def truncate(self, last: int) -> None:
+        """Forget the records after `last`."""
         epoch = self.epoch_at(last)
-        assert epoch is not None, f"nothing is known of record {last}"
+        assert epoch is not None, f"the epoch of record {last} is unknown"
         self.last, self.last_epoch = min(self.last, last), epoch
         self.known_until = min(self.known_until, last)
-        self._cut_runs(last)
+        self._truncate_runs(last)
 
-    def _cut_runs(self, last: int) -> None:
+    def _truncate_runs(self, last: int) -> None:
         while len(self._runs) > 1 and self._runs[-1][0] > last:
             self._runs.pop()
 
 
 class Core:
-    """What the roles of one replica have in common."""
+    """The state of a replica that outlives its role changes."""
 
     def __init__(
         self,
         node_id: str,
         shard_id: int,
-        times: ReplicaSettings,
+        settings: ReplicaSettings,
         has_session_lease: Callable[[Monotonic], bool],
         started_at: Monotonic,
         protections: Protections,
     ) -> None:
         self.node_id = node_id
         self.shard_id = shard_id
-        self.times = times
+        self.settings = settings
         self.has_session_lease = has_session_lease
         self.protections = protections
         self.actions: list[ReplicaAction] = []
         self.disk = Disk(self.actions.append)
         self.view: ShardView | None = None
         self.connected: dict[str, None] = {}
-        self.seen = 0
+        self.epoch_seen = 0
         """Highest epoch that this process knows of."""
         self.used_epoch = 0
-        """Highest epoch in which this worker may have made records as primary."""
-        self.promised_until = Monotonic(started_at + times.replica_lease_s * times.lease_margin)
-        """Until then somebody else may rely on a lease of this worker; a new process has forgotten which it gave."""
-        self.cession: Cession | None = None
-        """The last word of a primary that ceded to this worker."""
+        """Highest epoch in which this worker may have created records as primary."""
+        self.promised_until = Monotonic(started_at + settings.replica_lease_s * settings.lease_margin)
+        """When all leases granted by this worker have expired. A new process assumes that it just granted one."""
+        self.handoff: ReceivedHandoff | None = None
+        """The latest Handoff message received."""
         self.is_unconfirmed = False
-        """The store is an earlier process's, and only another replica's log can show that it is not an older one."""
+        """The store predates this process, and no other replica has confirmed that it was not rolled back."""
         self.is_restarted = False
-        """The store is an earlier process's, and has neither served nor caught up with a serving primary since."""
+        """The store predates this process, and has neither served nor caught up with a serving primary since."""
         self.fork: Fork | None = None
         """Where this replica resumed as primary from such a store, until the masters have recorded it."""
         self.blocked_until = LONG_AGO
-        """The store is not written before; it failed."""
+        """After a store failure, no write is attempted before this time."""
         self.block_reason = ""
-        self._try_at = NEVER
+        self._write_probe_at = NEVER
         self._is_blocked_by_epoch = False
 
     # Epochs
 
-    def see(self, epoch: int) -> None:
-        """Takes note of an epoch; it may be shown once `has_seen_durably` says so."""
-        self.seen = max(self.seen, epoch)
+    def observe_epoch(self, epoch: int) -> None:
+        """Record an epoch. Messages may reveal it once `is_epoch_durable` is true."""
+        self.epoch_seen = max(self.epoch_seen, epoch)
         self.persist_epoch()
 
     def persist_epoch(self) -> None:
-        """Asks for the epoch to be written where it is not, and is not about to be."""
-        # A store that knows no epoch at all would count as lost, which is not what the switch is to show.
+        """Write the highest known epoch, unless it is durable or an epoch write is pending."""
+        # Write the first epoch even if a test disables the rule, or the store would count as lost.
         is_written = self.protections.persists_epoch or self.disk.position.epoch_seen == 0
-        if is_written and self.disk.position.epoch_seen < self.seen and not self.disk.pending(SeeEpoch):
-            self.disk.do(SeeEpoch(self.seen))
+        if is_written and self.disk.position.epoch_seen < self.epoch_seen and not self.disk.pending(SeeEpoch):
+            self.disk.issue(SeeEpoch(self.epoch_seen))
 
-    def foresee(self, epoch: int) -> None:
-        """Writes an epoch ahead of the assignment that brings it: then nobody waits for the disk when it is in force.
+    def prepare_epoch(self, epoch: int) -> None:
+        """Persist an epoch before its assignment takes effect, so that the sync does not delay serving.
 
-        It changes nothing else: what is shown and followed is `seen`. To know more epochs than were shown does no harm
-        after a crash: a new process gets a higher one than the masters have committed, or keep for a hand-over.
+        Messages and fencing still use `epoch_seen`. The extra epoch is safe after a crash: a new process gets a higher
+        epoch than any that the masters have committed or reserved for a handoff.
         """
         is_late = epoch <= self.disk.position.epoch_seen or not self.protections.persists_epoch
         if not is_late and self.view is not None and not self.disk.pending(SeeEpoch):
-            self.disk.do(SeeEpoch(epoch))
+            self.disk.issue(SeeEpoch(epoch))
 
     @property
-    def has_seen_durably(self) -> bool:
+    def is_epoch_durable(self) -> bool:
         """True when the highest epoch known is on disk."""
-        return self.disk.position.epoch_seen >= self.seen or not self.protections.persists_epoch
+        return self.disk.position.epoch_seen >= self.epoch_seen or not self.protections.persists_epoch
 
     @property
     def next_epoch(self) -> int:
-        """The epoch of the worker that this primary is to hand over to; 0 while there is none."""
+        """The epoch reserved for this primary's successor; 0 if no handoff is planned."""
         return self.view.epoch + 1 if self.view is not None and self.view.handoff_to else 0
 
     @property
-    def may_be_given_up(self) -> bool:
-        """True while an epoch lies between its assignment and its primary's, in which it may have been no replica.
+    def may_be_unassigned(self) -> bool:
+        """Whether an epoch between the assigned one and the primary's may have removed this replica.
 
-        That assignment may still come, and close the store. Whoever opens it again takes every epoch in it for a used
-        one, and would never serve in it: so none is written ahead, or taken over, until the assignments have caught up.
+        That assignment may still arrive and close the store. After reopening, every stored epoch counts as used and
+        cannot be served in. So no epoch is prepared or taken over until the assignments have caught up.
         """
-        return self.view is None or self.seen > self.view.epoch + 1
+        return self.view is None or self.epoch_seen > self.view.epoch + 1
 
-    def heir_view(self) -> ShardView | None:
-        """This worker's view as primary once the old one has handed over to it; None where there is nothing to take."""
-        cession, view, disk = self.cession, self.view, self.disk
-        if cession is None or view is None or cession.successor != self.node_id or not cession.holders:
+    def successor_view(self) -> ShardView | None:
+        """Return this worker's view as primary if it can complete a handoff now, otherwise None."""
+        handoff, view, disk = self.handoff, self.view, self.disk
+        if handoff is None or view is None or handoff.successor != self.node_id or not handoff.holders:
             return None
-        if self.may_be_given_up:
+        if self.may_be_unassigned:
             return None
-        is_next = self.used_epoch <= cession.epoch == self.seen and view.epoch <= cession.epoch
-        is_whole = disk.position.last == disk.last == disk.position.applied == cession.last
-        return cession.view_of_successor(view) if is_next and is_whole and not disk.pending(TruncateLog) else None
+        is_next = self.used_epoch <= handoff.epoch == self.epoch_seen and view.epoch <= handoff.epoch
+        has_whole_log = disk.position.last == disk.last == disk.position.applied == handoff.last
+        return handoff.view_of_successor(view) if is_next and has_whole_log and not disk.pending(TruncateLog) else None
 
     # Forks
 
@@ -335,68 +334,68 @@ class Core:
 
     def may_be_replaced(self, now: Monotonic) -> bool:
         """Return True if the masters may have promoted an eligible replica, which grants this primary no lease."""
-        is_short = self.view is not None and len(self.view.in_sync) < self.times.min_in_sync
-        return is_short and not self.has_session_lease(now)
+        is_below_minimum = self.view is not None and len(self.view.in_sync) < self.settings.min_in_sync
+        return is_below_minimum and not self.has_session_lease(now)
 
-    def promise(self, now: Monotonic, lease_s: float) -> float:
-        """Grants a lease; returns its length by the holder's clock."""
-        self.promised_until = Monotonic(max(self.promised_until, now + lease_s * self.times.lease_margin))
+    def grant_lease(self, now: Monotonic, lease_s: float) -> float:
+        """Grant a lease and return its duration on the holder's clock."""
+        self.promised_until = Monotonic(max(self.promised_until, now + lease_s * self.settings.lease_margin))
         return lease_s
 
     # Store
 
-    def lack_reason(self, view: ShardView) -> str:
-        """Says that the store should have rows and has none; empty when that is not so."""
+    def missing_data_reason(self, view: ShardView) -> str:
+        """Explain why the store lacks data that it should have, or return an empty string."""
         position = self.disk.position
         if view.role is ReplicaRole.JOINING or not view.is_initialized:
             return ""
         if not position.is_complete:
-            return "the store has not all rows although the replica is in sync"
-        if position.epoch_seen == 0 and self.seen == 0 and not view.parents:
-            return "the store is empty and new although the shard has been formed"
+            return "the store is incomplete although the replica is in sync"
+        if position.epoch_seen == 0 and self.epoch_seen == 0 and not view.parents:
+            return "the store is empty and new although the shard is initialized"
         return ""
 
     def block(self, now: Monotonic, operation: StoreOperation, reason: str) -> None:
-        """The store failed: it is left alone for a while."""
+        """Suspend writes briefly after a store failure."""
         self.blocked_until = Monotonic(now + STORE_RETRY_S)
         if not self.block_reason:
-            self._try_at = Monotonic(now + TRY_S)
+            self._write_probe_at = Monotonic(now + WRITE_PROBE_INTERVAL_S)
         self.block_reason = reason
         self._is_blocked_by_epoch = isinstance(operation, SeeEpoch)
 
     def unblock(self, operation: StoreOperation) -> None:
-        """An operation ended well. Where records found no room, reading shows nothing, and an epoch takes none."""
+        """Clear the failure if this success shows recovery. Reads and epoch writes do not prove there is space."""
         if isinstance(operation, SeeEpoch) and not self._is_blocked_by_epoch:
             return
         if not isinstance(operation, ReadLog | ReadChunk):
             self.block_reason = ""
 
     def can_trust_store(self, failed: StoreFailed) -> bool:
-        """True when the store goes on being used after a failure.
+        """Return True if the store remains usable after a failure.
 
-        That is also so for a damaged record that only another replica needs. Who keeps the store tells of it here where
-        it is the last copy, and has given it up otherwise (shards/integrity.py).
+        That includes a corrupt log record read only for another replica. The host reports it here only for the last
+        copy; otherwise it has already abandoned the store (shards/integrity.py).
         """
         operation, error = failed.operation, failed.error
         is_for_another = isinstance(operation, ReadLog) and operation.node_id != self.node_id
         return isinstance(error, StoreFull | OSError | KeyError) or (is_for_another and isinstance(error, CorruptData))
 
     def try_store(self, now: Monotonic, *, has_writes: bool) -> None:
-        """Looks from time to time whether a store that failed takes writes again, where no write would show it."""
-        if self.block_reason and now >= self._try_at and not has_writes and not self.disk.operations:
-            self._try_at = Monotonic(now + TRY_S)
-            self.disk.do(TryWrite())
+        """Periodically test whether a failed, idle store accepts writes again."""
+        if self.block_reason and now >= self._write_probe_at and not has_writes and not self.disk.operations:
+            self._write_probe_at = Monotonic(now + WRITE_PROBE_INTERVAL_S)
+            self.disk.issue(TryWrite())
 
     @property
     def keeps_tombstones(self) -> bool:
-        """True while a deleted row must be remembered as such."""
+        """Whether deletes must leave tombstones, because a copy may be in progress."""
         view = self.view
         return view is None or bool(view.joining) or not self.disk.position.is_complete
 
-    def send(self, node_id: str, message: replication_pb2.ShardMessage, *, is_answer: bool) -> None:
-        """Sends a message."""
-        self.actions.append(SendToPeer(node_id, message, is_answer))
+    def send(self, node_id: str, message: replication_pb2.ShardMessage, *, is_response: bool) -> None:
+        """Queue a SendToPeer action."""
+        self.actions.append(SendToPeer(node_id, message, is_response))
 
     def message(self, epoch: int) -> replication_pb2.ShardMessage:
-        """A message to be filled."""
+        """Create an empty message for this shard."""
         return replication_pb2.ShardMessage(shard_id=self.shard_id, epoch=epoch)

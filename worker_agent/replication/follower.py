@@ -1,18 +1,17 @@
-"""What a primary knows of one other replica, and the newest part of its own log in memory.
+"""The primary's record of each follower's progress, and its in-memory log tail.
 
-    AWAY       no stream                                        PeerConnected -> PROBING
-    PROBING    asked where it stands                            Standing -> STREAMING or STUCK; PeerLost -> AWAY
-    STREAMING  records flow; beside them rows, while it copies  PeerLost -> AWAY
-    STUCK      the log cannot be continued, or rows not be      PeerLost -> AWAY; removed, or given up, by a command
-               read that it is to be given
+    DISCONNECTED  no stream                                PeerConnected -> PROBING
+    PROBING       waiting for the follower's position      ReplicaPosition -> STREAMING or STUCK
+    STREAMING     sending records, and chunks of a copy
+    STUCK         its log cannot be continued, or the      the masters remove it or abort its move
+                  rows for its copy cannot be read
 
-What it may have unacknowledged is bounded by WINDOW_RECORDS and WINDOW_BYTES; beyond that it is fed from the log as it
-acknowledges.
+PeerLost leads to DISCONNECTED from any phase. WINDOW_RECORDS and WINDOW_BYTES bound the unacknowledged data; the rest
+is sent from the log as acks arrive.
 
-Who is needed and lags holds up writes, so it has `lag_timeout_s`; only one that says all the time that it is still
-opening
-its store has longer, for to take it out would cost a whole copy. Who joins holds nothing up, and has `stall_s` for each
-step forward; but time in which it waits for this side (a throttle, a slow disk here) is not counted against it.
+A required follower blocks writes, so it must respond within `lag_timeout_s`. One that keeps reporting that its store is
+opening gets longer, because removing it would cost a full copy. A joining follower blocks nothing and must make
+progress every `stall_s`, not counting time spent waiting for the primary's throttle or disk.
 """
 
 from __future__ import annotations
@@ -34,22 +33,22 @@ WINDOW_RECORDS = 2_048
 WINDOW_BYTES = 4 << 20
 MESSAGE_RECORDS_MAX = 512
 MESSAGE_BYTES_MAX = 1 << 20
-"""Of the records of one Append, one record at least: a gRPC message may have 4 MiB."""
+"""Limit on the records in one Append, well below gRPC's message limit. A single record may exceed it."""
 COPY_CHUNKS_MAX = 3
-"""Chunks of a copy that are being read or not acknowledged."""
-HURRIED_BEAT_S = 0.01
-BEAT_MOMENTS = 4
-"""Common moments in the time of one heartbeat."""
-BEAT_EARLY_S = 0.002
-"""So much earlier a heartbeat may leave: timers ring a little early or late."""
+"""Maximum number of chunks being read or awaiting an ack, per copy."""
+URGENT_HEARTBEAT_S = 0.01
+HEARTBEAT_SLOTS = 4
+"""Number of shared send slots per heartbeat interval."""
+HEARTBEAT_EARLY_S = 0.002
+"""How early a heartbeat may be sent, to allow for timer jitter."""
 TAIL_RECORDS_MAX = 4_096
 TAIL_BYTES_MAX = 8 << 20
 _TRIMMED = LogRecord(0, 0, WallMs(0), b"")
-"""In the place of a record that counts no more, so that its payload is let go at once."""
+"""Placeholder for a trimmed record, so that its payload is freed immediately."""
 
 
 class Tail:
-    """The newest records of a log, so that peers that follow closely are fed without reading the disk.
+    """A cache of the newest log records, which serves up-to-date followers without disk reads.
 
     Invariant: the records are contiguous and end at `last`.
     """
@@ -57,58 +56,58 @@ class Tail:
     def __init__(self, last: int) -> None:
         self.last = last
         self._records: list[LogRecord] = []
-        self._gone = 0
-        """Places at the front of the list that count no more; they are deleted in one go from time to time."""
+        self._trimmed = 0
+        """Number of placeholders at the front of the list. They are deleted in bulk."""
         self._bytes = 0
 
     @property
     def first(self) -> int:
-        """Sequence of the first record here; `last` + 1 when there is none."""
-        return self.last - (len(self._records) - self._gone) + 1
+        """The first cached sequence number, or `last` + 1 if the cache is empty."""
+        return self.last - (len(self._records) - self._trimmed) + 1
 
     def append(self, record: LogRecord) -> None:
-        """Takes the next record."""
+        """Add the next record."""
         self._records.append(record)
         self.last = record.sequence
         self._bytes += record_bytes(record)
 
     def trim(self, keep_from: int) -> None:
-        """Forgets the oldest beyond the bounds, though none from `keep_from` on."""
-        count = len(self._records) - self._gone
+        """Evict the oldest records to fit the limits, but none from `keep_from` on."""
+        count = len(self._records) - self._trimmed
         while self.first < keep_from and (count > TAIL_RECORDS_MAX or self._bytes > TAIL_BYTES_MAX):
-            self._bytes -= record_bytes(self._records[self._gone])
-            self._records[self._gone] = _TRIMMED
-            self._gone += 1
+            self._bytes -= record_bytes(self._records[self._trimmed])
+            self._records[self._trimmed] = _TRIMMED
+            self._trimmed += 1
             count -= 1
-        if self._gone > TAIL_RECORDS_MAX:
-            del self._records[: self._gone]
-            self._gone = 0
+        if self._trimmed > TAIL_RECORDS_MAX:
+            del self._records[: self._trimmed]
+            self._trimmed = 0
 
     def reset(self, last: int) -> None:
-        """Begins anew, without records."""
+        """Empty the cache and continue after `last`."""
         self._records.clear()
-        self.last, self._gone, self._bytes = last, 0, 0
+        self.last, self._trimmed, self._bytes = last, 0, 0
 
-    def cut(self, last: int) -> None:
-        """Drops what is behind `last`."""
+    def truncate(self, last: int) -> None:
+        """Drop the records after `last`."""
         while self.last > last:
             self._bytes -= record_bytes(self._records.pop())
             self.last -= 1
 
     def slice(self, first: int, last: int) -> list[LogRecord]:
-        """The records of one message from `first` on, at most up to `last`; empty when `first` is not here any more."""
+        """Return one message's worth of records in [first, last], or none if `first` was evicted."""
         if first < self.first:
             return []
-        start = self._gone + first - self.first
-        return bounded(self._records[start : start + min(last - first + 1, MESSAGE_RECORDS_MAX)])
+        start = self._trimmed + first - self.first
+        return fit_message(self._records[start : start + min(last - first + 1, MESSAGE_RECORDS_MAX)])
 
     def all_from(self, first: int) -> tuple[LogRecord, ...]:
-        """All records from there on."""
-        return tuple(self._records[self._gone + max(first - self.first, 0) :])
+        """Return all cached records from `first` on."""
+        return tuple(self._records[self._trimmed + max(first - self.first, 0) :])
 
 
-def bounded(records: Sequence[LogRecord]) -> list[LogRecord]:
-    """As many as one message takes, one at least."""
+def fit_message(records: Sequence[LogRecord]) -> list[LogRecord]:
+    """Return the longest prefix that fits in one message, with at least one record."""
     size = 0
     for number, record in enumerate(records):
         size += record_bytes(record)
@@ -118,17 +117,17 @@ def bounded(records: Sequence[LogRecord]) -> list[LogRecord]:
 
 
 class Phase(enum.Enum):
-    """See above."""
+    """A follower's replication phase. The module docstring lists the transitions."""
 
-    AWAY = 0
+    DISCONNECTED = 0
     PROBING = 1
     STREAMING = 2
     STUCK = 3
 
 
 @dataclass(frozen=True, slots=True)
-class CopyFigure:
-    """How far the copy to a joining replica is, for others."""
+class CopyProgress:
+    """The progress of a copy to a joining replica, for reporting."""
 
     node_id: str
     rows: int
@@ -138,90 +137,90 @@ class CopyFigure:
 
 @dataclass(slots=True)
 class Copy:
-    """A copy on its way to a joining replica."""
+    """The sender's state of a copy to a joining replica."""
 
     start: int
     start_epoch: int
     cursor: bytes
-    """Where the next chunk begins that is to be read."""
+    """The start of the next chunk to read."""
     is_begun: bool = False
-    """True once the receiver has begun it: its first chunk was sent, or an earlier attempt's."""
+    """True once the first chunk was sent, in this attempt or an earlier one."""
     is_reading: bool = False
     is_read: bool = False
     """True when the last chunk has been read."""
     unacknowledged: deque[bytes] = field(default_factory=deque)
     """`next_cursor` of the chunks that were sent."""
-    moved_at: Monotonic = LONG_AGO
+    progress_at: Monotonic = LONG_AGO
     """When a chunk was last sent or acknowledged."""
 
 
 @dataclass(slots=True)
 class Follower:
-    """One other replica. Invariant: durable < next; what it was sent ends before `next`."""
+    """The progress of one other replica. Invariant: durable < next, and all records sent precede `next`."""
 
     node_id: str
-    phase: Phase = Phase.AWAY
+    phase: Phase = Phase.DISCONNECTED
     is_joining: bool = False
     is_counted: bool = False
-    """A joining replica whose disk and lease the primary needs already."""
-    is_told: bool = False
-    """The leader has been told that it has caught up, so `is_counted` stays for this epoch."""
+    """A joining replica whose acks and lease are already required."""
+    is_reported: bool = False
+    """Reported to the leader as caught up, so `is_counted` must stay set for this epoch."""
     is_complete: bool = False
     is_different: bool = False
     compared_until: int = 0
     wants_copy: bool = False
-    """It joins, and its rows differ or the log here is damaged: it is copied anew, however far its log reaches."""
+    """A joining replica needs a full copy whatever its position: its rows differ, or the primary's log is corrupt."""
     diverged_sequence: int = 0
     """The end of a joining replica's log if that extends past a fork, else 0. Such a log is replaced, not continued."""
     has_acknowledged: bool = False
-    """It has answered an Append since it said where it stands, so its log has no end of its own."""
+    """It has acknowledged an Append since reporting its position, so its log has no divergent suffix."""
     next: int = 1
     previous_epoch: int = 0
-    """Epoch of the record before `next`; 0 where the receiver does not ask."""
+    """Epoch of the record before `next`; 0 if the receiver will not check it."""
     durable: int = 0
     applied: int = 0
     unacknowledged: deque[tuple[int, int, Monotonic]] = field(default_factory=deque)
-    """(last sequence, bytes, when) of every Append with records that is not acknowledged."""
+    """(last sequence, bytes, send time) of each unacknowledged Append that carried records."""
     unacknowledged_bytes: int = 0
     behind_since: Monotonic | None = None
-    """Since when it has not written what it was sent."""
+    """Send time of the oldest records that it has not written."""
     is_reading: bool = False
-    """A ReadLog for it is on its way."""
+    """A ReadLog for this follower is pending."""
     answered_us: int = 0
     heard_at_us: int = 0
-    """Its clock when it sent its latest acknowledgement on this stream."""
+    """Send time of its latest ack on this stream, on the follower's clock."""
     heard_at: Monotonic = LONG_AGO
-    """When that came in, by the clock here."""
+    """Arrival time of that ack, on the local clock."""
     epoch_on_disk: int = 0
-    """Highest epoch that it has written, as it says."""
+    """Highest epoch that it has reported as durable."""
     lease_until: Monotonic = LONG_AGO
     sent_at: Monotonic = LONG_AGO
     sent_us: int = 0
     probe_at: Monotonic = LONG_AGO
     waits_since: Monotonic | None = None
-    """Since when it owes an answer, or since when it is away."""
+    """Since when it has been disconnected or has owed a response."""
     opening_at: Monotonic = LONG_AGO
-    """When it last said that its store is not open yet."""
-    moved_at: Monotonic = LONG_AGO
-    """While it joins a primary that serves: when it last got further, or had to wait for this side."""
+    """When it last reported that its store is still opening."""
+    progress_at: Monotonic = LONG_AGO
+    """While it joins a serving primary: when it last made progress or was waiting for the primary."""
     copy: Copy | None = None
     copied_rows: int = 0
     copied_bytes: int = 0
-    has_ceded_word: bool = False
-    """It has acknowledged that this primary has ceded."""
+    has_acknowledged_handoff: bool = False
+    """It has acknowledged the Handoff message."""
     stuck_reason: str = ""
     unreadable: str = ""
-    """What cannot be read here of its copy, where it is stuck for that."""
+    """The local read error that stopped its copy, if any."""
 
-    def lose(self, now: Monotonic) -> None:
-        """Its stream ended."""
-        self.phase = Phase.AWAY
+    def disconnect(self, now: Monotonic) -> None:
+        """Record that the stream has closed."""
+        self.phase = Phase.DISCONNECTED
         self.forget_sent()
         if self.waits_since is None:
             self.waits_since = now
 
     def probe_from(self, now: Monotonic) -> None:
-        """Asks where it stands, from now on."""
+        """Start probing for the follower's position."""
         self.phase = Phase.PROBING
         self.probe_at = now
         self.forget_sent()
@@ -229,44 +228,44 @@ class Follower:
             self.waits_since = now
 
     @property
-    def copy_figure(self) -> CopyFigure:
-        """How far the copy to it is."""
-        return CopyFigure(self.node_id, self.copied_rows, self.copied_bytes, self.is_complete)
+    def copy_progress(self) -> CopyProgress:
+        """The progress of this follower's copy."""
+        return CopyProgress(self.node_id, self.copied_rows, self.copied_bytes, self.is_complete)
 
-    def stand_at(self, last: int, last_epoch: int) -> None:
-        """It has this log to its end, and none beyond."""
+    def assume_position(self, last: int, last_epoch: int) -> None:
+        """Start streaming without a probe, because its log is known to end exactly at `last`."""
         self.phase, self.has_acknowledged, self.is_complete = Phase.STREAMING, True, True
         self.durable, self.next, self.previous_epoch = last, last + 1, last_epoch
 
     def begin_copy(self, now: Monotonic, position: StorePosition) -> None:
-        """It gets all rows as of what is applied here, and the log from there on."""
-        self.copy = Copy(position.applied, position.applied_epoch, b"", moved_at=now)
+        """Start a full copy at the primary's applied position, and stream the log from there."""
+        self.copy = Copy(position.applied, position.applied_epoch, b"", progress_at=now)
         self.copied_rows = self.copied_bytes = 0
         self.is_complete = self.is_different = False
         self.compared_until, self.durable = 0, position.applied
         self.next, self.previous_epoch = position.applied + 1, position.applied_epoch
 
     def forget_sent(self) -> None:
-        """What was sent and is not acknowledged will be sent again."""
+        """Forget the unacknowledged data so that it is sent again."""
         self.unacknowledged.clear()
         self.unacknowledged_bytes = 0
         self.copy = None
         self.heard_at_us = 0
         self.unreadable = ""
 
-    def surpasses(self, message: replication_pb2.ShardMessage, last: int) -> str:
-        """Says that it has applied more than the primary's log has, up to `last`; empty when it has not.
+    def ahead_reason(self, message: replication_pb2.ShardMessage, last: int) -> str:
+        """Return an error message if the follower has applied records past `last`, the end of the primary's log.
 
-        What is applied was on the primary's disk too. So that lost it: it is an older one, or lied about its syncs.
+        Applied records were durable on the primary too, so its disk was rolled back or did not honor a sync.
         """
-        standing = message.standing
-        is_ahead = standing.is_complete and standing.applied_sequence > last and not self.is_joining
+        position = message.position
+        is_ahead = position.is_complete and position.applied_sequence > last and not self.is_joining
         if not is_ahead:
             return ""
-        return f"{self.node_id} has applied record {standing.applied_sequence}, and the log here ends at {last}"
+        return f"{self.node_id} has applied record {position.applied_sequence}, and the log here ends at {last}"
 
-    def hear(self, now: Monotonic, acknowledge: replication_pb2.Acknowledge) -> None:
-        """It has answered: what it grants, and how its clock and its epochs stand."""
+    def record_ack(self, now: Monotonic, acknowledge: replication_pb2.Acknowledge) -> None:
+        """Record the lease, clock reading and durable epoch from an ack."""
         sent_at_us = acknowledge.sent_at_us
         self.answered_us = max(self.answered_us, sent_at_us)
         self.epoch_on_disk = max(self.epoch_on_disk, acknowledge.epoch_on_disk)
@@ -276,7 +275,7 @@ class Follower:
             self.lease_until = Monotonic(max(self.lease_until, sent_at_us / 1e6 + acknowledge.lease_s))
 
     def note_sent(self, now: Monotonic, now_us: int, records: Sequence[LogRecord]) -> None:
-        """An Append went out."""
+        """Record a sent Append."""
         self.sent_at, self.sent_us = now, now_us
         if self.waits_since is None:
             self.waits_since = now
@@ -289,94 +288,93 @@ class Follower:
                 self.behind_since = now
 
     def note_chunk(self, now: Monotonic, copy: Copy, chunk: CopyChunk) -> None:
-        """A chunk of its copy goes out."""
-        copy.cursor, copy.is_begun, copy.is_read, copy.moved_at = chunk.next_cursor, True, chunk.is_last, now
+        """Record a sent copy chunk."""
+        copy.cursor, copy.is_begun, copy.is_read, copy.progress_at = chunk.next_cursor, True, chunk.is_last, now
         copy.unacknowledged.append(chunk.next_cursor)
         self.copied_rows += chunk.count
         self.copied_bytes += len(chunk.rows)
         if chunk.is_last and chunk.read_at > copy.start:
-            # It is complete once it has applied all that these rows saw, and only an Append tells it that it may.
+            # Send an Append now: the follower needs the commit point to apply up to `read_at` and finish the copy.
             self.sent_at = LONG_AGO
 
     def note_durable(self, now: Monotonic, durable: int) -> None:
-        """It has everything up to there on disk."""
+        """Advance the durable position and free the acknowledged part of the window."""
         if durable <= self.durable:
             return
-        self.durable, self.moved_at = durable, now
+        self.durable, self.progress_at = durable, now
         while self.unacknowledged and self.unacknowledged[0][0] <= durable:
             self.unacknowledged_bytes -= self.unacknowledged.popleft()[1]
         self.behind_since = self.unacknowledged[0][2] if self.unacknowledged else None
 
     @property
     def has_room(self) -> bool:
-        """True while more records may be sent to it."""
+        """Whether the send window has room for more records."""
         return self.next - self.durable <= WINDOW_RECORDS and self.unacknowledged_bytes < WINDOW_BYTES
 
-    def _is_opening(self, now: Monotonic, times: ReplicaSettings) -> bool:
-        """True while it says that its store is being opened or made, and that does not take too long."""
-        is_said = now - self.opening_at <= max(times.lag_timeout_s, 3 * times.probe_s)
-        return is_said and self.waits_since is not None and now - self.waits_since <= times.open_timeout_s
+    def _is_opening(self, now: Monotonic, settings: ReplicaSettings) -> bool:
+        """Return True if it recently reported that its store is opening, and `open_timeout_s` has not passed."""
+        is_recent = now - self.opening_at <= max(settings.lag_timeout_s, 3 * settings.probe_s)
+        return is_recent and self.waits_since is not None and now - self.waits_since <= settings.open_timeout_s
 
-    def lag_reason(self, now: Monotonic, times: ReplicaSettings) -> str:
-        """Why it is to be taken out of the in-sync set; empty when it is not."""
+    def lag_reason(self, now: Monotonic, settings: ReplicaSettings) -> str:
+        """Return why the follower should leave the in-sync set, or an empty string."""
         if self.is_different:
             return f"the rows of {self.node_id} differ"
         if self.phase is Phase.STUCK:
             return f"{self.node_id} {self.stuck_reason}"
-        if self._is_opening(now, times):
+        if self._is_opening(now, settings):
             return ""
-        if self.waits_since is not None and now - self.waits_since > times.lag_timeout_s:
+        if self.waits_since is not None and now - self.waits_since > settings.lag_timeout_s:
             is_opening = self.opening_at >= self.waits_since
             return f"{self.node_id} {'takes too long to open its store' if is_opening else 'does not answer'}"
-        if self.behind_since is not None and now - self.behind_since > times.lag_timeout_s:
-            return f"{self.node_id} does not write what it is sent"
+        if self.behind_since is not None and now - self.behind_since > settings.lag_timeout_s:
+            return f"{self.node_id} is not persisting replicated data"
         return ""
 
-    def follows_closely(self, now: Monotonic, times: ReplicaSettings) -> bool:
-        """True when it has equal rows, grants its lease and answers: so it may be needed."""
+    def keeps_up(self, now: Monotonic, settings: ReplicaSettings) -> bool:
+        """Return True if it can become required: its digest matches, its lease is valid and it is not lagging."""
         is_equal = self.is_complete and not self.is_different and self.compared_until > 0
         is_streaming = self.phase is Phase.STREAMING and self.lease_until > now
-        return is_equal and is_streaming and not self.lag_reason(now, times)
+        return is_equal and is_streaming and not self.lag_reason(now, settings)
 
-    def beat_at(self, times: ReplicaSettings, *, is_hurried: bool) -> float:
-        """When it is sent something at the latest; sooner while a move waits for it.
+    def heartbeat_at(self, settings: ReplicaSettings, *, is_urgent: bool) -> float:
+        """Return when the next heartbeat is due, which is sooner while a move waits for this follower.
 
-        Heartbeats fall on moments that all shards of the process have in common, a little early rather than late: those
-        of many shards leave in one frame, and are answered in one.
+        Times are rounded down to slots shared by all shards, so that many heartbeats and their acks share a frame.
         """
         if self.copy is not None and not self.copy.is_begun:
-            return math.inf  # Nothing goes ahead of the first chunk.
+            return math.inf  # The first chunk must be sent first.
         if self.sent_at == LONG_AGO:
             return LONG_AGO
-        if is_hurried:
-            return self.sent_at + HURRIED_BEAT_S
+        if is_urgent:
+            return self.sent_at + URGENT_HEARTBEAT_S
         has_all_rows = self.is_complete or (self.copy is not None and self.copy.is_read)
-        if self.is_joining and has_all_rows and not self.is_told:
-            return self.sent_at + times.probe_s
-        moment_s = times.heartbeat_s / BEAT_MOMENTS
-        due = self.sent_at + times.heartbeat_s + BEAT_EARLY_S
-        return math.floor(due / moment_s) * moment_s - BEAT_EARLY_S
+        if self.is_joining and has_all_rows and not self.is_reported:
+            return self.sent_at + settings.probe_s
+        slot_s = settings.heartbeat_s / HEARTBEAT_SLOTS
+        due = self.sent_at + settings.heartbeat_s + HEARTBEAT_EARLY_S
+        return math.floor(due / slot_s) * slot_s - HEARTBEAT_EARLY_S
 
-    def look_whether_it_moves(self, now: Monotonic) -> None:
-        """Starts the time anew that it has for the next step forward, while the step is not its own."""
+    def refresh_stall_timer(self, now: Monotonic) -> None:
+        """Restart the stall timer if it is unset or the follower is waiting for a local read."""
         copy = self.copy
-        is_read_here = self.is_reading or (copy is not None and copy.is_reading and not copy.unacknowledged)
-        if is_read_here or self.moved_at == LONG_AGO:
-            self.moved_at = now
+        waits_for_primary = self.is_reading or (copy is not None and copy.is_reading and not copy.unacknowledged)
+        if waits_for_primary or self.progress_at == LONG_AGO:
+            self.progress_at = now
 
     def stall_reason(self, now: Monotonic, stall_s: float) -> str:
-        """Why a joining replica is to be given up; empty when it is not."""
+        """Return why a joining replica should be abandoned, or an empty string."""
         if self.phase is Phase.STUCK:
             return f"{self.node_id} {self.stuck_reason}"
-        if self.is_told or self.moved_at == LONG_AGO or now - self.moved_at <= stall_s:
+        if self.is_reported or self.progress_at == LONG_AGO or now - self.progress_at <= stall_s:
             return ""
         match self.phase:
-            case Phase.AWAY:
+            case Phase.DISCONNECTED:
                 why = "cannot be reached"
-            case Phase.PROBING if self.copy is None and self.opening_at > self.moved_at:
-                why = "does not open its store"
+            case Phase.PROBING if self.copy is None and self.opening_at > self.progress_at:
+                why = "has not opened its store"
             case Phase.STREAMING if self.is_different:
-                why = "has other rows"
+                why = "has different rows"
             case _:
-                why = "does not write what it is sent"
-        return f"{self.node_id} got no further for {stall_s:g} s: it {why}"
+                why = "is not persisting replicated data"
+        return f"{self.node_id} made no progress for {stall_s:g} s: it {why}"

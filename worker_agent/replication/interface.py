@@ -1,11 +1,12 @@
-"""What the parts of one hosted shard say to each other: replica machine, store, host, and the services above them.
+"""The events, actions and settings of the replica state machine.
 
-    service (state/service.py)  -- resolve (state/writes.py) -->  host (shards.py)  -- events -->  replica (replica.py)
-                                                                 host  <-- actions --  replica
-    host  -- one thread at a time per shard -->  store (store.py)          host  <-- links (replication.py) -->  peers
+    state service --> shard (shards/shard.py) -- events --> replica (replica.py)
+                        |    |                <-- actions --
+                        |    +--> transport (transport.py) <--> peers
+                        +--> store (storage/store.py)
 
-The replica decides and does nothing; the host performs its actions in order and feeds back what came of them. A store
-is used by one thread at a time, its `Reader` on the event loop beside it.
+The replica does no I/O. Its host performs the actions in order and feeds the results back as events. One thread at a
+time uses a store, while its `Reader` runs concurrently on the event loop.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from coordinator.model.errors import CoordinatorError
 from coordinator.model.shard import Fork, Recovery
 from worker_agent.storage.interface import CopyChunk, Digest, LogRecord, StorePosition
 
-# What a store keeps and answers, for those who know it from here.
+# Re-exported storage types.
 from worker_agent.storage.interface import Reader as Reader
 from worker_agent.storage.interface import StateItem as StateItem
 from worker_agent.storage.interface import Store as Store
@@ -27,7 +28,7 @@ from worker_agent.storage.interface import StoreFull as StoreFull
 from worker_agent.storage.interface import StoreStats as StoreStats
 from worker_agent.storage.interface import UserSize as UserSize
 
-# What a shard is
+# Assignments
 
 
 class ReplicaRole(enum.Enum):
@@ -40,7 +41,7 @@ class ReplicaRole(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class ShardView:
-    """One shard as the assignment in force has it, for the worker that holds it."""
+    """One shard in a worker's current assignment."""
 
     shard_id: int
     lo: int
@@ -50,17 +51,19 @@ class ShardView:
     role: ReplicaRole
     primary: str
     in_sync: tuple[str, ...]
-    """All of them, this worker among them where it is one; sorted."""
+    """All in-sync workers, sorted, including this one if it is in sync."""
     joining: tuple[str, ...]
     is_initialized: bool = True
-    """False until all first replicas have said that they made their stores: nothing is served before. From then on a
-    store that is not there is a loss, never a beginning."""
+    """False until all initial replicas have created their stores; nothing is served until then.
+
+    Afterwards, a missing store means data loss.
+    """
     handoff_to: str = ""
-    """The worker that the primary shall cede to; the next epoch is kept for that one."""
+    """The successor in a planned handoff. The next epoch is reserved for it."""
     is_sealed: bool = False
-    """For a primary: it shall stop, and have every replica apply everything, before it is cut or joined."""
+    """The primary must stop and have all replicas apply the whole log, ready for a split or merge."""
     parents: tuple[int, ...] = ()
-    """Shards that this one was cut or joined from; their stores are what it is made of where it has none yet."""
+    """The shards that this one was split or merged from. Its store is built from theirs if it does not exist yet."""
     move_id: int = 0
     forks: tuple[Fork, ...] = ()
     recovery: Recovery | None = None
@@ -70,50 +73,49 @@ class ShardView:
     """Sequence number at which the shard's first stores start."""
 
 
-# The replica machine
+# Events and actions
 
 
 @dataclass(frozen=True, slots=True)
 class Assigned:
-    """This is the shard now, on disk as such. The first one also says where its store stands; a first one that does not
-    says that there is no store, or none that can be trusted."""
+    """A new assignment is durable and in effect.
+
+    The first one carries the store's position; None there means that there is no usable store.
+    """
 
     view: ShardView
     position: StorePosition | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Foresee:
-    """An assignment with this epoch has come, and is not in force yet: the epoch may go to the disk meanwhile.
-
-    So may one that the masters keep for a hand-over.
-    """
+class PrepareEpoch:
+    """Persist an epoch early: its assignment is not in effect yet, or it is reserved for a handoff."""
 
     epoch: int
 
 
 @dataclass(frozen=True, slots=True)
 class Submit:
-    """Primary: replicate this. Ends in Settle with the same token."""
+    """Ask the primary to replicate a payload. Completes with a Settle that has the same token."""
 
     token: int
     payload: bytes
     time_ms: WallMs = NEVER_MS
-    """Wall clock of the worker now; what the record says of its time."""
+    """The record's timestamp."""
 
 
 @dataclass(frozen=True, slots=True)
 class Barrier:
-    """Primary: make sure that what is applied now is what a read may show. Ends in Settle with the same token."""
+    """Ask the primary to confirm that the applied rows are safe to read. Completes with a Settle."""
 
     token: int
 
 
 @dataclass(frozen=True, slots=True)
 class PeerConnected:
-    """A stream to a worker is open; nothing that was on its way over an older one will come.
+    """A stream to a worker has opened. No message from an older stream will arrive.
 
-    A machine that is made while a stream is open hears of it after its first Assigned.
+    A new replica receives this for each existing stream after its first Assigned.
     """
 
     node_id: str
@@ -128,16 +130,16 @@ class PeerLost:
 
 @dataclass(frozen=True, slots=True)
 class PeerMessage:
-    """A message about this shard came in; `is_answer` when down a stream that this worker opened as a primary."""
+    """A message arrived. `is_response` is True if it came on a stream that this worker opened."""
 
     node_id: str
     message: replication_pb2.ShardMessage
-    is_answer: bool
+    is_response: bool
 
 
 @dataclass(frozen=True, slots=True)
 class StoreDone:
-    """A store operation of an action ended well; operations but ReadChunk end in the order of their actions."""
+    """A store operation succeeded. Except for ReadChunk, operations complete in the order they were issued."""
 
     operation: StoreOperation
     position: StorePosition
@@ -148,10 +150,9 @@ class StoreDone:
 
 @dataclass(frozen=True, slots=True)
 class StoreFailed:
-    """A store operation failed; all others that have not ended were not begun, and are dropped. But a ReadChunk that
-    fails leaves all others as they are.
+    """A store operation failed. Unless it was a ReadChunk, all other pending operations are dropped unstarted.
 
-    `position` is None when the store cannot say it any more: then nothing in it is trusted.
+    If `position` is None, the store cannot report its position and none of its contents can be trusted.
     """
 
     operation: StoreOperation
@@ -159,7 +160,9 @@ class StoreFailed:
     position: StorePosition | None
 
 
-ReplicaEvent = Assigned | Foresee | Submit | Barrier | PeerConnected | PeerLost | PeerMessage | StoreDone | StoreFailed
+ReplicaEvent = (
+    Assigned | PrepareEpoch | Submit | Barrier | PeerConnected | PeerLost | PeerMessage | StoreDone | StoreFailed
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,7 +188,7 @@ class TruncateLog:
 
 @dataclass(frozen=True, slots=True)
 class ApplyLog:
-    """`Store.apply`; the end has the digest. `up_to` may be what is applied already: then only the digest is wanted."""
+    """`Store.apply`; StoreDone carries the digest. Pass the applied position to get only the digest."""
 
     up_to: int
     keeps_tombstones: bool
@@ -193,9 +196,10 @@ class ApplyLog:
 
 @dataclass(frozen=True, slots=True)
 class ReadLog:
-    """`Store.read_log` for a peer, or for this worker itself to learn its own tail; the end has the records. One whose
-    first record is not in the log any more fails with KeyError, and the machine asks again for what was dropped behind
-    it."""
+    """`Store.read_log`, for a peer or to learn the local tail's epochs; StoreDone carries the records.
+
+    Fails with KeyError if `first` was compacted. The replica then reissues the operations dropped after it.
+    """
 
     node_id: str
     first: int
@@ -203,7 +207,7 @@ class ReadLog:
 
 @dataclass(frozen=True, slots=True)
 class ReadChunk:
-    """`Store.read_chunk` for a peer; the end has the chunk. The host may delay it (throttle)."""
+    """`Store.read_chunk` for a peer; StoreDone carries the chunk. The host may throttle it."""
 
     node_id: str
     cursor: bytes
@@ -250,16 +254,16 @@ StoreOperation = (
 
 @dataclass(frozen=True, slots=True)
 class SendToPeer:
-    """Send a message: up the stream that this worker opened, or, for an answer, down the one that the peer opened."""
+    """Send a request on this worker's outgoing stream, or a response on the stream that the peer opened."""
 
     node_id: str
     message: replication_pb2.ShardMessage
-    is_answer: bool
+    is_response: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Settle:
-    """A Submit is applied (`sequence`) or a Barrier passed; or it failed, with an error of model/errors.py."""
+    """The result of a Submit or Barrier: the applied sequence number, or an error."""
 
     token: int
     sequence: int = 0
@@ -267,28 +271,27 @@ class Settle:
 
 
 class Progress(enum.Enum):
-    """How far a worker is with a shard; the value is the number in session.proto, which says more."""
+    """A replica's reported progress. The values match ReplicaProgress in session.proto."""
 
     ACCEPTED = 1
     SERVING = 2
-    CEDED = 3
+    HANDED_OFF = 3
     LOST = 4
 
 
 @dataclass(frozen=True, slots=True)
 class ReportReplica:
-    """Tell the leader. `caught_up` and `lagging` are a primary's words about other replicas."""
+    """Send a report to the leader. Only a primary sets `caught_up` and `lagging`."""
 
     epoch: int
     progress: Progress
     caught_up: tuple[str, ...] = ()
-    """Joining replicas that have everything; the primary needs their disks and leases from before it says so."""
+    """Joining replicas that have all committed data. The primary already requires their acks and leases."""
     lagging: tuple[str, ...] = ()
-    """In-sync replicas that do not follow, to be removed by a command; joining ones that get no further, and beside
-    them this worker where the fault is its own."""
+    """Lagging in-sync replicas to remove, and stalled joining ones. Includes this worker if it caused the stall."""
     reason: str = ""
     is_unconfirmed: bool = False
-    """Its store may be older than it was: no other replica has been heard on that since this process began."""
+    """The store may have been rolled back: no other replica has confirmed it since this process started."""
     fork: Fork | None = None
     """Where it resumed as primary after a restart, until the masters have recorded that."""
 
@@ -298,7 +301,7 @@ ReplicaAction = StoreOperation | SendToPeer | Settle | ReportReplica
 
 @dataclass(frozen=True, slots=True)
 class ReplicaStep:
-    """What a replica wants: actions in order, and to be called again at `next_wake` at the latest."""
+    """Actions to perform in order, and the latest time at which to call `on_advance`."""
 
     actions: tuple[ReplicaAction, ...] = ()
     next_wake: Monotonic | None = None
@@ -306,21 +309,21 @@ class ReplicaStep:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaSettings:
-    """Times of the protocol, in seconds."""
+    """Timeouts and limits of the replication protocol."""
 
     replica_lease_s: float = 1.5
     lease_margin: float = 1.25
     heartbeat_s: float = 0.4
-    """How often a primary sends something to each replica."""
+    """Maximum interval between messages from a primary to each replica."""
     lag_timeout_s: float = 1.0
-    """An in-sync replica that has not acknowledged what it was sent for so long is to be removed."""
+    """An in-sync replica is reported as lagging if an ack takes longer than this."""
     open_timeout_s: float = 8.0
-    """The same for one that says all the time that it is still opening its store."""
+    """Replaces `lag_timeout_s` for a replica that keeps reporting that its store is opening."""
     stall_s: float = 20.0
-    """A joining replica that owes an answer, and has got no further for so long, is to be given up."""
+    """A joining replica is reported as stalled if it owes a response and makes no progress for this long."""
     probe_s: float = 0.1
     """How often an unanswered probe is repeated."""
-    cede_wait_s: float = 0.5
-    """How long a primary waits for the word that its target knows of its ceding."""
+    handoff_wait_s: float = 0.5
+    """Timeout for each handoff step: preparing, draining writes, and awaiting the successor's ack."""
     min_in_sync: int = 1
     """With fewer in-sync replicas the primary also needs its session lease: an eligible replica may replace it."""

@@ -1,18 +1,18 @@
-"""The primary of one shard: numbers writes, has them on every needed disk, answers while its leases hold.
+"""The primary role: order writes, replicate them to all required replicas, and serve reads under leases.
 
-    WAITING     not formed yet, or an earlier process has used this epoch      Assigned
-    RECOVERING  waits out own promises; brings all needed disks to its log     done -> SERVING (-> CEDING)
-    SERVING     reads and writes                             is_sealed, or handoff_to (ceding.py) -> CEDING
-    CEDING      stopped; finishes what is in flight, tells its target          done -> CEDED
-    CEDED       never serves again in this epoch
+    WAITING      uninitialized, or a previous process used this epoch   Assigned -> RECOVERING
+    RECOVERING   waits out its granted lease; replicates its log        done -> SERVING
+    SERVING      serves reads and writes                                sealed or handoff_to -> HANDING_OFF
+    HANDING_OFF  drains in-flight writes; notifies the successor        done -> HANDED_OFF
+    HANDED_OFF   never serves again in this epoch
 
-- Committed = on its own disk and on all needed ones (streams.py says who is needed). Then applied, then
-  acknowledged. With nobody needed, the worker's session lease stands in for the replicas' leases, for writes too.
-- (sequence, epoch) is used once: a record that was sent keeps its place although its own disk was full, and an epoch
-  that an earlier process of this worker may have used is never used again.
-- Group commit: one append is on its way; what arrives meanwhile goes with the next one, and in one message.
-- A full disk: what nobody else can have is refused definitely, the rest may be applied and keeps its place; reads go
-  on, writes are refused until an attempt succeeds.
+- A record is committed once it is durable here and on all required replicas (streams.py). It is then applied, and then
+  acknowledged. With no required replicas, both reads and writes need the worker's session lease instead.
+- A (sequence, epoch) pair is never reused. A sent record keeps its position even if the local append failed, and an
+  epoch that a previous process may have used is never used again.
+- Group commit: one append runs at a time. Writes that arrive meanwhile share the next append and message.
+- On a full disk, unsent writes fail with a definite error; the others stay in the log and may be applied. Reads
+  continue, and new writes are rejected until a retry succeeds.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from collections import deque
 from coordinator.api.v1 import replication_pb2
 from coordinator.model import Monotonic
 from coordinator.model.errors import CoordinatorError, NotPrimary, Overloaded
-from worker_agent.replication.ceding import Preparation, last_word, tell_heir
 from worker_agent.replication.core import NEVER, Core
 from worker_agent.replication.follower import Phase, Tail
+from worker_agent.replication.handoff import HandoffPreparation, handoff_message, send_handoff
 from worker_agent.replication.in_flight import InFlight
 from worker_agent.replication.interface import (
     AppendRecords,
@@ -43,116 +43,120 @@ from worker_agent.storage.interface import LogRecord, StoreFull
 
 BARRIERS_MAX = 10_000
 WAKE_S_MIN = 0.002
-"""Nothing here is more urgent: what is due waits for an event, or for this."""
+"""Minimum timer delay, so that overdue work cannot cause a busy loop."""
 
 
 class State(enum.Enum):
-    """See above."""
+    """A primary's state. The module docstring lists the transitions."""
 
     WAITING = "waiting"
     RECOVERING = "recovering"
     SERVING = "serving"
-    CEDING = "ceding"
-    CEDED = "ceded"
+    HANDING_OFF = "handing_off"
+    HANDED_OFF = "handed_off"
 
 
 class Primary:
-    """One replica while it is primary."""
+    """The role of the replica that serves a shard."""
 
-    def __init__(self, core: Core, now: Monotonic, view: ShardView, fresh_at: Monotonic, *, is_barred: bool) -> None:
+    def __init__(
+        self, core: Core, now: Monotonic, view: ShardView, fresh_at: Monotonic, *, is_epoch_used: bool
+    ) -> None:
         self._core = core
         self._disk = core.disk
-        self._is_barred = is_barred
+        self._is_epoch_used = is_epoch_used
         self._tail = Tail(core.disk.last)
         self.streams = Streams(core, self._tail)
-        self._preparation = Preparation(core, self.streams)
+        self._preparation = HandoffPreparation(core, self.streams)
         self.view = view
         self.since_epoch = view.epoch
-        """Answers of this epoch or a later one are answers to this primary's time."""
+        """The first epoch of this tenure. Responses from earlier epochs are ignored."""
         self.state = State.WAITING
         self._writes = InFlight(core)
-        self._doubted_until = 0
-        """Records up to there may wait without a token: who decides on a write cannot see them before they apply."""
+        self._unknown_until = 0
+        """Records up to here may have no token. Write evaluation cannot see them until they are applied."""
         self._barriers: deque[tuple[int, int]] = deque()
-        self._cede_deadline = NEVER
-        self._word_deadline = NEVER
-        self._word: replication_pb2.Ceded | None = None
-        """What it has told the one that it cedes to, once it has."""
-        self._has_handed_over = False
-        self._looked_at = now
+        self._drain_deadline = NEVER
+        self._handoff_ack_deadline = NEVER
+        self._handoff: replication_pb2.Handoff | None = None
+        """The message sent to the successor, once it has been sent."""
+        self._is_handoff_confirmed = False
+        self._pumped_at = now
         self.fresh_at = fresh_at
         self.streams.committed = core.disk.applying
-        core.disk.ask_for_tail(core.node_id)
+        core.disk.read_tail(core.node_id)
         self.follow(now, view)
-        if core.cession is not None and core.cession.epoch + 1 == view.epoch:
-            self.streams.take_over(core.cession)
+        if core.handoff is not None and core.handoff.epoch + 1 == view.epoch:
+            self.streams.take_over(core.handoff)
 
     def may_continue(self, view: ShardView) -> bool:
-        """True when it may go on serving at a later epoch: it serves, and already needs everybody whom that needs."""
-        needed = {follower.node_id for follower in self.streams.needed}
-        return self.state is State.SERVING and needed.issuperset(set(view.in_sync) - {self._core.node_id})
+        """Return True if it can keep serving in a later epoch, because it already requires all in-sync replicas."""
+        required = {follower.node_id for follower in self.streams.required}
+        return self.state is State.SERVING and required.issuperset(set(view.in_sync) - {self._core.node_id})
 
     def follow(self, now: Monotonic, view: ShardView) -> None:
-        """Takes the assignment over: a set that changed, or a wish to cede."""
+        """Apply an assignment, which may change the replica set or request a handoff."""
         self.view = view
         self.streams.follow_view(now, view)
-        if self.state is State.WAITING and view.is_initialized and not self._is_barred:
+        if self.state is State.WAITING and view.is_initialized and not self._is_epoch_used:
             self.state = State.RECOVERING
 
-    # What others may ask
+    # Status
 
     @property
     def is_serving(self) -> bool:
-        """True when it answers, leases permitting."""
+        """Whether it accepts requests, subject to its leases."""
         return self.state is State.SERVING
 
     @property
     def primary_id(self) -> str:
-        """Who answers: this worker, until it has said that it ceded."""
-        return self.view.handoff_to if self._word is not None or self.state is State.CEDED else self._core.node_id
+        """This worker's ID, or the successor's once the handoff has been sent."""
+        return (
+            self.view.handoff_to if self._handoff is not None or self.state is State.HANDED_OFF else self._core.node_id
+        )
 
     @property
-    def rests(self) -> bool:
-        """True while an acknowledgement gives it nothing to do, which is most of the time."""
-        return not (self._barriers or self.view.handoff_to) and self.streams.rest
+    def is_idle(self) -> bool:
+        """Whether an ack needs no further processing, which is the common case."""
+        return not (self._barriers or self.view.handoff_to) and self.streams.is_idle
 
     def may_read(self, now: Monotonic) -> bool:
-        """True when what is applied now is what a read may show."""
+        """Return True if the applied rows are safe for a linearizable read."""
         return self.is_serving and (self.streams.have_leases(now) or not self._core.protections.checks_lease)
 
     def age_s(self, now: Monotonic) -> float:
-        """How long ago nobody else can have committed anything: 0 while it may answer."""
+        """Return the seconds since it last knew that no other primary could commit; 0 while it may read."""
         return 0.0 if self.may_read(now) else now - self.fresh_at
 
     def lagging(self, now: Monotonic) -> dict[str, str]:
-        """In-sync replicas to be taken out, with why."""
-        return self.streams.lagging(now) if self.state not in (State.WAITING, State.CEDED) else {}
+        """Return the reason for each replica that should be removed, by worker ID."""
+        return self.streams.lagging(now) if self.state not in (State.WAITING, State.HANDED_OFF) else {}
 
     def report(self, now: Monotonic, view: ShardView) -> ReportReplica:
-        """What the leader is to hear."""
+        """Build the report for the leader."""
         lagging = self.lagging(now)
-        said = {State.SERVING: Progress.SERVING, State.CEDED: Progress.CEDED}
-        caught_up = tuple(node_id for node_id in self.streams.told() if node_id not in lagging)
-        if self._has_handed_over:
+        progress_by_state = {State.SERVING: Progress.SERVING, State.HANDED_OFF: Progress.HANDED_OFF}
+        caught_up = tuple(node_id for node_id in self.streams.caught_up() if node_id not in lagging)
+        if self._is_handoff_confirmed:
             caught_up = (self.view.handoff_to,)
         reasons = [*lagging.values(), *([self._core.block_reason] if self._core.block_reason else [])]
-        progress = said.get(self.state, Progress.ACCEPTED)
+        progress = progress_by_state.get(self.state, Progress.ACCEPTED)
         return ReportReplica(view.epoch, progress, caught_up, tuple(lagging), "; ".join(reasons))
 
     def validate(self) -> None:
-        """Raises AssertionError when an invariant is broken."""
+        """Assert the invariants."""
         disk = self._disk
-        assert self._tail.last >= disk.last, "the log in memory ends at or behind the disk's"
-        assert self.streams.committed >= disk.applying, "only what is committed is applied"
+        assert self._tail.last >= disk.last, "the in-memory log must not end before the stored log"
+        assert self.streams.committed >= disk.applying, "applied records must be committed"
         self._writes.validate()
         for follower in self.streams.followers.values():
-            assert follower.durable < follower.next, f"{follower.node_id} has what it was not sent"
-            assert follower.is_counted or not follower.is_told or not self._core.protections.needs_before_report
+            assert follower.durable < follower.next, f"{follower.node_id} acknowledged unsent records"
+            assert follower.is_counted or not follower.is_reported or not self._core.protections.requires_before_report
 
     # Requests
 
     def on_submit(self, now: Monotonic, submit: Submit) -> None:
-        """A write."""
+        """Append a write to the log, or reject it."""
         refusal = self._refusal(now)
         if refusal is not None:
             self._writes.settle(submit.token, error=refusal)
@@ -165,114 +169,118 @@ class Primary:
         core, shard_id = self._core, self._core.shard_id
         if self.state is not State.SERVING:
             return self._not_primary()
-        if now < core.blocked_until or self._disk.position.applied < self._doubted_until:
+        if now < core.blocked_until or self._disk.position.applied < self._unknown_until:
             return StoreFull(
-                f"worker {core.node_id} cannot write shard {shard_id} ({core.block_reason}); reads go on, "
-                "and writes as soon as its disk takes them"
+                f"worker {core.node_id} cannot write shard {shard_id} ({core.block_reason}); reads continue, and "
+                "writes resume when the disk recovers"
             )
         if self._writes.is_full:
-            return Overloaded(f"{len(self._writes)} writes of shard {shard_id} are on their way; try again later")
-        if not self.streams.needed and not core.has_session_lease(now):
+            return Overloaded(f"shard {shard_id} has {len(self._writes)} writes in flight; try again later")
+        if not self.streams.required and not core.has_session_lease(now):
             return NotPrimary(
-                f"worker {core.node_id} has the only copy of shard {shard_id} and no lease of the masters; try again",
+                f"worker {core.node_id} has the only copy of shard {shard_id} and no session lease; try again",
                 shard_id=shard_id,
             )
         return None
 
     def _not_primary(self) -> NotPrimary:
         core, target = self._core, self.view.handoff_to
-        if self.state in (State.CEDING, State.CEDED):
-            goes = f"cedes shard {core.shard_id} to {target}" if target else f"has stopped shard {core.shard_id}"
-            return NotPrimary(f"worker {core.node_id} {goes}; ask again", target, shard_id=core.shard_id)
+        if self.state in (State.HANDING_OFF, State.HANDED_OFF):
+            status = (
+                f"is handing off shard {core.shard_id} to {target}" if target else f"has stopped shard {core.shard_id}"
+            )
+            return NotPrimary(f"worker {core.node_id} {status}; try again", target, shard_id=core.shard_id)
         return NotPrimary(
-            f"worker {core.node_id} is about to serve shard {core.shard_id}; ask again", core.node_id, "", core.shard_id
+            f"worker {core.node_id} is about to serve shard {core.shard_id}; try again", core.node_id, "", core.shard_id
         )
 
     def on_barrier(self, now: Monotonic, barrier: Barrier) -> None:
-        """A read that wants to be sure."""
+        """Confirm a read: immediately under valid leases, otherwise after a round of heartbeats."""
         if self.state is not State.SERVING:
             self._writes.settle(barrier.token, error=self._not_primary())
         elif self.may_read(now):
             self._writes.settle(barrier.token, sequence=self._disk.position.applied)
         elif len(self._barriers) >= BARRIERS_MAX:
-            self._writes.settle(barrier.token, error=Overloaded("too many reads wait for a lease; try again later"))
+            self._writes.settle(
+                barrier.token, error=Overloaded("too many reads are waiting for a lease; try again later")
+            )
         else:
             now_us = to_us(now)
             self._barriers.append((now_us, barrier.token))
-            self.streams.beat(now, [each for each in self.streams.needed if each.sent_us < now_us])
+            self.streams.send_heartbeats(now, [each for each in self.streams.required if each.sent_us < now_us])
 
     def _settle_barriers(self, now: Monotonic) -> None:
         while self._barriers:
             since_us, token = self._barriers[0]
-            is_sure = self.may_read(now) or (self.streams.needed and self.streams.all_answered(since_us))
-            if not is_sure or self._core.may_be_replaced(now):
+            is_confirmed = self.may_read(now) or (self.streams.required and self.streams.all_answered(since_us))
+            if not is_confirmed or self._core.may_be_replaced(now):
                 return
             self._barriers.popleft()
             self._writes.settle(token, sequence=self._disk.position.applied)
 
     def on_applied(self) -> None:
-        """More is applied."""
+        """Complete the writes that are now applied."""
         self._writes.applied(self._disk.position.applied)
 
     def end(self, error: NotPrimary) -> None:
-        """It is primary no more: everything that waits is settled."""
+        """Leave the role and fail all pending requests."""
         for _, token in self._barriers:
             self._writes.settle(token, error=error)
         self._barriers.clear()
         sent = self._sent_until()
         self._drop_unsent(sent, error)
-        self._doubt(f"worker {self._core.node_id} ceased to be primary of shard {self._core.shard_id} meanwhile")
+        self._fail_as_unknown(f"worker {self._core.node_id} is no longer primary of shard {self._core.shard_id}")
 
     def _sent_until(self) -> int:
-        """Somebody may have the records up to there, this worker's disk included."""
+        """Return the last sequence number that may be on any disk, including the local one."""
         return max(self._disk.last, self.streams.sent_until)
 
     def _drop_unsent(self, sent: int, error: CoordinatorError) -> None:
-        """Refuses definitely what nobody has, and takes it out of the log."""
-        self._writes.refuse_behind(sent, error)
-        self._tail.cut(max(sent, self._disk.last))
+        """Remove the records that no replica can have, and fail their writes with a definite error."""
+        self._writes.reject_after(sent, error)
+        self._tail.truncate(max(sent, self._disk.last))
 
-    def _doubt(self, why: str) -> None:
-        """Settles what is in flight as unknown; the records keep their places."""
-        self._doubted_until = self._tail.last
-        self._writes.doubt(why)
+    def _fail_as_unknown(self, why: str) -> None:
+        """Fail in-flight writes with OutcomeUnknown. Their records stay in the log."""
+        self._unknown_until = self._tail.last
+        self._writes.fail_as_unknown(why)
 
-    # What happens
+    # Events
 
     def on_store_failed(self, now: Monotonic, error: CoordinatorError) -> None:
-        """The store failed, and stands where `disk` says."""
+        """Reset to the store's durable position after a failure."""
         self.streams.on_store_failed()
         if self.state in (State.WAITING, State.RECOVERING):
-            # What was on its way to the disk when it became primary did not arrive.
+            # Appends that were pending at promotion have been dropped.
             self._tail.reset(self._disk.last)
-            self.streams.ask_again(now)
+            self.streams.probe_all(now)
         else:
             self._drop_unsent(self._sent_until(), error)
-            self._doubt(f"the disk of {self._core.node_id} failed ({error})")
-        self._disk.ask_for_tail(self._core.node_id)
+            self._fail_as_unknown(f"the disk of {self._core.node_id} failed ({error})")
+        self._disk.read_tail(self._core.node_id)
 
     def pump(self, now: Monotonic) -> None:
-        """Everything that can be done now."""
+        """Issue all store operations, messages and state transitions that are now possible."""
         core, disk, streams = self._core, self._disk, self.streams
         if self.state is State.SERVING and self.streams.have_leases(now):
             self.fresh_at = now
-        if now - self._looked_at > core.times.lag_timeout_s / 2:
-            streams.excuse(now)
-        self._looked_at = now
+        if now - self._pumped_at > core.settings.lag_timeout_s / 2:
+            streams.suspend_lag_detection(now)
+        self._pumped_at = now
         if now >= core.blocked_until:
             core.persist_epoch()
             self._write()
             core.try_store(now, has_writes=len(self._writes) > 0)
-        if core.has_seen_durably:
+        if core.is_epoch_durable:
             streams.epoch = self.view.epoch
-        if streams.epoch and self.state not in (State.WAITING, State.CEDED) and disk.knows_its_tail:
+        if streams.epoch and self.state not in (State.WAITING, State.HANDED_OFF) and disk.is_tail_known:
             streams.pump(now)
         self._advance(now)
 
     def _write(self) -> None:
         disk = self._disk
         if self._tail.last > disk.last and not disk.pending(AppendRecords) and disk.position.last == disk.last:
-            disk.do(AppendRecords(self._tail.all_from(disk.last + 1)))
+            disk.issue(AppendRecords(self._tail.all_from(disk.last + 1)))
 
     def _advance(self, now: Monotonic) -> None:
         self._stop_if_asked(now)
@@ -281,25 +289,25 @@ class Primary:
                 self._recover(now)
             case State.SERVING:
                 self._commit(now)
-                self.streams.judge_joining(now)
+                self.streams.evaluate_joining(now)
                 self._settle_barriers(now)
-            case State.CEDING:
-                self._cede(now)
+            case State.HANDING_OFF:
+                self._hand_off(now)
             case _:
                 pass
 
     # Recovering
 
     def _recover(self, now: Monotonic) -> None:
-        """Serves once its promises are over and all of its log is on all needed disks, and applied."""
+        """Start serving once its granted leases have expired and its whole log is committed and applied."""
         disk, streams = self._disk, self.streams
         if now < self._core.promised_until and self._core.protections.waits_out_promise:
             return
-        are_all_heard = all(each.phase is Phase.STREAMING and each.has_acknowledged for each in streams.needed)
+        all_acknowledged = all(each.phase is Phase.STREAMING and each.has_acknowledged for each in streams.required)
         is_durable = disk.position.last == disk.last and not disk.pending(TruncateLog)
-        if not are_all_heard or not is_durable or streams.durable() < disk.last or not self._core.has_seen_durably:
+        if not all_acknowledged or not is_durable or streams.durable() < disk.last or not self._core.is_epoch_durable:
             return
-        if not streams.needed and not self._core.has_session_lease(now):
+        if not streams.required and not self._core.has_session_lease(now):
             return
         streams.committed = disk.last
         if disk.position.applied < disk.last or disk.digest is None:
@@ -315,86 +323,88 @@ class Primary:
     def _commit(self, now: Monotonic) -> None:
         streams = self.streams
         durable = min(self._disk.position.last, streams.durable())
-        if durable > streams.committed and (streams.needed or self._core.has_session_lease(now)):
+        if durable > streams.committed and (streams.required or self._core.has_session_lease(now)):
             streams.committed = durable
         self._apply()
         self._tail.trim(min(self._disk.position.applied, self._disk.position.last) + 1)
 
     def _apply(self) -> None:
         disk = self._disk
-        if disk.pending(ApplyLog) or self._looked_at < self._core.blocked_until:
+        if disk.pending(ApplyLog) or self._pumped_at < self._core.blocked_until:
             return
         if self.streams.committed > disk.applying or disk.digest is None:
-            disk.do(ApplyLog(self.streams.committed, self._core.keeps_tombstones))
+            disk.issue(ApplyLog(self.streams.committed, self._core.keeps_tombstones))
 
-    # Ceding
+    # Handoff
 
     def _stop_if_asked(self, now: Monotonic) -> None:
         if self.state is not State.SERVING or not (self.view.handoff_to or self.view.is_sealed):
             return
-        if not self._core.has_seen_durably:
-            return  # Nobody may hear of it before: until then there is no reason to keep anybody waiting.
-        if not self.view.is_sealed and not self._preparation.is_over(now, self.view.handoff_to):
+        if not self._core.is_epoch_durable:
+            return  # The handoff cannot be announced until the epoch is durable, so keep serving.
+        if not self.view.is_sealed and not self._preparation.advance(now, self.view.handoff_to):
             return
-        self.state = State.CEDING
+        self.state = State.HANDING_OFF
         self.streams.is_serving = False
-        self._cede_deadline = Monotonic(now + self._core.times.cede_wait_s)
+        self._drain_deadline = Monotonic(now + self._core.settings.handoff_wait_s)
         for _, token in self._barriers:
             self._writes.settle(token, error=self._not_primary())
         self._barriers.clear()
 
-    def _cede(self, now: Monotonic) -> None:
+    def _hand_off(self, now: Monotonic) -> None:
         disk, streams = self._disk, self.streams
-        if not self._core.has_seen_durably:
+        if not self._core.is_epoch_durable:
             return
-        if self._word is None:
+        if self._handoff is None:
             self._commit(now)
             is_quiet = disk.position.applied == self._tail.last and not disk.operations
-            if not is_quiet and not (now >= self._cede_deadline and not self.view.is_sealed):
+            if not is_quiet and not (now >= self._drain_deadline and not self.view.is_sealed):
                 return
             self._drop_unsent(self._sent_until(), self._not_primary())
-            self._doubt(f"shard {self._core.shard_id} was ceded to {self.view.handoff_to}")
+            self._fail_as_unknown(f"shard {self._core.shard_id} was handed off to {self.view.handoff_to}")
         if self.view.is_sealed:
-            if all(each.applied == self._tail.last and each.has_acknowledged for each in streams.needed):
-                self.state = State.CEDED
-            elif not streams.is_hurried:
-                streams.is_hurried = True
-                streams.beat(now, streams.needed)
+            if all(each.applied == self._tail.last and each.has_acknowledged for each in streams.required):
+                self.state = State.HANDED_OFF
+            elif not streams.is_urgent:
+                streams.is_urgent = True
+                streams.send_heartbeats(now, streams.required)
             return
         target = streams.followers.get(self.view.handoff_to)
-        if self._word is None:
-            self._word = self.last_word()
-            # The last commit point goes ahead: the others apply the rest while the masters decide.
-            streams.beat(now, streams.needed)
-            self._word_deadline = Monotonic(now + self._core.times.cede_wait_s)
+        if self._handoff is None:
+            self._handoff = self.handoff_message()
+            # Send the final commit point first, so that replicas apply the rest while the masters decide.
+            streams.send_heartbeats(now, streams.required)
+            self._handoff_ack_deadline = Monotonic(now + self._core.settings.handoff_wait_s)
             if target is not None:
-                tell_heir(self._core, streams, now, target, self._word)
-        if target is None or target.has_ceded_word or now >= self._word_deadline:
-            self.state = State.CEDED
-            self._has_handed_over = target is not None and target.has_ceded_word and bool(self._word.holders)
+                send_handoff(self._core, streams, now, target, self._handoff)
+        if target is None or target.has_acknowledged_handoff or now >= self._handoff_ack_deadline:
+            self.state = State.HANDED_OFF
+            self._is_handoff_confirmed = (
+                target is not None and target.has_acknowledged_handoff and bool(self._handoff.holders)
+            )
 
-    def last_word(self) -> replication_pb2.Ceded:
-        """What a successor is told, once nothing more will happen here."""
-        return last_word(self._core, self.streams, self.view, self._tail.last)
+    def handoff_message(self) -> replication_pb2.Handoff:
+        """Build the message that tells other replicas that this primary has stopped."""
+        return handoff_message(self._core, self.streams, self.view, self._tail.last)
 
     # Time
 
     def next_wake(self, now: Monotonic) -> Monotonic:
-        """When to look again at the latest."""
-        times, streams = self._core.times, self.streams
-        moments = [Monotonic(now + min(times.heartbeat_s, times.lag_timeout_s / 4))]
-        is_sending = streams.epoch > 0 and self.state not in (State.WAITING, State.CEDED)
+        """Return the latest time at which `pump` must run again."""
+        settings, streams = self._core.settings, self.streams
+        deadlines = [Monotonic(now + min(settings.heartbeat_s, settings.lag_timeout_s / 4))]
+        is_sending = streams.epoch > 0 and self.state not in (State.WAITING, State.HANDED_OFF)
         for follower in streams.followers.values() if is_sending else ():
             if follower.phase is Phase.PROBING:
-                moments.append(Monotonic(max(follower.probe_at, now)))
+                deadlines.append(Monotonic(max(follower.probe_at, now)))
             elif follower.phase is Phase.STREAMING:
-                moments.append(Monotonic(max(streams.beat_at(follower), now)))
+                deadlines.append(Monotonic(max(streams.heartbeat_at(follower), now)))
         if self.state is State.RECOVERING and now < self._core.promised_until:
-            moments.append(self._core.promised_until)
+            deadlines.append(self._core.promised_until)
         if self.state is State.SERVING and self.view.handoff_to:
-            moments.append(self._preparation.look_at(now))
-        if self.state is State.CEDING:
-            moments.append(self._word_deadline if self._word is not None else self._cede_deadline)
+            deadlines.append(self._preparation.next_wake(now))
+        if self.state is State.HANDING_OFF:
+            deadlines.append(self._handoff_ack_deadline if self._handoff is not None else self._drain_deadline)
         if now < self._core.blocked_until:
-            moments.append(self._core.blocked_until)
-        return Monotonic(max(min(moments), now + WAKE_S_MIN))
+            deadlines.append(self._core.blocked_until)
+        return Monotonic(max(min(deadlines), now + WAKE_S_MIN))

@@ -1,27 +1,24 @@
-"""One worker's replica of one shard: primary and backup by the rules of PacificA, as a passive machine.
+"""The pure state machine of one shard replica, following PacificA (Lin et al., 2008).
 
-Theory of operation (DESIGN.md section 7; Lin et al., PacificA, 2008; the parts are described where they are made):
+- Commit. A record is committed once it is durable on the primary and on all required replicas. A replica is required
+  before it can be promoted (streams.py), so every later primary has every acknowledged write.
+- Log matching. An epoch's only primary creates each (sequence, epoch) once, and a backup accepts a record only after a
+  matching predecessor. Equal pairs therefore imply equal log prefixes, and all replicas apply the same committed
+  records (backup.py).
+- Leases. A primary serves reads only while it holds leases from all required replicas. A new primary waits for the
+  lease that it granted to expire (primary.py), unless the old primary has announced that it stopped.
+- Fencing. A replica rejects epochs below the highest that it has seen, and persists an epoch before revealing it
+  (core.py). A primary stops as soon as it learns of a higher epoch.
+- Reconfiguration without a pause. A primary keeps serving in the next epoch if it already requires all replicas of that
+  epoch. No other primary can have served in between, because it would have needed this worker's ack.
 
-- **Committed** = on the disks of the primary and of all needed replicas. Whoever may become primary is needed before
-  that (streams.py), so every later primary has everything that was ever acknowledged.
-- **One log.** (sequence, epoch) is made once, by the one primary of the epoch; a replica takes a record only behind one
-  that both have. So equal (sequence, epoch) means equal logs up to there, and what is applied, being committed, is the
-  same everywhere (backup.py).
-- **One that answers.** A primary answers only while leases of all needed replicas run. A replica that becomes primary
-  waits until the lease that it gave has run out (primary.py), or was told that the old primary has stopped.
-- **Epochs fence.** A replica that has seen an epoch follows no lower one; what it has seen is on disk before it is
-  shown (core.py). A primary that hears of a higher epoch stops at once.
-- **No pause for a changed set.** The primary that serves goes on serving at the next epoch when it needs already
-  whoever is needed then. Nobody can have served between the two: they would have needed this worker's answer.
+    role      entered on
+    Primary   assignment as primary in a new epoch, or a Handoff from the previous primary (handoff.py)
+    Backup    any other assignment, or a message or refusal with a higher epoch
+    lost      a corrupt store or missing data; the replica follows no primary and reports LOST
 
-    role      made by
-    Primary   an assignment as primary at an epoch above all seen; or the next one, while it serves; or the word of the
-              primary before it (handoff.py)
-    Backup    any other assignment; a message of a higher epoch; a refusal that names one
-    lost      a store that is damaged, or missing what it should have: it follows nobody and says LOST
-
-`started_at` is the latest moment before which this worker may have given a lease for the shard that this machine does
-not know of: the start of the process, or when an earlier machine of the shard was dropped.
+`started_at` is the latest time at which this worker may have granted a lease unknown to this instance: process startup,
+or when the shard's previous instance was dropped.
 """
 
 from __future__ import annotations
@@ -34,15 +31,15 @@ from coordinator.model import Monotonic
 from coordinator.model.errors import CoordinatorError, CorruptData, NotPrimary, OutcomeUnknown
 from worker_agent.replication.backup import Backup
 from worker_agent.replication.core import LONG_AGO, Core, Protections
-from worker_agent.replication.follower import CopyFigure
+from worker_agent.replication.follower import CopyProgress
 from worker_agent.replication.interface import (
     ApplyLog,
     Assigned,
     Barrier,
-    Foresee,
     PeerConnected,
     PeerLost,
     PeerMessage,
+    PrepareEpoch,
     Progress,
     ReadChunk,
     ReadLog,
@@ -59,64 +56,64 @@ from worker_agent.replication.interface import (
 )
 from worker_agent.replication.primary import Primary
 
-LOOK_S = 0.05
-"""How often a primary looks who is silent; who lags is a matter of a second."""
+LAG_CHECK_INTERVAL_S = 0.05
+"""Interval between checks for lagging followers. The lag timeout is about a second."""
 
 
 class Replica:
-    """The machine of one shard on one worker."""
+    """The state machine of one shard on one worker."""
 
     def __init__(
         self,
         node_id: str,
         shard_id: int,
-        times: ReplicaSettings,
+        settings: ReplicaSettings,
         has_session_lease: Callable[[Monotonic], bool],
         started_at: Monotonic,
         protections: Protections | None = None,
     ) -> None:
-        self._core = Core(node_id, shard_id, times, has_session_lease, started_at, protections or Protections())
+        self._core = Core(node_id, shard_id, settings, has_session_lease, started_at, protections or Protections())
         self._role: Primary | Backup | None = None
         self._lost_reason = ""
         self._reported: ReportReplica | None = None
-        self._looked: tuple[object, ...] = ()
-        """What a report was last made of, but for silence, which is looked for every now and then."""
-        self._look_at = started_at
+        self._report_inputs: tuple[object, ...] = ()
+        """The inputs of the last report, except for timeouts, which are checked periodically."""
+        self._next_check_at = started_at
         self._last_step = ReplicaStep()
-        """With nothing to do: when to wake has not changed since."""
+        """A cached step with no actions and the current wake time."""
 
-    # What others may ask
+    # Status
 
     @property
     def is_primary(self) -> bool:
-        """True when it is primary by the newest epoch that it knows."""
+        """Whether it is primary in the newest epoch that it knows."""
         return isinstance(self._role, Primary)
 
     @property
     def is_serving(self) -> bool:
-        """True when it answers for the shard, leases permitting."""
+        """Whether it accepts requests, subject to its leases."""
         return isinstance(self._role, Primary) and self._role.is_serving
 
     def may_read(self, now: Monotonic) -> bool:
-        """True when a read may be answered from what is applied now; to be asked when it starts and before it ends."""
+        """Return True if the applied rows are safe for a linearizable read. Check before and after reading."""
         return isinstance(self._role, Primary) and self._role.may_read(now)
 
     @property
     def primary_id(self) -> str:
-        """The primary as far as it is known here; empty when it is not."""
+        """The last known primary; empty if unknown."""
         if isinstance(self._role, Primary):
             return self._role.primary_id
-        if isinstance(self._role, Backup) and self._role.leader:
-            return self._role.leader
+        if isinstance(self._role, Backup) and self._role.primary_id:
+            return self._role.primary_id
         return view.primary if (view := self.view) is not None and view.primary != self._core.node_id else ""
 
     def age_s(self, now: Monotonic) -> float:
-        """How long ago it last knew itself to have everything that was committed; infinite when it never did."""
+        """Return the seconds since it last knew that it had all committed records; infinite if it never did."""
         return self._role.age_s(now) if self._role is not None else float("inf")
 
     @property
     def state(self) -> str:
-        """In a word, for people."""
+        """The state name, for status and metrics."""
         if isinstance(self._role, Primary):
             return self._role.state.value
         if self._role is None:
@@ -127,51 +124,51 @@ class Replica:
 
     @property
     def problem(self) -> str:
-        """What is wrong with the store; empty when nothing is."""
+        """The store's current error; empty if it is healthy."""
         return self._lost_reason or self._core.block_reason
 
     @property
     def view(self) -> ShardView | None:
-        """The shard as it is now: as assigned, or as the primary before this one has handed it over."""
+        """The current view, from an assignment or a handoff."""
         return self._core.view
 
     @property
     def epoch(self) -> int:
         """Highest epoch that it knows of."""
-        return self._core.seen
+        return self._core.epoch_seen
 
     @property
     def last_sequence(self) -> int:
-        """Last record that is on disk."""
+        """The sequence number of the last durable record."""
         return self._core.disk.position.last
 
-    def last_word(self) -> replication_pb2.Ceded:
-        """What its replicas are to hear of a primary that has stopped; says nothing where it is none."""
-        return self._role.last_word() if isinstance(self._role, Primary) else replication_pb2.Ceded()
+    def handoff_message(self) -> replication_pb2.Handoff:
+        """Build a stopped primary's Handoff message. It is empty if this replica is not primary."""
+        return self._role.handoff_message() if isinstance(self._role, Primary) else replication_pb2.Handoff()
 
-    def copies(self) -> tuple[CopyFigure, ...]:
-        """Progress of the copies that this primary sends."""
+    def copies(self) -> tuple[CopyProgress, ...]:
+        """Return the progress of the copies that this primary is sending."""
         followers = self._role.streams.followers.values() if isinstance(self._role, Primary) else ()
-        return tuple(each.copy_figure for each in followers if each.is_joining)
+        return tuple(each.copy_progress for each in followers if each.is_joining)
 
     def validate(self) -> None:
-        """Raises AssertionError when an invariant is broken."""
+        """Assert the invariants."""
         disk = self._core.disk
         assert disk.position.applied <= disk.applying <= disk.last, "applied <= applying <= last"
-        assert not (self._lost_reason and self._role), "who has no store has no role"
+        assert not (self._lost_reason and self._role), "a lost replica must have no role"
         if self._role:
             self._role.validate()
 
-    # What happens
+    # Events
 
     def on_event(self, now: Monotonic, event: ReplicaEvent) -> ReplicaStep:
-        """Takes an event in."""
+        """Handle an event, and return the actions and the next wake time."""
         core, role = self._core, self._role
         match event:
             case Assigned():
-                self._take_assignment(now, event)
-            case Foresee(epoch):
-                core.foresee(epoch)
+                self._on_assigned(now, event)
+            case PrepareEpoch(epoch):
+                core.prepare_epoch(epoch)
             case Submit() if isinstance(role, Primary):
                 role.on_submit(now, event)
             case Barrier() if isinstance(role, Primary):
@@ -186,20 +183,20 @@ class Replica:
                 core.connected.pop(node_id, None)
                 if isinstance(role, Primary):
                     role.streams.on_lost(now, node_id)
-            case PeerMessage(_, message, is_answer):
-                self._take_message(now, event)
-                if is_answer and message.HasField("acknowledge") and isinstance(role, Primary) and role.rests:
+            case PeerMessage(_, message, is_response):
+                self._on_message(now, event)
+                if is_response and message.HasField("acknowledge") and isinstance(role, Primary) and role.is_idle:
                     return self._last_step
             case StoreDone():
-                self._take_done(now, event)
+                self._on_store_done(now, event)
             case StoreFailed():
-                self._take_failed(now, event)
+                self._on_store_failed(now, event)
         return self.on_advance(now)
 
     def on_advance(self, now: Monotonic) -> ReplicaStep:
-        """Takes the passing of time in."""
+        """Advance to `now`, and return the actions and the next wake time."""
         core = self._core
-        if core.cession is not None and not self._lost_reason and (view := core.heir_view()) is not None:
+        if core.handoff is not None and not self._lost_reason and (view := core.successor_view()) is not None:
             core.view = view
             self._become_primary(now, view, is_first=False)
         if (role := self._role) is not None:
@@ -214,27 +211,27 @@ class Replica:
 
     # Roles
 
-    def _take_assignment(self, now: Monotonic, event: Assigned) -> None:
+    def _on_assigned(self, now: Monotonic, event: Assigned) -> None:
         core, view = self._core, event.view
         is_first = core.view is None
         if core.view is not None and view.epoch < core.view.epoch:
             return
         core.view = view
         if is_first and event.position is None:
-            self._lose("there is no store, or none that can be trusted")
+            self._mark_lost("there is no usable store")
         if event.position is not None:
             self._lost_reason = ""
             core.disk.load(event.position)
-            core.seen = core.used_epoch = max(core.seen, event.position.epoch_seen)
+            core.epoch_seen = core.used_epoch = max(core.epoch_seen, event.position.epoch_seen)
             core.is_unconfirmed = core.is_restarted = view.is_initialized and not view.parents
             is_first = True
         core.is_restarted &= view.role is not ReplicaRole.JOINING
         if core.fork is not None and core.fork.is_recorded_in(view.forks):
             core.fork = None
         if view.role is ReplicaRole.JOINING or len(view.in_sync) < 2:
-            core.is_unconfirmed = False  # Nobody relies on it, or nobody could tell.
-        if not self._lost_reason and (reason := core.lack_reason(view)):
-            self._lose(reason)
+            core.is_unconfirmed = False  # Either nothing relies on this store, or no replica could confirm it.
+        if not self._lost_reason and (reason := core.missing_data_reason(view)):
+            self._mark_lost(reason)
         if self._lost_reason:
             return
         if view.role is ReplicaRole.PRIMARY:
@@ -242,25 +239,25 @@ class Replica:
             return
         if not isinstance(self._role, Backup) or is_first:
             self._become_backup(now)
-        if core.seen == 0:
-            # From now on a store that knows no epoch is one that was lost.
-            core.see(view.epoch)
+        if core.epoch_seen == 0:
+            # From now on, a store without an epoch indicates data loss.
+            core.observe_epoch(view.epoch)
 
     def _become_primary(self, now: Monotonic, view: ShardView, *, is_first: bool) -> None:
         core, role = self._core, self._role
         if isinstance(role, Primary) and role.view.epoch == view.epoch:
             role.follow(now, view)
-        elif isinstance(role, Primary) and view.epoch > core.seen and role.may_continue(view):
-            core.see(view.epoch)
+        elif isinstance(role, Primary) and view.epoch > core.epoch_seen and role.may_continue(view):
+            core.observe_epoch(view.epoch)
             core.used_epoch = view.epoch
             role.follow(now, view)
-        elif view.epoch >= core.seen and (is_first or view.epoch > core.used_epoch):
-            # What an earlier process has made in this epoch nobody can tell from what this one would make.
-            is_barred = view.epoch <= core.used_epoch
+        elif view.epoch >= core.epoch_seen and (is_first or view.epoch > core.used_epoch):
+            # A previous process's records in this epoch would be indistinguishable from new ones.
+            is_epoch_used = view.epoch <= core.used_epoch
             fresh_at = self._end_role()
-            core.see(view.epoch)
+            core.observe_epoch(view.epoch)
             core.used_epoch = view.epoch
-            self._role = Primary(core, now, view, fresh_at, is_barred=is_barred)
+            self._role = Primary(core, now, view, fresh_at, is_epoch_used=is_epoch_used)
         elif role is None:
             self._become_backup(now)
 
@@ -268,7 +265,7 @@ class Replica:
         self._role = Backup(self._core, now, self._end_role())
 
     def _end_role(self) -> Monotonic:
-        """Returns when it last knew itself to have everything that was committed, which is still true."""
+        """Leave the current role and return when it last knew that it had all committed records."""
         role, self._role = self._role, None
         if isinstance(role, Primary):
             role.end(self._not_primary())
@@ -278,27 +275,27 @@ class Replica:
 
     def _not_primary(self) -> NotPrimary:
         core, view = self._core, self._core.view
-        known = (self._role.leader if isinstance(self._role, Backup) else "") or (view.primary if view else "")
+        known = (self._role.primary_id if isinstance(self._role, Backup) else "") or (view.primary if view else "")
         primary = known if known != core.node_id else ""
         message = f"worker {core.node_id} is not primary of shard {core.shard_id}{f'; {primary} is' if primary else ''}"
         return NotPrimary(message, primary, "", core.shard_id)
 
-    def _lose(self, reason: str) -> None:
+    def _mark_lost(self, reason: str) -> None:
         self._end_role()
         self._lost_reason = reason
 
     # Messages
 
-    def _take_message(self, now: Monotonic, event: PeerMessage) -> None:
+    def _on_message(self, now: Monotonic, event: PeerMessage) -> None:
         core, message = self._core, event.message
-        if event.is_answer:
-            self._take_answer(now, event.node_id, message)
+        if event.is_response:
+            self._on_response(now, event.node_id, message)
         elif self._role is None:
             refusal = core.message(message.epoch)
             refusal.refuse.reason = self._lost_reason or "the store is not open yet"
-            core.send(event.node_id, refusal, is_answer=True)
+            core.send(event.node_id, refusal, is_response=True)
         else:
-            if isinstance(self._role, Primary) and message.epoch > core.seen:
+            if isinstance(self._role, Primary) and message.epoch > core.epoch_seen:
                 self._become_backup(now)
             if isinstance(self._role, Backup):
                 self._role.on_message(now, event.node_id, message)
@@ -307,32 +304,32 @@ class Replica:
 
     def _refuse(self, node_id: str, epoch: int) -> None:
         core = self._core
-        epoch_seen = min(core.seen, core.disk.position.epoch_seen)
+        epoch_seen = min(core.epoch_seen, core.disk.position.epoch_seen)
         if epoch < epoch_seen:
             refusal = core.message(epoch)
             refusal.refuse.epoch_seen = epoch_seen
-            refusal.refuse.reason = f"{core.node_id} is primary of shard {core.shard_id} at epoch {core.seen}"
-            core.send(node_id, refusal, is_answer=True)
+            refusal.refuse.reason = f"{core.node_id} is primary of shard {core.shard_id} at epoch {core.epoch_seen}"
+            core.send(node_id, refusal, is_response=True)
 
-    def _take_answer(self, now: Monotonic, node_id: str, message: replication_pb2.ShardMessage) -> None:
+    def _on_response(self, now: Monotonic, node_id: str, message: replication_pb2.ShardMessage) -> None:
         core, role = self._core, self._role
         if not isinstance(role, Primary):
             return
-        if message.WhichOneof("message") == "refuse" and message.refuse.epoch_seen > core.seen:
-            # Another one is primary already, or was: this one has to be told anew what it is.
-            core.see(message.refuse.epoch_seen)
+        if message.WhichOneof("message") == "refuse" and message.refuse.epoch_seen > core.epoch_seen:
+            # This primary has been replaced. Act as a backup until the next assignment.
+            core.observe_epoch(message.refuse.epoch_seen)
             self._become_backup(now)
             return
         follower = role.streams.followers.get(node_id)
         if follower is not None and role.since_epoch <= message.epoch <= role.view.epoch:
-            if missing := follower.surpasses(message, core.disk.last):
-                self._lose(missing)
+            if missing := follower.ahead_reason(message, core.disk.last):
+                self._mark_lost(missing)
             else:
                 role.streams.on_message(now, follower, message)
 
     # Store
 
-    def _take_done(self, now: Monotonic, event: StoreDone) -> None:
+    def _on_store_done(self, now: Monotonic, event: StoreDone) -> None:
         core, role = self._core, self._role
         core.disk.done(event)
         core.unblock(event.operation)
@@ -341,7 +338,7 @@ class Replica:
         elif isinstance(role, Primary):
             match event.operation:
                 case ReadLog(node_id) if node_id == core.node_id:
-                    core.disk.take_tail(event.records, node_id)
+                    core.disk.on_tail_read(event.records, node_id)
                 case ReadLog():
                     role.streams.on_records(now, event, event.operation)
                 case ReadChunk():
@@ -349,25 +346,25 @@ class Replica:
                 case ApplyLog():
                     role.on_applied()
 
-    def _take_failed(self, now: Monotonic, event: StoreFailed) -> None:
+    def _on_store_failed(self, now: Monotonic, event: StoreFailed) -> None:
         core, role = self._core, self._role
         if self._lost_reason:
             return
         if isinstance(event.operation, ReadChunk) and event.position is not None:
-            # What is sound goes on being served, and who keeps the store decides whether it is given up.
+            # Keep serving the intact rows. The host decides whether to abandon the store.
             core.disk.chunk_ended()
             if isinstance(role, Primary):
                 role.streams.on_chunk_failed(event.operation, str(event.error))
             return
         if event.position is None or not core.can_trust_store(event):
-            self._lose(f"the store cannot be trusted ({event.error})")
+            self._mark_lost(f"the store cannot be trusted ({event.error})")
             return
         if isinstance(event.operation, ReadLog) and isinstance(event.error, KeyError | CorruptData):
-            # The log begins later by now, or has a damaged record. What is served does not come from there.
+            # The record was compacted or is corrupt. Reads use the rows, so they are unaffected.
             core.disk.read_failed()
             if isinstance(role, Primary):
                 role.streams.on_unreadable(
-                    now, event.operation.node_id, is_damaged=isinstance(event.error, CorruptData)
+                    now, event.operation.node_id, is_corrupt=isinstance(event.error, CorruptData)
                 )
             return
         core.disk.failed(event.position)
@@ -384,14 +381,14 @@ class Replica:
         core, role, view = self._core, self._role, self._core.view
         if view is None:
             return
-        state = (role.state, role.streams.told_count) if isinstance(role, Primary) else None
-        looked = (view, role, state, self._lost_reason, core.block_reason, core.has_seen_durably, core.is_unconfirmed)
-        if now < self._look_at and looked == self._looked:
+        state = (role.state, role.streams.caught_up_count) if isinstance(role, Primary) else None
+        inputs = (view, role, state, self._lost_reason, core.block_reason, core.is_epoch_durable, core.is_unconfirmed)
+        if now < self._next_check_at and inputs == self._report_inputs:
             return
-        self._looked, self._look_at = looked, Monotonic(now + LOOK_S)
+        self._report_inputs, self._next_check_at = inputs, Monotonic(now + LAG_CHECK_INTERVAL_S)
         if self._lost_reason:
             report = ReportReplica(view.epoch, Progress.LOST, reason=self._lost_reason)
-        elif role is None or not core.has_seen_durably:
+        elif role is None or not core.is_epoch_durable:
             return
         else:
             report = role.report(now, view)

@@ -1,15 +1,15 @@
-"""The other replicas of a shard, as its primary feeds them: records, rows of a copy, the commit point, leases.
+"""Replicate records, copy chunks and the commit point from a primary to its followers, and collect their leases.
 
-Order rules (DESIGN.md section 7; the first one is the sum of it):
+Ordering rules:
 
-1. The set whose answers the primary needs grows before the command and shrinks after it. A joining replica that follows
-   closely is *counted* (its disk for every commit, its lease for every read); once it has all that was committed
-   before it was counted, and its digest is equal, the leader is *told*. What was told stays counted for the epoch.
-2. A replica is fed from a record that both logs have: its last one where the epochs are equal, else what it has
-   applied, which is in every log.
-3. What replicas are told to be committed is what is applied here, with the digest of just that. So each of them passes
-   through the same place and compares, and none is ahead of the digest that it is sent.
-4. Chunks of a copy are read only while serving, so never below what the copy began at; records stream beside them.
+1. The required set grows before the masters commit a membership change, and shrinks after it. A joining replica that
+   keeps up is first *counted*: every commit needs its ack and every read its lease. It is *reported* to the leader once
+   it has all earlier commits and a matching digest. A reported replica stays counted for the epoch.
+2. Streaming starts from a record that both logs share: the follower's last record if the epochs match, otherwise its
+   applied position, which is in every log.
+3. The commit point sent to followers is the primary's applied position, with the digest at that position. Each follower
+   therefore compares digests at the same position, and is never ahead of the digest that it receives.
+4. Chunks are read only while serving, so they are never older than the start of the copy. Records stream concurrently.
 """
 
 from __future__ import annotations
@@ -19,16 +19,15 @@ from collections.abc import Iterable
 from coordinator.api.v1 import replication_pb2
 from coordinator.model import Monotonic
 from worker_agent.replication.core import LONG_AGO, Core
-from worker_agent.replication.follower import COPY_CHUNKS_MAX, Copy, Follower, Phase, Tail, bounded
-from worker_agent.replication.handoff import Cession
+from worker_agent.replication.follower import COPY_CHUNKS_MAX, Copy, Follower, Phase, Tail, fit_message
 from worker_agent.replication.interface import ReadChunk, ReadLog, ShardView, StoreDone
-from worker_agent.replication.messages import fill_chunk, fill_digest, records_to_proto, to_us
+from worker_agent.replication.messages import ReceivedHandoff, fill_chunk, fill_digest, records_to_proto, to_us
 from worker_agent.storage.interface import LogRecord
 
 LOG_FOR_EMPTY_MAX = 100
-"""Records that a new replica is given from the log; where there are more it is copied to."""
-COPY_PATIENCE = 3.0
-"""Times `lag_timeout_s` that a chunk of a copy may take before its receiver is asked where it stands."""
+"""An empty replica gets a copy instead of the log if the log has more records than this."""
+CHUNK_TIMEOUT_FACTOR = 3.0
+"""Probe the receiver again if a chunk is unacknowledged for this many times `lag_timeout_s`."""
 
 
 class Streams:
@@ -38,25 +37,25 @@ class Streams:
         self._core = core
         self._tail = tail
         self.epoch = 0
-        """What messages carry; 0 until the epoch is on disk."""
+        """The epoch sent in messages; 0 until it is durable."""
         self.followers: dict[str, Follower] = {}
-        self.needed: list[Follower] = []
+        self.required: list[Follower] = []
         self.is_serving = False
-        """Copies are sent only while it is."""
-        self.is_hurried = False
-        """A seal waits until everybody has applied everything."""
+        """Copies are sent only while the primary is serving."""
+        self.is_urgent = False
+        """Send heartbeats faster, because a seal is waiting for all replicas to apply the log."""
         self.committed = 0
-        """Everything up to here is on all needed disks."""
+        """Records up to here are durable on all required replicas."""
         self.sent_until = 0
-        """Somebody may have the records up to here, also who has not said so: a stream may have taken the word away."""
-        self.told_count = 0
-        """Times that a replica was told of; a change says that there is something new to report."""
+        """A follower may have the records up to here even without an ack, which a broken stream can lose."""
+        self.caught_up_count = 0
+        """Incremented when a replica catches up, to trigger a new report."""
         self._grace_until = LONG_AGO
         self._message: tuple[object, replication_pb2.ShardMessage] = (None, core.message(0))
         self._move_id = 0
 
     def follow_view(self, now: Monotonic, view: ShardView) -> None:
-        """Takes over who there is; what was told before stays counted while it joins."""
+        """Update the followers from an assignment. A reported replica stays counted while it is joining."""
         own = self._core.node_id
         before, self.followers = self.followers, {}
         for node_id in (*view.in_sync, *view.joining):
@@ -70,171 +69,171 @@ class Streams:
                     follower.probe_from(now)
             follower.is_joining = is_joining
             if not follower.is_joining:
-                # What was in flight while it joined was not waited for.
-                follower.is_counted = follower.is_told = False
+                # These flags apply only while joining, when earlier in-flight writes did not wait for it.
+                follower.is_counted = follower.is_reported = False
             self.followers[node_id] = follower
         self._move_id = view.move_id
-        self._choose_needed()
+        self._update_required()
 
-    def _choose_needed(self) -> None:
-        self.needed = [each for each in self.followers.values() if not each.is_joining or each.is_counted]
+    def _update_required(self) -> None:
+        self.required = [each for each in self.followers.values() if not each.is_joining or each.is_counted]
 
-    def excuse(self, now: Monotonic) -> None:
-        """This process slept: what looks like silence of the others may be waiting to be read."""
-        self._grace_until = Monotonic(now + self._core.times.lag_timeout_s)
+    def suspend_lag_detection(self, now: Monotonic) -> None:
+        """Suspend lag detection after a local pause, because the followers' acks may still be unread."""
+        self._grace_until = Monotonic(now + self._core.settings.lag_timeout_s)
         for follower in self.followers.values():
-            follower.moved_at = LONG_AGO
+            follower.progress_at = LONG_AGO
 
-    def take_over(self, cession: Cession) -> None:
-        """The old primary has said who has the whole log, and has lent its leases: those need not be asked."""
+    def take_over(self, handoff: ReceivedHandoff) -> None:
+        """Adopt the leases and follower positions from a handoff, which avoids a round of probes."""
         for follower in self.followers.values():
-            follower.lease_until = cession.leases.get(follower.node_id, LONG_AGO)
-            if follower.phase is Phase.PROBING and follower.node_id in cession.holders and not follower.is_joining:
-                follower.stand_at(cession.last, cession.last_epoch)
+            follower.lease_until = handoff.leases.get(follower.node_id, LONG_AGO)
+            if follower.phase is Phase.PROBING and follower.node_id in handoff.holders and not follower.is_joining:
+                follower.assume_position(handoff.last, handoff.last_epoch)
 
-    # What the primary asks
+    # Status
 
     def durable(self) -> int:
-        """Everything up to here is on all needed disks but its own."""
-        return min((follower.durable for follower in self.needed), default=self._tail.last)
+        """Return the highest sequence number that is durable on all required followers."""
+        return min((follower.durable for follower in self.required), default=self._tail.last)
 
     def have_leases(self, now: Monotonic) -> bool:
-        """True while all needed replicas hold off for this primary; the masters do, where none is needed."""
-        if not self.needed:
+        """Return True if all required followers' leases are valid. With none, the session lease is used instead."""
+        if not self.required:
             return self._core.has_session_lease(now)
-        return all(follower.lease_until > now for follower in self.needed) and not self._core.may_be_replaced(now)
+        return all(follower.lease_until > now for follower in self.required) and not self._core.may_be_replaced(now)
 
     def holders(self) -> set[str]:
-        """Needed replicas that follow, and whose log has no end of its own."""
-        return {each.node_id for each in self.needed if each.phase is Phase.STREAMING and each.has_acknowledged}
+        """Return the required followers that are streaming and have no divergent log suffix."""
+        return {each.node_id for each in self.required if each.phase is Phase.STREAMING and each.has_acknowledged}
 
     def all_answered(self, since_us: int) -> bool:
-        """True when all needed replicas have answered something that was sent at or after then."""
-        return all(follower.answered_us >= since_us for follower in self.needed)
+        """Return True if all required followers have acknowledged a message sent at or after `since_us`."""
+        return all(follower.answered_us >= since_us for follower in self.required)
 
     @property
-    def rest(self) -> bool:
-        """True while every replica is in sync, has all there is, and all of that is applied here."""
+    def is_idle(self) -> bool:
+        """Whether all followers are in sync and have the whole log, and the primary has applied it."""
         last = self._tail.last
         is_applied = self.is_serving and self._core.disk.position.applied == last
         return is_applied and all(each.durable == last and not each.is_joining for each in self.followers.values())
 
-    def told(self) -> tuple[str, ...]:
-        """Joining replicas that the leader may promote."""
-        return tuple(sorted(each.node_id for each in self.followers.values() if each.is_joining and each.is_told))
+    def caught_up(self) -> tuple[str, ...]:
+        """Return the joining replicas that the leader may promote."""
+        return tuple(sorted(each.node_id for each in self.followers.values() if each.is_joining and each.is_reported))
 
     def lagging(self, now: Monotonic) -> dict[str, str]:
-        """Replicas that are needed and do not follow, joining ones that get no further, and this one if to blame."""
+        """Return reasons by worker ID: lagging or stalled followers, and this worker if it cannot read a copy."""
         if now < self._grace_until:
             return {}
-        times = self._core.times
+        settings = self._core.settings
         joining = [each for each in self.followers.values() if each.is_joining]
-        reasons = {each.node_id: each.stall_reason(now, times.stall_s) for each in joining}
-        reasons |= {each.node_id: each.lag_reason(now, times) for each in self.needed}
+        reasons = {each.node_id: each.stall_reason(now, settings.stall_s) for each in joining}
+        reasons |= {each.node_id: each.lag_reason(now, settings) for each in self.required}
         reasons[self._core.node_id] = next((each.unreadable for each in joining if each.unreadable), "")
         return {node_id: reason for node_id, reason in sorted(reasons.items()) if reason}
 
-    # What comes in
+    # Events
 
     def on_connected(self, now: Monotonic, node_id: str) -> None:
-        """A stream to it is open."""
+        """Start probing a follower whose stream has opened."""
         follower = self.followers.get(node_id)
         if follower is not None:
-            follower.lose(now)
+            follower.disconnect(now)
             follower.probe_from(now)
 
     def on_lost(self, now: Monotonic, node_id: str) -> None:
-        """Its stream ended."""
+        """Mark a follower as disconnected."""
         follower = self.followers.get(node_id)
         if follower is not None:
-            follower.lose(now)
+            follower.disconnect(now)
 
     def on_message(self, now: Monotonic, follower: Follower, message: replication_pb2.ShardMessage) -> None:
-        """An answer of this primary's time."""
+        """Handle a response sent during this primary's tenure."""
         match message.WhichOneof("message"):
-            case "standing":
-                if follower.phase is not Phase.AWAY:
-                    self._take_standing(now, follower, message.standing)
+            case "position":
+                if follower.phase is not Phase.DISCONNECTED:
+                    self._on_position(now, follower, message.position)
             case "acknowledge":
-                self._take_acknowledge(now, follower, message.acknowledge)
+                self._on_acknowledge(now, follower, message.acknowledge)
             case "copy_acknowledge":
-                self._take_copy_acknowledge(now, follower, message.copy_acknowledge)
-            case "ceded_acknowledge":
-                follower.has_ceded_word = True
+                self._on_copy_acknowledge(now, follower, message.copy_acknowledge)
+            case "handoff_acknowledge":
+                follower.has_acknowledged_handoff = True
             case "refuse":
-                # It does not hold the shard, or has not heard of it yet, or is about to open its store.
+                # The follower does not host the shard, has not received the assignment, or is opening its store.
                 if message.refuse.is_opening:
                     follower.opening_at = now
-                if follower.phase is not Phase.AWAY:
+                if follower.phase is not Phase.DISCONNECTED:
                     follower.probe_from(now)
-                    follower.probe_at = Monotonic(now + self._core.times.probe_s)
+                    follower.probe_at = Monotonic(now + self._core.settings.probe_s)
             case _:
                 pass
 
-    def _take_standing(self, now: Monotonic, follower: Follower, standing: replication_pb2.Standing) -> None:
+    def _on_position(self, now: Monotonic, follower: Follower, position: replication_pb2.ReplicaPosition) -> None:
         disk = self._core.disk
         follower.forget_sent()
         follower.phase = Phase.STREAMING
         follower.waits_since, follower.sent_at = now, LONG_AGO
         follower.has_acknowledged = False
-        follower.is_complete = standing.is_complete
-        follower.applied = standing.applied_sequence
-        if standing.is_complete and not follower.is_joining:
-            self._core.is_unconfirmed = False  # Had it applied more, this one would have given up (`surpasses`).
-        common, epoch = standing.last_sequence, disk.epoch_at(standing.last_sequence)
-        if common > self._tail.last or epoch is None or epoch != standing.last_epoch:
-            common, epoch = standing.applied_sequence, disk.epoch_at(standing.applied_sequence)
-        reaches = disk.position.first <= common + 1 <= self._tail.last + 1
-        # A new store gets rows, which the throttle and the figures count, instead of a log that happens to reach back.
-        is_new = follower.is_joining and not follower.is_counted and not standing.last_sequence and common < disk.last
-        has_diverged = follower.is_joining and self._core.has_diverged(standing.last_sequence, standing.last_epoch)
-        follower.diverged_sequence = standing.last_sequence if has_diverged else 0
-        reaches = reaches and not (follower.wants_copy or has_diverged or (standing.is_complete and is_new))
-        has_copy = standing.is_complete or standing.copy_start_sequence > 0
+        follower.is_complete = position.is_complete
+        follower.applied = position.applied_sequence
+        if position.is_complete and not follower.is_joining:
+            self._core.is_unconfirmed = False  # `ahead_reason` has ruled out that the follower applied more.
+        common, epoch = position.last_sequence, disk.epoch_at(position.last_sequence)
+        if common > self._tail.last or epoch is None or epoch != position.last_epoch:
+            common, epoch = position.applied_sequence, disk.epoch_at(position.applied_sequence)
+        can_use_log = disk.position.first <= common + 1 <= self._tail.last + 1
+        # Copy rows to a new store even if the log would do, because copies are throttled and report progress.
+        is_new = follower.is_joining and not follower.is_counted and not position.last_sequence and common < disk.last
+        has_diverged = follower.is_joining and self._core.has_diverged(position.last_sequence, position.last_epoch)
+        follower.diverged_sequence = position.last_sequence if has_diverged else 0
+        can_use_log = can_use_log and not (follower.wants_copy or has_diverged or (position.is_complete and is_new))
+        has_copy = position.is_complete or position.copy_start_sequence > 0
         if common >= disk.last:
             follower.behind_since = None
-        # A store without anything gets rows rather than a long log, which may say of one row many times what it is.
+        # For an empty store, a copy is cheaper than a long log that may overwrite each row many times.
         is_to_be_copied = follower.is_joining and not follower.is_counted and self.is_serving
-        is_far = standing.last_sequence == 0 and standing.is_complete and self._tail.last > LOG_FOR_EMPTY_MAX
-        if reaches and has_copy and not (is_to_be_copied and is_far):
+        is_far_behind = position.last_sequence == 0 and position.is_complete and self._tail.last > LOG_FOR_EMPTY_MAX
+        if can_use_log and has_copy and not (is_to_be_copied and is_far_behind):
             follower.durable, follower.next, follower.previous_epoch = common, common + 1, epoch or 0
-            if not standing.is_complete:
-                start = standing.copy_start_sequence
-                follower.copy = Copy(start, 0, standing.copy_cursor, is_begun=True, moved_at=now)
+            if not position.is_complete:
+                start = position.copy_start_sequence
+                follower.copy = Copy(start, 0, position.copy_cursor, is_begun=True, progress_at=now)
         elif follower.is_joining and not follower.is_counted:
             if not self.is_serving:
                 follower.probe_from(now)
-                follower.probe_at = Monotonic(now + self._core.times.probe_s)
+                follower.probe_at = Monotonic(now + self._core.settings.probe_s)
                 return
             follower.begin_copy(now, self._core.disk.position)
         else:
             follower.phase = Phase.STUCK
-            follower.stuck_reason = "lost its rows" if not has_copy else "cannot be fed from the log any more"
+            follower.stuck_reason = "lost its rows" if not has_copy else "can no longer catch up from the log"
 
-    def _take_acknowledge(self, now: Monotonic, follower: Follower, acknowledge: replication_pb2.Acknowledge) -> None:
-        follower.hear(now, acknowledge)
+    def _on_acknowledge(self, now: Monotonic, follower: Follower, acknowledge: replication_pb2.Acknowledge) -> None:
+        follower.record_ack(now, acknowledge)
         sent_s = acknowledge.sent_at_us / 1e6
         if follower.phase is not Phase.STREAMING:
             return
         follower.has_acknowledged = True
         follower.waits_since = None if acknowledge.sent_at_us >= follower.sent_us else Monotonic(sent_s)
-        # It may have taken what was on its way when it said where it stood; that will be sent once more.
+        # It may acknowledge records that were in flight during the probe. Those will be sent again.
         follower.note_durable(now, min(acknowledge.durable_sequence, follower.next - 1))
         follower.applied = acknowledge.applied_sequence
         follower.compared_until = acknowledge.compared_until
         follower.is_different = acknowledge.is_different
         if follower.is_different and follower.copy is None and follower.is_joining and not follower.is_counted:
-            # Its log is this one's, and yet its rows are not: nothing but a whole copy makes them equal.
+            # The logs match but the rows differ, which only a full copy can repair.
             follower.wants_copy = True
             follower.probe_from(now)
 
-    def _take_copy_acknowledge(
+    def _on_copy_acknowledge(
         self, now: Monotonic, follower: Follower, acknowledge: replication_pb2.CopyAcknowledge
     ) -> None:
         copy = follower.copy
         if copy is None:
             return
-        copy.moved_at = follower.moved_at = now
+        copy.progress_at = follower.progress_at = now
         follower.wants_copy = False
         while acknowledge.cursor in copy.unacknowledged and copy.unacknowledged.popleft() != acknowledge.cursor:
             pass
@@ -243,7 +242,7 @@ class Streams:
             follower.sent_at = LONG_AGO
 
     def on_records(self, now: Monotonic, event: StoreDone, operation: ReadLog) -> None:
-        """Records were read from the log."""
+        """Send records that were read from the log for a follower."""
         follower = self.followers.get(operation.node_id)
         if follower is None:
             return
@@ -251,31 +250,31 @@ class Streams:
         records = [record for record in event.records if record.sequence <= self._core.disk.last]
         fits = follower.phase is Phase.STREAMING and follower.next == operation.first
         if fits and records and records[0].sequence == follower.next:
-            self._send_records(now, follower, bounded(records))
+            self._send_records(now, follower, fit_message(records))
 
-    def on_unreadable(self, now: Monotonic, node_id: str, *, is_damaged: bool) -> None:
-        """The log does not reach back to what a follower needs any more, or is damaged there: then that gets rows."""
+    def on_unreadable(self, now: Monotonic, node_id: str, *, is_corrupt: bool) -> None:
+        """Fall back to a copy, because the records that a follower needs are compacted or corrupt."""
         follower = self.followers.get(node_id)
         if follower is not None:
-            follower.is_reading, follower.wants_copy = False, follower.wants_copy or is_damaged
+            follower.is_reading, follower.wants_copy = False, follower.wants_copy or is_corrupt
             if follower.phase is Phase.STREAMING:
                 follower.probe_from(now)
 
-    def ask_again(self, now: Monotonic) -> None:
-        """Asks everybody anew where he stands."""
+    def probe_all(self, now: Monotonic) -> None:
+        """Probe all connected followers again."""
         for follower in self.followers.values():
             if follower.phase in (Phase.STREAMING, Phase.STUCK):
                 follower.probe_from(now)
 
     def on_store_failed(self) -> None:
-        """Whatever was being read will not come."""
+        """Forget the pending reads, which the store has dropped."""
         for follower in self.followers.values():
             follower.is_reading = False
             if follower.copy is not None:
                 follower.copy.is_reading = False
 
     def on_chunk(self, now: Monotonic, event: StoreDone, operation: ReadChunk) -> None:
-        """Rows were read."""
+        """Send a chunk that was read for a follower."""
         follower, chunk = self.followers.get(operation.node_id), event.chunk
         if follower is None or follower.copy is None or chunk is None:
             return
@@ -284,51 +283,54 @@ class Streams:
             return
         copy.is_reading = False
         if chunk.read_at < copy.start:
-            # Read for an earlier attempt: what was committed since then does not stream to this one.
+            # The chunk belongs to an earlier attempt, and the writes committed since would not be streamed.
             return
         message = self._core.message(self.epoch)
         fill_chunk(message.copy_chunk, chunk, copy.start, copy.start_epoch)
         message.copy_chunk.diverged_sequence = follower.diverged_sequence
         follower.note_chunk(now, copy, chunk)
-        self._core.send(follower.node_id, message, is_answer=False)
+        self._core.send(follower.node_id, message, is_response=False)
 
     def on_chunk_failed(self, operation: ReadChunk, reason: str) -> None:
-        """Rows cannot be read, so this copy cannot be made; a later one may."""
+        """Fail a copy whose rows cannot be read. A later copy may succeed."""
         follower = self.followers.get(operation.node_id)
         if follower is not None and follower.copy is not None and follower.phase is Phase.STREAMING:
             follower.forget_sent()
             follower.phase, follower.stuck_reason = Phase.STUCK, "cannot be given a copy"
             follower.unreadable = f"{self._core.node_id} cannot read its rows: {reason}"
 
-    # What goes out
+    # Sending
 
     def pump(self, now: Monotonic) -> None:
-        """Sends everything that may be sent now."""
+        """Send all messages that are due and fit in the windows."""
         for follower in self.followers.values():
             if follower.phase is Phase.PROBING:
                 self._probe(now, follower)
             elif follower.phase is Phase.STREAMING:
-                self._feed(now, follower)
+                self._replicate(now, follower)
 
     def _probe(self, now: Monotonic, follower: Follower) -> None:
-        if self._core.has_seen_durably and now >= follower.probe_at:
+        if self._core.is_epoch_durable and now >= follower.probe_at:
             message = self._core.message(self.epoch)
             message.probe.sent_at_us = to_us(now)
-            follower.probe_at = Monotonic(now + self._core.times.probe_s)
-            self._core.send(follower.node_id, message, is_answer=False)
+            follower.probe_at = Monotonic(now + self._core.settings.probe_s)
+            self._core.send(follower.node_id, message, is_response=False)
 
-    def _feed(self, now: Monotonic, follower: Follower) -> None:
+    def _replicate(self, now: Monotonic, follower: Follower) -> None:
         disk, copy = self._core.disk, follower.copy
         if copy is not None:
-            if now - copy.moved_at > COPY_PATIENCE * self._core.times.lag_timeout_s and copy.unacknowledged:
+            if (
+                now - copy.progress_at > CHUNK_TIMEOUT_FACTOR * self._core.settings.lag_timeout_s
+                and copy.unacknowledged
+            ):
                 follower.probe_from(now)
                 return
             waiting = len(copy.unacknowledged)
             if self.is_serving and not copy.is_read and not copy.is_reading and waiting < COPY_CHUNKS_MAX:
                 copy.is_reading = True
-                disk.do(ReadChunk(follower.node_id, copy.cursor))
+                disk.issue(ReadChunk(follower.node_id, copy.cursor))
             if not copy.is_begun:
-                # It begins with its first chunk: records before that would not fit to what is there.
+                # The first chunk resets the follower's log, so records must not precede it.
                 return
         while follower.next <= disk.last and follower.has_room and not follower.is_reading:
             records = self._tail.slice(follower.next, disk.last)
@@ -336,16 +338,16 @@ class Streams:
                 self._send_records(now, follower, records)
             else:
                 follower.is_reading = True
-                disk.do(ReadLog(follower.node_id, follower.next))
-        if now >= self.beat_at(follower):
+                disk.issue(ReadLog(follower.node_id, follower.next))
+        if now >= self.heartbeat_at(follower):
             self._send_records(now, follower, [])
 
-    def beat_at(self, follower: Follower) -> float:
-        """When it is sent something at the latest."""
-        return follower.beat_at(self._core.times, is_hurried=self.is_hurried)
+    def heartbeat_at(self, follower: Follower) -> float:
+        """Return when the follower's next heartbeat is due."""
+        return follower.heartbeat_at(self._core.settings, is_urgent=self.is_urgent)
 
-    def beat(self, now: Monotonic, followers: Iterable[Follower]) -> None:
-        """Sends a heartbeat ahead of its time."""
+    def send_heartbeats(self, now: Monotonic, followers: Iterable[Follower]) -> None:
+        """Send heartbeats immediately."""
         for follower in followers:
             if follower.phase is Phase.STREAMING:
                 self._send_records(now, follower, [])
@@ -359,8 +361,8 @@ class Streams:
             self._message = (key, self._append_message(now, follower, records))
         follower.note_sent(now, now_us, records)
         self.sent_until = max(self.sent_until, follower.next - 1)
-        # Followers that stand at the same place share one message; nobody changes it any more.
-        self._core.send(follower.node_id, self._message[1], is_answer=False)
+        # Followers at the same position share one message, which must not be modified.
+        self._core.send(follower.node_id, self._message[1], is_response=False)
 
     def _append_message(
         self, now: Monotonic, follower: Follower, records: list[LogRecord]
@@ -382,21 +384,21 @@ class Streams:
 
     # Joining replicas
 
-    def judge_joining(self, now: Monotonic) -> None:
-        """Counts joining replicas that follow closely, and tells of those that have everything (order rule 1)."""
+    def evaluate_joining(self, now: Monotonic) -> None:
+        """Count the joining replicas that keep up, and report those that have caught up (ordering rule 1)."""
         disk = self._core.disk
         for follower in self.followers.values():
-            if not follower.is_joining or follower.is_told:
+            if not follower.is_joining or follower.is_reported:
                 continue
-            follower.look_whether_it_moves(now)
-            is_fit = follower.next > disk.last and follower.follows_closely(now, self._core.times)
-            if is_fit and not follower.is_counted and self._core.protections.needs_before_report:
+            follower.refresh_stall_timer(now)
+            keeps_up = follower.next > disk.last and follower.keeps_up(now, self._core.settings)
+            if keeps_up and not follower.is_counted and self._core.protections.requires_before_report:
                 follower.is_counted = True
-                self._choose_needed()
-            elif not is_fit and follower.is_counted:
-                # Nobody knows of it yet, so it may go back to where it was.
+                self._update_required()
+            elif not keeps_up and follower.is_counted:
+                # It has not been reported yet, so it is safe to stop requiring it.
                 follower.is_counted = False
-                self._choose_needed()
-            if is_fit and follower.durable >= self.committed:
-                follower.is_told = True
-                self.told_count += 1
+                self._update_required()
+            if keeps_up and follower.durable >= self.committed:
+                follower.is_reported = True
+                self.caught_up_count += 1

@@ -1,13 +1,13 @@
-"""The streams between workers: one from each worker to each that replicates a shard with it. Thin I/O.
+"""The gRPC replication streams. Each worker opens one to every worker that it shares a shard with.
 
-    here, as a primary                                        there, as a replica
-    send(is_answer=False)      --> _Outgoing -- stream up -->   Open --> on_message(is_answer=False)
-    on_message(is_answer=True) <-- _Outgoing <-- stream down -- Open <-- send(is_answer=True)
+    primary                                                     backup
+    send(is_response=False)      --> _Outgoing -- requests -->  Open --> on_message(is_response=False)
+    on_message(is_response=True) <-- _Outgoing <-- responses -- Open <-- send(is_response=True)
 
-Order rules: messages of one shard keep their order; what was queued when a stream ended is gone, and `on_lost` says so
-before anything goes over the next one. Of two streams from one peer the newer counts, because its process has begun
-anew or has given the older one up; answers go down that one. What waits to be sent leaves in one frame: so the messages
-of many shards share the cost of a write, and the more the further the peer is behind (coordinator/client/outbox.py).
+Messages of one shard stay in order. Queued messages are dropped when a stream closes, and `on_lost` is called before
+the next stream carries anything. A peer's new stream replaces its old one, since the peer has restarted or reconnected.
+
+Queued messages are batched into frames, which grow as the peer falls behind (coordinator/client/outbox.py).
 """
 
 from __future__ import annotations
@@ -31,15 +31,16 @@ from worker_agent.replication.outbox import PeerOutbox
 
 PROTOCOL_VERSION = 1
 QUEUE_BYTES_MAX = 64 << 20
-QUEUE_PATIENCE_S = 3.0
-"""A peer that lets so much wait, and takes nothing for so long, is cut off; its replicas catch up from the log. When a
-stream begins, each shard may send its whole window at once: that is no reason."""
+QUEUE_STALL_S = 3.0
+"""A peer is disconnected if its queue is both this large and stalled this long; it then catches up from the log.
+
+Size alone is not enough, because every shard may send a full window when a stream opens.
+"""
 REDIAL_S_MIN = 0.05
 REDIAL_S_MAX = 1.0
 CONNECT_S = 3.0
-PART_S = 30.0
-"""How long a stream is kept that no shard needs: moves bring the same peers together again, and a handshake costs both
-sides as much as a hundred messages."""
+IDLE_TIMEOUT_S = 30.0
+"""How long to keep an unused stream. Moves often reuse it, and a handshake costs as much as 100 messages."""
 
 _log = logging.getLogger(__name__)
 
@@ -48,7 +49,7 @@ Frame = replication_pb2.ReplicationFrame
 
 
 class _Outgoing:
-    """The stream that this worker opens to one peer, again and again until it is closed."""
+    """The outgoing stream to one peer, which reconnects until it is closed."""
 
     def __init__(self, owner: Replication, node_id: str, address: str) -> None:
         self.address = address
@@ -59,21 +60,21 @@ class _Outgoing:
 
     @property
     def is_open(self) -> bool:
-        """True while messages reach the peer."""
+        """Whether the stream is connected."""
         return self._queue is not None
 
     def send(self, message: ShardMessage) -> None:
-        """Queues a message; without a stream it is lost, as the replicas were told."""
+        """Queue a message, or drop it if disconnected. The replicas already know of the disconnection."""
         if self._queue is not None and not _put(self._queue, message):
-            _log.warning("worker %s lets too much wait; the stream to it is cut", self._node_id)
+            _log.warning("closing the stream to worker %s: its send queue is full", self._node_id)
 
     async def close(self) -> None:
-        """Ends it for good."""
+        """Close the stream and stop reconnecting."""
         self._task.cancel()
         await asyncio.gather(self._task, return_exceptions=True)
 
     async def _run(self) -> None:
-        failures, told = 0, ""
+        failures, last_problem = 0, ""
         while True:
             try:
                 problem = await self._dial()
@@ -82,30 +83,30 @@ class _Outgoing:
             except TimeoutError:
                 problem = f"no connection within {CONNECT_S:g} s"
             except asyncio.CancelledError:
-                # Also what a call raises that was cancelled, here or there: then it ends the stream and not this task.
+                # A call cancelled by either side also raises this. That ends only the stream, not this task.
                 if self._task.cancelling():
                     raise
-                problem = "the stream was cut"
+                problem = "the stream was cancelled"
             except Exception:
-                # Nobody else would open it again, and without it every shard that both have loses a replica.
-                _log.exception("the stream to worker %s ended with a bug", self._node_id)
-                problem = "a bug"
-            if problem and problem != told:
-                _log.info("no replication to worker %s at %s: %s", self._node_id, self.address, problem)
+                # Keep reconnecting, or every shard shared with this peer would lose a replica.
+                _log.exception("internal error in the stream to worker %s", self._node_id)
+                problem = "internal error"
+            if problem and problem != last_problem:
+                _log.info("cannot replicate to worker %s at %s: %s", self._node_id, self.address, problem)
             failures = failures + 1 if problem else 0
-            told = problem
+            last_problem = problem
             await asyncio.sleep(backoff_s(failures + 1, REDIAL_S_MIN, REDIAL_S_MAX))
 
     async def _dial(self) -> str:
         options = [*channel_options(), ("grpc.use_local_subchannel_pool", 1)]
         channel = open_channel(self.address, options, self._owner.credentials, Role.WORKER)
         try:
-            return await self._talk(channel)
+            return await self._run_stream(channel)
         finally:
             await channel.close()
 
-    async def _talk(self, channel: aio.Channel) -> str:
-        """Opens a stream and moves messages until it ends; why it never began, empty when it did."""
+    async def _run_stream(self, channel: aio.Channel) -> str:
+        """Run one stream until it closes. Returns the handshake error, or an empty string if it connected."""
         async with asyncio.timeout(CONNECT_S):
             await channel.channel_ready()
             call = replication_pb2_grpc.ReplicationServiceStub(channel).Open()
@@ -114,7 +115,7 @@ class _Outgoing:
         if not isinstance(first, Frame):
             return f"{await call.details() or 'it ended the stream'}"
         if first.hello.node_id != self._node_id:
-            return f"it calls itself {first.hello.node_id!r}"
+            return f"the peer identifies as {first.hello.node_id!r}"
         queue = self._queue = PeerOutbox()
         writer = asyncio.create_task(_write(call, queue))
         try:
@@ -134,30 +135,30 @@ class _Outgoing:
 
 
 def _put(queue: PeerOutbox, message: ShardMessage) -> bool:
-    """Queues a message; False when there is no room any more: then the queue is at its end."""
+    """Queue a message. If the queue is full and stalled, close it and return False."""
     if queue.is_over:
         return True
     queue.put(message)
-    if queue.bytes <= QUEUE_BYTES_MAX or queue.waiting_s < QUEUE_PATIENCE_S:
+    if queue.bytes <= QUEUE_BYTES_MAX or queue.waiting_s < QUEUE_STALL_S:
         return True
     queue.end()
     return False
 
 
 def _pack(messages: list[ShardMessage], queue: PeerOutbox) -> Frame:
-    """The frame for what was taken from the queue."""
+    """Build a frame with the queue's flow control counters."""
     return Frame(messages=messages, part=queue.number_part() if messages else 0, read_part=queue.take_ack())
 
 
 def _unpack(frame: Frame, queue: PeerOutbox) -> Sequence[ShardMessage]:
-    """The messages of a frame that came; `queue` is that of the same stream's other direction."""
+    """Return a frame's messages, and update flow control in the same stream's send `queue`."""
     queue.note_read(frame.part)
     queue.record_ack(frame.read_part)
     return frame.messages
 
 
 async def _write(call: aio.StreamStreamCall[Frame, Frame], queue: PeerOutbox) -> None:
-    # An error of a write is the end of the call, which the reading side sees.
+    # A write error ends the call, which the reader reports.
     with suppress(aio.AioRpcError, asyncio.InvalidStateError):
         while (messages := await queue.take()) is not None:
             await call.write(_pack(messages, queue))
@@ -165,10 +166,9 @@ async def _write(call: aio.StreamStreamCall[Frame, Frame], queue: PeerOutbox) ->
 
 
 class Replication(replication_pb2_grpc.ReplicationServiceServicer):
-    """All streams of one worker. The callbacks are called on the event loop and must not block.
+    """All replication streams of one worker. Callbacks run on the event loop and must not block.
 
-    `on_connected(node)` and `on_lost(node)` speak of the streams that this worker opens; `on_message(node, message,
-    is_answer)` of both kinds.
+    `on_connected` and `on_lost` concern outgoing streams only. `on_message(node, message, is_response)` covers both.
     """
 
     def __init__(
@@ -190,13 +190,13 @@ class Replication(replication_pb2_grpc.ReplicationServiceServicer):
         self._incarnation = incarnation
         self._cluster_name = cluster_name
         self._outgoing: dict[str, _Outgoing] = {}
-        self._parting: dict[str, asyncio.TimerHandle] = {}
-        """Peers that are not needed now; their streams end then."""
+        self._idle_timers: dict[str, asyncio.TimerHandle] = {}
+        """Timers that close unused streams, by peer."""
         self._incoming: dict[str, PeerOutbox] = {}
         self._closing: set[asyncio.Task[None]] = set()
 
     def hello(self) -> replication_pb2.ReplicationHello:
-        """What this worker says first."""
+        """Build this worker's handshake message."""
         return replication_pb2.ReplicationHello(
             protocol_version=PROTOCOL_VERSION,
             node_id=self._self_id,
@@ -205,52 +205,54 @@ class Replication(replication_pb2_grpc.ReplicationServiceServicer):
         )
 
     def follow(self, peers: Mapping[str, str]) -> None:
-        """Keeps a stream to each of these workers (address by id), and to no other for long."""
+        """Keep streams open to `peers` (addresses by ID), and close the others after an idle timeout."""
         for node_id, outgoing in list(self._outgoing.items()):
             if peers.get(node_id, outgoing.address) != outgoing.address:
-                self._part(node_id)
-            elif node_id not in peers and node_id not in self._parting:
-                self._parting[node_id] = asyncio.get_running_loop().call_later(PART_S, self._part, node_id)
+                self._disconnect(node_id)
+            elif node_id not in peers and node_id not in self._idle_timers:
+                self._idle_timers[node_id] = asyncio.get_running_loop().call_later(
+                    IDLE_TIMEOUT_S, self._disconnect, node_id
+                )
         for node_id, address in peers.items():
-            if (parting := self._parting.pop(node_id, None)) is not None:
-                parting.cancel()
+            if (timer := self._idle_timers.pop(node_id, None)) is not None:
+                timer.cancel()
             if node_id not in self._outgoing:
                 self._outgoing[node_id] = _Outgoing(self, node_id, address)
 
-    def _part(self, node_id: str) -> None:
-        if (parting := self._parting.pop(node_id, None)) is not None:
-            parting.cancel()
+    def _disconnect(self, node_id: str) -> None:
+        if (timer := self._idle_timers.pop(node_id, None)) is not None:
+            timer.cancel()
         closing = asyncio.create_task(self._outgoing.pop(node_id).close())
         self._closing.add(closing)
         closing.add_done_callback(self._closing.discard)
 
     def open_peers(self) -> tuple[str, ...]:
-        """The peers to whom a stream of this worker is open."""
+        """Return the peers with a connected outgoing stream."""
         return tuple(node_id for node_id, outgoing in self._outgoing.items() if outgoing.is_open)
 
-    def send(self, node_id: str, message: ShardMessage, *, is_answer: bool) -> None:
-        """Sends a message, as an answer down the stream that the peer opened; nowhere when there is no stream."""
-        if not is_answer:
+    def send(self, node_id: str, message: ShardMessage, *, is_response: bool) -> None:
+        """Send a request on the outgoing stream or a response on the incoming one. Drops it if disconnected."""
+        if not is_response:
             if (outgoing := self._outgoing.get(node_id)) is not None:
                 outgoing.send(message)
         elif (queue := self._incoming.get(node_id)) is not None and not _put(queue, message):
-            _log.warning("worker %s lets too many answers wait; its stream is cut", node_id)
+            _log.warning("closing the stream from worker %s: its response queue is full", node_id)
 
     async def close(self) -> None:
-        """Ends all streams."""
-        for parting in self._parting.values():
-            parting.cancel()
+        """Close all streams."""
+        for timer in self._idle_timers.values():
+            timer.cancel()
         for queue in self._incoming.values():
             queue.end()
         outgoing, self._outgoing = list(self._outgoing.values()), {}
         await asyncio.gather(*(one.close() for one in outgoing), *self._closing, return_exceptions=True)
 
-    # The other side
+    # Incoming streams
 
     async def Open(self, request_iterator: AsyncIterator[Frame], context: Any) -> AsyncIterator[Frame]:
-        """A peer's stream: its messages are taken in, our answers go down."""
+        """Serve a peer's stream: deliver its requests and yield the responses."""
         first = await anext(aiter(request_iterator), None)
-        node_id = self._check(first, context)
+        node_id = self._check_hello(first, context)
         queue: PeerOutbox = PeerOutbox()
         if (older := self._incoming.get(node_id)) is not None:
             older.end()
@@ -271,26 +273,26 @@ class Replication(replication_pb2_grpc.ReplicationServiceServicer):
         try:
             async for frame in requests:
                 for message in _unpack(frame, queue):
-                    # Behind the end of the queue a newer stream speaks for this peer.
+                    # A newer stream from this peer may have replaced this one.
                     if queue.is_over:
                         return
                     self.on_message(node_id, message, False)
         except InvalidRequest as error:
-            _log.warning("the stream of worker %s is cut: %s", node_id, error)
+            _log.warning("closing the stream from worker %s: %s", node_id, error)
         finally:
             queue.end()
 
-    def _check(self, first: Frame | None, context: Any) -> str:
-        """The id of the worker that opens a stream. Raises InvalidRequest or Forbidden."""
+    def _check_hello(self, first: Frame | None, context: Any) -> str:
+        """Validate the handshake and return the peer's ID. Raises InvalidRequest or Forbidden."""
         if first is None or not first.HasField("hello"):
-            raise InvalidRequest("a replication stream begins with a hello")
+            raise InvalidRequest("a replication stream must begin with a hello")
         hello = first.hello
         if hello.protocol_version != PROTOCOL_VERSION:
-            raise InvalidRequest(f"it speaks protocol {hello.protocol_version}, this worker {PROTOCOL_VERSION}")
+            raise InvalidRequest(f"unsupported protocol {hello.protocol_version}; expected {PROTOCOL_VERSION}")
         if hello.cluster_name != self._cluster_name:
-            raise InvalidRequest(f"it is of cluster {hello.cluster_name!r}, this worker of {self._cluster_name!r}")
+            raise InvalidRequest(f"the peer belongs to cluster {hello.cluster_name!r}; expected {self._cluster_name!r}")
         caller = caller_of(context)
         if self.credentials is not None and (caller is None or caller.id != hello.node_id):
-            shown = caller.uri if caller is not None else "nobody"
-            raise Forbidden(f"it calls itself worker {hello.node_id!r}, but its certificate is of {shown}")
+            identity = caller.uri if caller is not None else "nobody"
+            raise Forbidden(f"the peer identifies as worker {hello.node_id!r}, but its certificate is for {identity}")
         return hello.node_id

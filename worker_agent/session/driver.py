@@ -79,7 +79,7 @@ class ReplicaHost(Protocol):
         """Delete or set aside retained copies, as the leader has decided."""
         ...
 
-    def foresee(self, epochs: Mapping[int, int]) -> None:
+    def prepare_epochs(self, epochs: Mapping[int, int]) -> None:
         """Announce the new epochs, by shard id, of an assignment that is not yet applied."""
         ...
 
@@ -262,7 +262,7 @@ class SessionDriver:
                 self._events.append(interface.ReportsReady(replicas, tuple(self._launcher.pending_reports())))
             case interface.Apply(assignment, cluster_id):
                 # Persist the shards' epochs concurrently with the assignment.
-                self._shards.foresee(self._assignments.new_epochs(assignment))
+                self._shards.prepare_epochs(self._assignments.new_epochs(assignment))
                 write = self._assignments.on_assignment(assignment, cluster_id)
                 if write is not None:
                     self._spawn(self._persist(write), "persist assignments")

@@ -1,11 +1,10 @@
-"""What all shards of a worker share: where their words go, and how fast they may send copies."""
+"""Resources shared by all shards of a worker: thread pools, callbacks, statistics and the copy throttle."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from coordinator.api.v1 import replication_pb2, session_pb2
 from coordinator.config.settings import ClusterConfig
@@ -13,21 +12,18 @@ from coordinator.model import Clock, Monotonic
 from worker_agent.replication.interface import ReplicaSettings
 from worker_agent.shards.handoff_times import HandoffTimes
 from worker_agent.shards.integrity import ScrubStats
-from worker_agent.state.interface import Endpoint
+from worker_agent.state.interface import Endpoint, HostedShard
 from worker_agent.storage.store import StoreSettings
 
-if TYPE_CHECKING:
-    from worker_agent.shards.shard import Shard
-
-
 HEARTBEATS_PER_LEASE = 2
-"""A primary asks for its leases so often: an answer may be late by half a lease, then reads wait for one.
+"""With two renewals per lease, an ack can be half a lease late before reads have to wait.
 
-Most shards are quiet most of the time, and what they cost then is this."""
+Heartbeats are the only cost of an idle shard, and most shards are idle most of the time.
+"""
 
 
 def replica_settings(config: ClusterConfig) -> ReplicaSettings:
-    """The times of the protocol, as the configuration wants them."""
+    """Derive the replication settings from the cluster configuration."""
     return ReplicaSettings(
         replica_lease_s=config.state.replica_lease_s,
         lease_margin=config.session.lease_margin,
@@ -40,79 +36,79 @@ def replica_settings(config: ClusterConfig) -> ReplicaSettings:
 
 
 class CopyRate:
-    """A token bucket for what this worker sends of copies; one second's worth may go at once.
+    """A token bucket for outgoing shard copies, with a burst of one second.
 
-    What is to be sent books a place in line, waits for what is ahead of it, and asks again at least every LOOK_S: so a
-    rate that is changed counts for what waits already. Invariant: passed <= booked + one second's worth.
+    A sender reserves an offset and polls at least every POLL_INTERVAL_S, so rate changes also apply to waiting senders.
+    Invariant: allowed <= reserved + one second of bytes.
     """
 
-    LOOK_S = 0.5
+    POLL_INTERVAL_S = 0.5
 
     def __init__(self) -> None:
         self._bytes_per_s = 0
-        self._booked = 0
-        self._passed = 0.0
-        """Bytes that might have left until `_at`."""
+        self._reserved = 0
+        self._allowed = 0.0
+        """Total bytes allowed up to time `_at`."""
         self._at = 0.0
 
     def set(self, now_s: float, bytes_per_s: int) -> None:
-        """From now on; 0 for no limit."""
+        """Set the rate; 0 means unlimited."""
         self._advance(now_s)
         self._bytes_per_s = bytes_per_s
 
     def _advance(self, now_s: float) -> None:
-        passed = self._passed + self._bytes_per_s * max(0.0, now_s - self._at)
-        self._passed = min(passed, self._booked + self._bytes_per_s) if self._bytes_per_s else self._booked
+        allowed = self._allowed + self._bytes_per_s * max(0.0, now_s - self._at)
+        self._allowed = min(allowed, self._reserved + self._bytes_per_s) if self._bytes_per_s else self._reserved
         self._at = now_s
 
-    def book(self, now_s: float, size: int) -> int:
-        """The place in line of `size` bytes, for `delay_s`."""
+    def reserve(self, now_s: float, size: int) -> int:
+        """Reserve `size` bytes and return the offset to pass to `delay_s`."""
         self._advance(now_s)
-        place, self._booked = self._booked, self._booked + size
-        return place
+        offset, self._reserved = self._reserved, self._reserved + size
+        return offset
 
-    def give_back(self, size: int) -> None:
-        """So much of what was booked is not sent: who stands behind it moves up. Less than 0 for more than booked."""
-        self._passed += size
+    def refund(self, size: int) -> None:
+        """Return unused reserved bytes to later senders. A negative size charges for an overrun."""
+        self._allowed += size
 
-    def delay_s(self, now_s: float, place: int) -> float:
-        """How long to wait before asking again; 0 when what has this place may leave now."""
+    def delay_s(self, now_s: float, offset: int) -> float:
+        """Return how long to wait before polling again, or 0 if the reservation may be sent now."""
         if not self._bytes_per_s:
             return 0.0
         self._advance(now_s)
-        return min(max(0.0, place - self._passed) / self._bytes_per_s, self.LOOK_S)
+        return min(max(0.0, offset - self._allowed) / self._bytes_per_s, self.POLL_INTERVAL_S)
 
 
 @dataclass(slots=True)
 class ShardContext:
-    """What the host gives to each of its shards."""
+    """The dependencies that the host passes to each shard."""
 
     node_id: str
     pool: ThreadPoolExecutor
     openings_pool: ThreadPoolExecutor
-    """For stores that are opened, made, cut or joined. What an open one has to write would wait behind hundreds."""
+    """Opens, creates, splits and merges stores. Separate, so that writes do not queue behind hundreds of these."""
     copies_pool: ThreadPoolExecutor
-    """One thread, for the rows of copies (storage/queue.py)."""
+    """A single thread for copy chunks (storage/queue.py)."""
     clock: Clock
     store_settings: StoreSettings
-    times: ReplicaSettings
+    replica_settings: ReplicaSettings
     has_session_lease: Callable[[Monotonic], bool]
     report: Callable[[session_pb2.ReplicaReport], None]
     send: Callable[[str, replication_pb2.ShardMessage, bool], None]
     connected_peers: Callable[[], Sequence[str]]
-    place: Callable[[str], Endpoint]
+    endpoint: Callable[[str], Endpoint]
     on_changed: Callable[[], None]
     changed: Callable[[], Awaitable[None]]
-    """Ends at the next change of any shard."""
-    on_serving: Callable[[Shard, bool], None]
-    """A shard begins to be served here, or stops; told at once, in this order."""
+    """Waits for the next change of any shard."""
+    on_serving: Callable[[HostedShard, bool], None]
+    """Called synchronously and in order when a shard starts or stops serving."""
     copy_rate: CopyRate = field(default_factory=CopyRate)
     scrub_stats: ScrubStats = field(default_factory=ScrubStats)
     handoffs: HandoffTimes = field(default_factory=HandoffTimes)
 
-    def note(self, shard: Shard) -> None:
-        """A shard does something else now."""
-        if shard.state in ("following", "serving") and not shard.care.damage and not shard.care.is_given_up:
-            self.scrub_stats.note_whole(shard.shard_id)
-        self.handoffs.note(self.clock.monotonic(), shard.shard_id, shard.state)
+    def record_state(self, shard_id: int, state: str, *, is_corrupt: bool) -> None:
+        """Record a shard state change and notify waiters."""
+        if state in ("following", "serving") and not is_corrupt:
+            self.scrub_stats.record_intact(shard_id)
+        self.handoffs.note(self.clock.monotonic(), shard_id, state)
         self.on_changed()

@@ -1,12 +1,11 @@
-"""Looks after what one shard has on disk: asks its store, checks it for the scrub, and knows what was found damaged.
+"""Verify one shard's store and handle corruption.
 
-What becomes of damage depends on whether there is another copy. Where there is, this one is given up: it reports itself
-LOST, its files are used no more, and a copy from another worker takes its place. The last copy stays in service without
-the rows that are damaged, for there is nothing better; the leader is told, so that people are. It is given up as soon
-as another worker has a copy, and forgiven when a whole round of the scrub finds nothing any more.
+If another copy exists, a corrupt replica is abandoned: it reports LOST, its files are not reused, and it is replaced
+from another worker. The last copy keeps serving its intact rows and reports the corruption to the leader, which shows
+it to operators. It is abandoned once another worker has a copy, or cleared after a full scrub round finds nothing.
 
-Damage comes to light where rows are read: by the scrub, by a request, by a copy. Before a last copy is copied or cut it
-is read whole: a receiver would give an older copy up for it, and a cut make a lost half out of a damaged page.
+Scrubs, requests and copies can all find corruption. A last copy is fully verified before it is copied or split.
+Otherwise a receiver could replace a good older copy with it, or a split could lose half a shard to one bad page.
 """
 
 from __future__ import annotations
@@ -26,11 +25,11 @@ from worker_agent.storage.queue import StoreQueue
 from worker_agent.storage.scan import SCRUB_BYTES, SCRUB_ROWS, is_past_rows
 from worker_agent.storage.store import ShardStore
 
-SURE_S = 600.0
-UNFIT_S = 5.0
-"""How long a last copy counts as sound after it was read whole; and as what it is not."""
+VERIFIED_TTL_S = 600.0
+VERIFICATION_ERROR_TTL_S = 5.0
+"""How long a successful and a failed verification of a last copy remain valid."""
 FAILURES_MAX = 50
-FAILURE_PAUSE_S = 0.1
+RETRY_DELAY_S = 0.1
 
 Result = TypeVar("Result")
 
@@ -39,88 +38,87 @@ _log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class ScrubStats:
-    """What the scrub of a worker has done since its start, over all shards."""
+    """Scrub and corruption counters for all shards since startup."""
 
     rounds: int = 0
     round_ended_at: Monotonic | None = None
-    """When the latest round ended."""
     bytes: int = 0
-    """Of the rows and records that were checked."""
+    """Bytes of rows and log records checked."""
     found: int = 0
-    """Copies in which damage was found, by whatever read them."""
-    mended: int = 0
-    """Of those, the ones that are whole again."""
-    broken: set[int] = field(default_factory=set)
-    """Shards whose copies here are damaged and not whole again yet."""
+    """Copies found corrupt, by the scrub or by any other read."""
+    repaired: int = 0
+    """Corrupt copies that were repaired."""
+    corrupt: set[int] = field(default_factory=set)
+    """IDs of the shards whose local copies await repair."""
 
-    def note_broken(self, shard_id: int) -> None:
-        """Damage was found in the shard's copy."""
-        if shard_id not in self.broken:
+    def record_corrupt(self, shard_id: int) -> None:
+        """Record that a shard's copy is corrupt."""
+        if shard_id not in self.corrupt:
             self.found += 1
-            self.broken.add(shard_id)
+            self.corrupt.add(shard_id)
 
-    def note_whole(self, shard_id: int) -> None:
-        """The shard's copy has all rows, and none is known to be damaged."""
-        if shard_id in self.broken:
-            self.mended += 1
-            self.broken.remove(shard_id)
+    def record_intact(self, shard_id: int) -> None:
+        """Record that a shard's copy is complete and has no known corruption."""
+        if shard_id in self.corrupt:
+            self.repaired += 1
+            self.corrupt.remove(shard_id)
 
 
-class StoreCare:
-    """See above; of one shard. Belongs to the event loop's thread."""
+class StoreIntegrity:
+    """Tracks the integrity of one shard's store. Use it only on the event loop."""
 
     def __init__(
         self,
         shard_id: int,
-        tally: ScrubStats,
+        scrub_stats: ScrubStats,
         queue: Callable[[], StoreQueue | None],
         is_last_copy: Callable[[], bool],
-        give_up: Callable[[CorruptData], None],
+        abandon: Callable[[CorruptData], None],
     ) -> None:
-        """`queue` is that of the store while one is used; `give_up` ends the replica."""
+        """Create a tracker. `queue` returns the store's queue while it is in use; `abandon` stops the replica."""
         self._shard_id = shard_id
-        self._tally = tally
+        self._scrub_stats = scrub_stats
         self._queue = queue
         self._is_last_copy = is_last_copy
-        self._give_up = give_up
-        self.damage = ""
-        """What is damaged in a last copy; empty while nothing is known to be."""
-        self.is_given_up = False
-        """Its files are not to be used again."""
-        self._unfit = ""
-        """What the latest look at a last copy found."""
-        self._sure_until_s = 0.0
-        """So long the latest look at a last copy counts."""
+        self._abandon = abandon
+        self.corruption = ""
+        """Describes the known corruption of a last copy; empty if there is none."""
+        self.is_abandoned = False
+        """True if the store's files must not be reused."""
+        self._verification_error = ""
+        """The error from the latest verification of a last copy."""
+        self._verified_until_s = 0.0
+        """When the latest verification expires."""
         self._tasks: set[asyncio.Task[None]] = set()
-        self._is_news = False
-        """Damage was found since the present round of the scrub began, maybe in what that has passed already."""
+        self._found_this_round = False
+        """Corruption was found during this scrub round, possibly in rows that it had already checked."""
 
-    def note(self, error: CorruptData) -> bool:
-        """Damage was found. True when the replica is given up for it, False for a last copy, which stays."""
-        self._tally.note_broken(self._shard_id)
+    def report_corruption(self, error: CorruptData) -> bool:
+        """Handle corruption. Returns True if the replica is abandoned, or False for a last copy."""
+        self._scrub_stats.record_corrupt(self._shard_id)
         if self._is_last_copy():
-            what = str(error).removesuffix(f"; {ADVICE}")  # There is no other one.
-            if not self.damage:
-                _log.error("shard %d: its last copy is damaged, and stays in service: %s", self._shard_id, what)
-            self.damage, self._is_news = what, True
+            message = str(error).removesuffix(f"; {ADVICE}")  # The advice assumes another copy.
+            if not self.corruption:
+                _log.error("shard %d: the last copy is corrupt and stays in service: %s", self._shard_id, message)
+            self.corruption, self._found_this_round = message, True
             return False
-        if not self.is_given_up:
-            _log.error("shard %d is damaged: %s", self._shard_id, error)
-            self.is_given_up = True
-            self._give_up(error)
+        if not self.is_abandoned:
+            _log.error("shard %d is corrupt: %s", self._shard_id, error)
+            self.is_abandoned = True
+            self._abandon(error)
         return True
 
-    def look_again(self) -> None:
-        """The replicas of the shard are others now: a copy that only stayed because it was the last one may go."""
-        if self.damage and not self._is_last_copy():
-            self.note(CorruptData(self.damage))
+    def on_replicas_changed(self) -> None:
+        """Abandon a corrupt copy if it is no longer the last one."""
+        if self.corruption and not self._is_last_copy():
+            self.report_corruption(CorruptData(self.corruption))
 
-    def begin_anew(self) -> None:
-        """The files are gone; a copy will be made."""
-        self.damage, self.is_given_up, self._unfit, self._sure_until_s = "", False, "", 0.0
+    def reset(self) -> None:
+        """Forget all findings, because the store is being replaced."""
+        self.corruption, self.is_abandoned, self._verification_error, self._verified_until_s = "", False, "", 0.0
 
-    async def ask(self, function: Callable[[ShardStore], Result]) -> Result | None:
-        """What `function` makes of the store, in its turn; None when it cannot be asked, or found damage."""
+    async def call(self, function: Callable[[ShardStore], Result]) -> Result | None:
+        """Run `function` in the store's queue. Returns None if the store is unavailable or corrupt."""
         queue = self._queue()
         if queue is None:
             return None
@@ -130,83 +128,83 @@ class StoreCare:
             _log.warning("shard %d cannot be read now: %s", self._shard_id, error)
         except CorruptData as error:
             if queue is self._queue():
-                self.note(error)
+                self.report_corruption(error)
         return None
 
-    async def figure(self) -> tuple[session_pb2.ShardStats | None, int | None]:
-        """How much is in it, with its rows; of a store that cannot be asked only what is damaged."""
-        found = await self.ask(lambda store: store.stats())
+    async def stats(self) -> tuple[session_pb2.ShardStats | None, int | None]:
+        """Return the shard's statistics and row count. For an unreadable store, report only its corruption."""
+        found = await self.call(lambda store: store.stats())
         if found is None:
-            damage = self.damage
-            return session_pb2.ShardStats(shard_id=self._shard_id, corruption=damage) if damage else None, None
-        figure = session_pb2.ShardStats(
+            corruption = self.corruption
+            return session_pb2.ShardStats(shard_id=self._shard_id, corruption=corruption) if corruption else None, None
+        stats = session_pb2.ShardStats(
             shard_id=self._shard_id,
             users=found.users,
             bytes=found.bytes,
             median_hash=found.median_hash,
-            corruption=self.damage,
+            corruption=self.corruption,
         )
-        return figure, found.rows
+        return stats, found.rows
 
     @property
-    def unfit(self) -> str:
-        """Why a last copy can be neither copied nor cut; damage of its log alone is no reason."""
-        return self._unfit if self._is_last_copy() else ""
+    def verification_error(self) -> str:
+        """Why a last copy cannot be copied or split; empty if it can. Corruption in the log alone does not count."""
+        return self._verification_error if self._is_last_copy() else ""
 
     @property
-    def is_sure(self) -> bool:
-        """True when the store may be copied or cut without a look at it: another copy is there, or it was just read."""
-        return not self._is_last_copy() or asyncio.get_running_loop().time() < self._sure_until_s
+    def is_verified(self) -> bool:
+        """Whether a copy or split can skip verification, because another copy exists or the result is recent."""
+        return not self._is_last_copy() or asyncio.get_running_loop().time() < self._verified_until_s
 
-    def make_sure(self, then: Callable[[], None]) -> None:
-        """Reads all rows of a last copy, and goes on; `unfit` says what was found."""
+    def verify(self, on_done: Callable[[], None]) -> None:
+        """Verify all rows in the background, set `verification_error`, and call `on_done`."""
 
         async def read() -> None:
-            self._unfit = await self._look()
-            for_s = UNFIT_S if self._unfit else SURE_S
-            self._sure_until_s = asyncio.get_running_loop().time() + for_s
-            then()
+            self._verification_error = await self._verify_rows()
+            ttl_s = VERIFICATION_ERROR_TTL_S if self._verification_error else VERIFIED_TTL_S
+            self._verified_until_s = asyncio.get_running_loop().time() + ttl_s
+            on_done()
 
-        task = asyncio.create_task(read(), name=f"read shard {self._shard_id}")
+        task = asyncio.create_task(read(), name=f"verify shard {self._shard_id}")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _look(self) -> str:
-        """Reads all rows; what is wrong with them."""
-        cursor, failures, problem = b"", 0, "it cannot be read now"
+    async def _verify_rows(self) -> str:
+        """Read all rows and return an error message, or an empty string if they are intact."""
+        cursor, failures, problem = b"", 0, "the store is temporarily unreadable"
         while (queue := self._queue()) is not None and failures < FAILURES_MAX:
             try:
                 found = await queue.call(partial(ShardStore.scrub_batch, cursor=cursor))
             except CorruptData as error:
                 if queue is self._queue():
-                    self.note(error)
+                    self.report_corruption(error)
                 return str(error).removesuffix(f"; {ADVICE}")
             except OSError as error:
                 found, problem = None, str(error)
-            if found is None:  # A write that failed takes along what waits behind it.
+            if found is None:  # A failed write also drops the operations queued after it.
                 failures += 1
-                await asyncio.sleep(FAILURE_PAUSE_S)
+                await asyncio.sleep(RETRY_DELAY_S)
             elif is_past_rows(cursor := found[0]):
                 return ""
         return problem
 
     async def rows(self) -> int:
-        """About how many rows and records there are, large ones as several; 0 while there is no store."""
-        found = await self.ask(lambda store: store.stats())
+        """Estimate the rows and log records to scrub, counting large ones as several; 0 without a store."""
+        found = await self.call(lambda store: store.stats())
         if found is None:
             return 0
         return max(1, found.rows + found.requests + found.log_records, found.bytes * SCRUB_ROWS // SCRUB_BYTES)
 
     async def scrub(self, cursor: bytes) -> bytes:
-        """Checks the stretch behind the cursor; where to go on, empty at the end."""
-        self._is_news = self._is_news and bool(cursor)
-        checked = await self.ask(lambda store: store.scrub_batch(cursor))
+        """Check one batch and return the next cursor, which is empty at the end."""
+        self._found_this_round = self._found_this_round and bool(cursor)
+        checked = await self.call(lambda store: store.scrub_batch(cursor))
         if checked is None:
             return b""
         next_cursor, size = checked
-        self._tally.bytes += size
-        if not next_cursor and self.damage and not self._is_news:
-            _log.info("shard %d: no damage is left", self._shard_id)
-            self.damage = ""
-            self._tally.note_whole(self._shard_id)
+        self._scrub_stats.bytes += size
+        if not next_cursor and self.corruption and not self._found_this_round:
+            _log.info("shard %d: scrub found no remaining corruption", self._shard_id)
+            self.corruption = ""
+            self._scrub_stats.record_intact(self._shard_id)
         return next_cursor

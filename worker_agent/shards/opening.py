@@ -1,10 +1,10 @@
-"""The store that a shard begins with: what is there, or a new one where that may be made. In a thread, for it blocks.
+"""Open or create a shard's store, in a thread and with retries.
 
-A store that is missing, or damaged, is made anew only for a replica that is joining, for a shard that was never formed,
-or from the whole stores of the shards that this one was cut or joined from (order rule 3 of shards.py).
+A missing or corrupt store is recreated only for a joining replica or an uninitialized shard, or from the complete
+stores of its parents in a split or merge (ordering rule 3 in host.py), or by an explicit recovery.
 
-What cannot be opened or made for another reason than damage (a full disk, too many open files) may still be there, and
-may be the last copy: `Opening` tries until it can. Only damage, or nothing where something should be, is a loss.
+Only a corrupt or missing store counts as lost. After any other failure (a full disk, too many open files) the data may
+still exist and may be the last copy, so StoreOpener keeps retrying.
 """
 
 from __future__ import annotations
@@ -25,53 +25,54 @@ from worker_agent.storage.retention import REPLACED, move_store
 from worker_agent.storage.split_merge import merge_stores, split_store
 from worker_agent.storage.store import ShardStore, StoreSettings, create_store, open_store
 
-OPEN_AGAIN_S = 1.0
-OPEN_AGAIN_S_MAX = 10.0
-"""Pauses between attempts double from the one to the other: an attempt may write most of a shard before it fails."""
+OPEN_RETRY_S = 1.0
+OPEN_RETRY_S_MAX = 10.0
+"""Bounds of the exponential backoff. An attempt may write most of a shard before it fails."""
 QUIET_ATTEMPTS = 3
-"""What fails so often is told as a problem; by then 3 s have passed."""
+"""Report a problem after this many failures, which take 3 s."""
 FIRST_ATTEMPTS_MAX = 4
-"""What fails so often is given up while there is nothing to lose; by then 7 s have passed."""
+"""Give up on a shard that has no data yet after this many failures, which take 7 s."""
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class FoundStore:
-    """A store, open."""
+    """An open store."""
 
     store: ShardStore
     is_new: bool
-    """Where no file was, no replica of this shard gave a lease. (A parent's primary had stopped before it was cut.)"""
+    """A new store has granted no leases. Any parent's primary stopped before the split or merge."""
 
 
 def find_store(
-    path: Path, view: ShardView, parents: Sequence[Path], settings: StoreSettings, *, is_anew: bool = False
+    path: Path, view: ShardView, parents: Sequence[Path], settings: StoreSettings, *, replace_existing: bool = False
 ) -> FoundStore | None:
-    """The store, or None where there is none and none may be made. Raises CorruptData, CoordinatorError, OSError.
+    """Open or create the store, or return None if it is missing and must not be created. Blocks.
 
-    With `is_anew` what is there is not used, but retained until the masters allow its deletion.
+    With `replace_existing`, an existing store is not used, but retained until the masters allow its deletion. Raises
+    CorruptData, CoordinatorError or OSError.
     """
     if view.recovery is not None:
         return _recover_store(path, view, [path.parent / name for name in view.recovery.paths], settings)
-    if is_anew:
+    if replace_existing:
         move_store(path, path.parent, REPLACED)
-    place = (path, view.shard_id, view.lo, view.hi)
-    may_begin = view.role is ReplicaRole.JOINING
+    store_args = (path, view.shard_id, view.lo, view.hi)
+    is_joining = view.role is ReplicaRole.JOINING
     if path.exists():
         try:
-            return FoundStore(open_store(*place, settings), is_new=False)
+            return FoundStore(open_store(*store_args, settings), is_new=False)
         except CorruptData as error:
-            if not may_begin:
+            if not is_joining:
                 raise
-            _log.warning("shard %d is copied anew: %s", view.shard_id, error)
+            _log.warning("shard %d: replacing the corrupt store with a new copy: %s", view.shard_id, error)
             move_store(path, path.parent, REPLACED)
-    if not may_begin and parents and all(parent.exists() for parent in parents):
+    if not is_joining and parents and all(parent.exists() for parent in parents):
         _build_store(path, view, parents, settings)
-        return FoundStore(open_store(*place, settings), is_new=True)
-    if may_begin or not view.is_initialized:
-        base_sequence = 0 if may_begin else view.base_sequence
-        store = create_store(*place, settings, base_sequence=base_sequence, is_complete=not may_begin)
+        return FoundStore(open_store(*store_args, settings), is_new=True)
+    if is_joining or not view.is_initialized:
+        base_sequence = 0 if is_joining else view.base_sequence
+        store = create_store(*store_args, settings, base_sequence=base_sequence, is_complete=not is_joining)
         return FoundStore(store, is_new=True)
     return None
 
@@ -94,61 +95,60 @@ def _recover_store(path: Path, view: ShardView, sources: Sequence[Path], setting
 
 
 def _build_store(path: Path, view: ShardView, sources: Sequence[Path], settings: StoreSettings) -> None:
-    place = (path, view.shard_id, view.lo, view.hi)
+    store_args = (path, view.shard_id, view.lo, view.hi)
     try:
         if len(sources) == 1:
-            split_store(sources[0], [place], settings)
+            split_store(sources[0], [store_args], settings)
         else:
-            merge_stores(sources, place, settings)
+            merge_stores(sources, store_args, settings)
     except ValueError as error:  # A source is incomplete, or has another key range.
         raise CorruptData(str(error)) from None
 
 
-def open_again_s(attempt: int) -> float:
-    """How long to wait after an attempt that failed; the first one is 1."""
-    return backoff_s(attempt, OPEN_AGAIN_S, OPEN_AGAIN_S_MAX)
+def open_retry_delay_s(attempt: int) -> float:
+    """Return the delay after a failed attempt, counting attempts from 1."""
+    return backoff_s(attempt, OPEN_RETRY_S, OPEN_RETRY_S_MAX)
 
 
-class Opening:
-    """The attempts to open or make the store of one shard."""
+class StoreOpener:
+    """Retries opening or creating one shard's store."""
 
     def __init__(self, shard_id: int) -> None:
         self._shard_id = shard_id
         self.problem = ""
-        """Why that has not been possible for a while; empty when nothing is wrong."""
+        """The reason for repeated failures; empty otherwise."""
 
     async def run(
         self,
         find: Callable[[], FoundStore | None],
         pool: ThreadPoolExecutor,
-        turns: Sequence[asyncio.Lock],
+        parent_locks: Sequence[asyncio.Lock],
         is_wanted: Callable[[], bool],
         has_data: Callable[[], bool],
     ) -> FoundStore | None:
-        """What `find` brings the first time that it does not fail; None also once no store is wanted. Raises
-        CorruptData.
+        """Retry `find` and return its result, or None once the store is no longer wanted. Raises CorruptData.
 
-        Where no replica has data yet it is not tried for ever: the others begin without this one.
-        `turns` are held during an attempt, and not between two: others may have the room that this one lacks.
+        If the shard has no data yet, attempts are limited so that the other replicas can start without this one.
+        `parent_locks` are released between attempts, because a sibling may fit on the disk where this shard does not.
         """
-        for number in itertools.count(1):
+        for attempt in itertools.count(1):
             try:
                 async with AsyncExitStack() as held:
-                    for turn in turns:
-                        await held.enter_async_context(turn)
+                    for lock in parent_locks:
+                        await held.enter_async_context(lock)
                     found = await asyncio.get_running_loop().run_in_executor(pool, find)
                 break
             except CorruptData:
                 self.problem = ""
                 raise
             except (OSError, CoordinatorError) as error:
-                again_s = open_again_s(number)
-                if number >= FIRST_ATTEMPTS_MAX and not has_data():
-                    raise CorruptData(f"its first store cannot be made: {error}") from None
-                if number >= QUIET_ATTEMPTS:
-                    self.problem = f"it cannot be opened ({error}); mend that, and it opens by itself"
-                _log.warning("shard %d cannot be opened, next try in %g s: %s", self._shard_id, again_s, error)
-            await asyncio.sleep(again_s)
+                delay_s = open_retry_delay_s(attempt)
+                if attempt >= FIRST_ATTEMPTS_MAX and not has_data():
+                    raise CorruptData(f"cannot create the initial store: {error}") from None
+                if attempt >= QUIET_ATTEMPTS:
+                    self.problem = f"the store cannot be opened ({error}); retrying until the cause is fixed"
+                _log.warning("shard %d cannot be opened, retrying in %g s: %s", self._shard_id, delay_s, error)
+            await asyncio.sleep(delay_s)
             if not is_wanted():
                 return None
         self.problem = ""

@@ -1,10 +1,10 @@
-"""The time that a primary writes into its records, by which request ids are forgotten. Passive.
+"""Choose log record timestamps, which determine when request IDs expire. Pure.
 
-Every replica forgets by the times in the log alone, so that all forget the same; the time must therefore not run ahead
-of what has passed. Wall clocks do: a worker whose clock is an hour fast would have ids of an hour ago forgotten with
-its first write, and those of the next hour, written by others, at once. So the time never goes back, and gains on the
-log's latest at most what this worker has seen pass as primary. It may fall behind the wall clock, over a failover or a
-restart: then ids are remembered longer.
+Replicas expire request IDs by log timestamps alone, so they all agree. Timestamps must therefore not outrun real time:
+a wall clock that is an hour fast would expire an hour of IDs with one write, and those of the next hour immediately.
+
+A timestamp never decreases, and advances past the log's latest by at most the monotonic time that this primary has
+observed. It may fall behind the wall clock after a failover or restart, which only keeps IDs longer.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ from coordinator.model import Monotonic, WallMs
 
 
 class RecordTime:
-    """Of one shard on one worker."""
+    """The timestamp source of one replica."""
 
     def __init__(self) -> None:
         self._last_ms = WallMs(0)
         self._base = (WallMs(0), Monotonic(0.0))
-        """A time in the log, and when this worker went on from there."""
+        """A log timestamp, and the monotonic time at which this worker continued from it."""
 
     def next_ms(self, now: Monotonic, wall_ms: WallMs, newest_ms: int) -> WallMs:
-        """The time of the next record; `newest_ms` is the latest that is applied, 0 for none."""
+        """Return the next record's timestamp. `newest_ms` is the latest applied timestamp, or 0."""
         if newest_ms > self._last_ms:
             self._last_ms = WallMs(newest_ms)
             self._base = (self._last_ms, now)

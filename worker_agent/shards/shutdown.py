@@ -1,7 +1,7 @@
-"""Before a clean stop: primaries end, so that the next ones need not wait for leases to run out.
+"""Stop primaries before a graceful shutdown, so that their successors need not wait for leases to expire.
 
-Assignments go on to come meanwhile, for other workers may stop too. What they change is handed over once more: an epoch
-that begins has its own leases, and nobody has heard that it is over.
+Assignments keep arriving meanwhile, because other workers may be stopping too. A changed shard is handed off again: its
+new epoch has its own leases, which have not been released.
 """
 
 from __future__ import annotations
@@ -17,55 +17,56 @@ from worker_agent.replication.primary import State
 from worker_agent.shards.context import ShardContext
 from worker_agent.shards.shard import Shard
 
-BEFORE_THE_END = {state.value for state in State if state is not State.CEDED}
+ACTIVE_STATES = {state.value for state in State if state is not State.HANDED_OFF}
 
 
-class HandOver:
-    """Of all that one worker is primary of."""
+class ShutdownHandoff:
+    """Hands off all primaries of one worker."""
 
     def __init__(self, context: ShardContext) -> None:
         self._context = context
         self._tasks: set[asyncio.Task[None]] = set()
-        self._is_begun = False
+        self._is_started = False
 
     async def run(self, shards: Iterable[Shard], within_s: float) -> None:
-        """Hands everything over, or as much as is possible in that time."""
-        self._is_begun = True
-        self.go_on(shards)
+        """Hand off as many shards as possible within the time limit."""
+        self._is_started = True
+        self.on_assignment(shards)
         with suppress(TimeoutError):
             async with asyncio.timeout(within_s):
                 while self._tasks:
                     await asyncio.wait(self._tasks)
-        left = tuple(self._tasks)
-        for task in left:
+        unfinished = tuple(self._tasks)
+        for task in unfinished:
             task.cancel()
-        await asyncio.gather(*left, return_exceptions=True)
+        await asyncio.gather(*unfinished, return_exceptions=True)
 
-    def go_on(self, shards: Iterable[Shard]) -> None:
-        """An assignment has come; changes nothing before `run`."""
-        for shard in shards if self._is_begun else ():
+    def on_assignment(self, shards: Iterable[Shard]) -> None:
+        """Repeat the handoff after a new assignment. Does nothing before `run`."""
+        for shard in shards if self._is_started else ():
             if shard.is_primary and not shard.view.is_sealed:
-                self._tasks.add(task := asyncio.create_task(hand_over(shard, self._context)))
+                self._tasks.add(task := asyncio.create_task(hand_off(shard, self._context)))
                 task.add_done_callback(self._tasks.discard)
 
 
-async def hand_over(shard: Shard, context: ShardContext) -> None:
-    """Has a primary stop for good in its epoch, everything applied everywhere, and tells the replicas so.
+async def hand_off(shard: Shard, context: ShardContext) -> None:
+    """Stop a primary for the rest of its epoch, wait until all replicas have applied its log, and notify them.
 
-    It is sealed as before a cut (replication/primary.py). A replica that hears that its primary has ceded forgets the
-    lease
-    that it gave, unless somebody has taken over. The last copy of a shard serves to the end: nobody can take over.
+    The shard is sealed as for a split (replication/primary.py). The notification releases the lease that each replica
+    granted, unless another primary has taken over. A last copy keeps serving, because it has no successor.
     """
     if len(shard.view.in_sync) < 2:
         return
     shard.view = replace(shard.view, is_sealed=True)
     shard.feed(Assigned(shard.view))
-    # It serves on until its epoch is on disk, where that is not yet so.
-    while shard.state in BEFORE_THE_END and shard.view.is_sealed:
+    # The primary keeps serving until its epoch is durable.
+    while shard.state in ACTIVE_STATES and shard.view.is_sealed:
         await context.changed()
-    if shard.state != State.CEDED.value or not shard.view.is_sealed:
+    if shard.state != State.HANDED_OFF.value or not shard.view.is_sealed:
         return
-    message = replication_pb2.ShardMessage(shard_id=shard.shard_id, epoch=shard.view.epoch, ceded=shard.last_word())
+    message = replication_pb2.ShardMessage(
+        shard_id=shard.shard_id, epoch=shard.view.epoch, handoff=shard.handoff_message()
+    )
     for peer in shard.view.in_sync:
         if peer != context.node_id:
             context.send(peer, message, False)

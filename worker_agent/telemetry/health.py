@@ -150,7 +150,7 @@ class WorkerCollector(Collector):
         yield _gauge("scrub_age_seconds", "Seconds since the last scrub round, or since startup.", view.scrub_age_s)
         yield _counter("scrub_bytes", "Bytes of rows and log records scrubbed.", view.scrub.bytes)
         yield _counter("corrupt_copies_found", "Shard copies found to be corrupt.", view.scrub.found)
-        yield _counter("corrupt_copies_repaired", "Corrupt shard copies that were repaired.", view.scrub.mended)
+        yield _counter("corrupt_copies_repaired", "Corrupt shard copies that were repaired.", view.scrub.repaired)
         yield _gauge("corrupt_shards", "Corrupt last copies that are still in service.", view.corrupt_shards)
         yield _gauge("launches_running", "Running launches.", view.metrics.running_launches)
         yield _gauge("launches_waiting", "Launches that are due but have no process yet.", view.queue_depth)

@@ -47,7 +47,7 @@ class ReplicationServiceServicer:
     """
 
     def Open(self, request_iterator, context):
-        """Messages of a primary go up, answers come down.
+        """Carries a primary's requests and a backup's responses.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

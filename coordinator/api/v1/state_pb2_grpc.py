@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class StateServiceStub:
-    """Served by every worker, for the shards that it is primary of; what belongs elsewhere it passes on, or refuses with the place
-    to ask (ErrorDetail.primary_address). Linearizable per user unless a read asks for `stale`.
+    """Served by every worker for the shards that it is primary of. Other requests are forwarded, or rejected with
+    ErrorDetail.primary_address. Operations are linearizable per user, except for `stale` reads.
     """
 
     def __init__(self, channel):
@@ -84,49 +84,48 @@ class StateServiceStub:
 
 
 class StateServiceServicer:
-    """Served by every worker, for the shards that it is primary of; what belongs elsewhere it passes on, or refuses with the place
-    to ask (ErrorDetail.primary_address). Linearizable per user unless a read asks for `stale`.
+    """Served by every worker for the shards that it is primary of. Other requests are forwarded, or rejected with
+    ErrorDetail.primary_address. Operations are linearizable per user, except for `stale` reads.
     """
 
     def Write(self, request, context):
-        """Puts and deletes keys of one user, all or none.
+        """Puts and deletes keys of one user atomically.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Read(self, request, context):
-        """Reads keys of one user, as of one moment.
+        """Reads keys of one user from a single snapshot.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Scan(self, request, context):
-        """Reads a page of one user's keys in order, as of one moment; the pages of a scan are each of a moment of their own.
+        """Reads a page of one user's keys in order. Each page is a separate snapshot.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DescribeUser(self, request, context):
-        """How much one user keeps.
+        """Returns a user's size, limits and shard.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Execute(self, request, context):
-        """Independent operations of any users, each with an outcome of its own; no order among them.
+        """Runs independent operations for any users, in no particular order. Each has its own outcome.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Pipeline(self, request_iterator, context):
-        """The same for who goes on asking: each operation begins as it comes, and is answered as soon as it ends, in any
-        order. The first answer is empty: from then on operations are taken. A stream that breaks leaves open what became of
-        those that were not answered.
+        """The streaming form of Execute: operations start on arrival and complete in any order. An empty first response
+        signals that the worker is ready. If the stream breaks, the outcome of unanswered operations is unknown.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -210,8 +209,8 @@ def add_StateServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class StateService:
-    """Served by every worker, for the shards that it is primary of; what belongs elsewhere it passes on, or refuses with the place
-    to ask (ErrorDetail.primary_address). Linearizable per user unless a read asks for `stale`.
+    """Served by every worker for the shards that it is primary of. Other requests are forwarded, or rejected with
+    ErrorDetail.primary_address. Operations are linearizable per user, except for `stale` reads.
     """
 
     @staticmethod

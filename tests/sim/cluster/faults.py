@@ -55,7 +55,7 @@ TAKES_COPIES = ("restart", "replicas")
 CHANGES = (
     *("move", "transfer", "split", "merge", "drain", "undrain", "weight", "abort", "replicas", "restart", "hand_over"),
 )
-TIMES = ReplicaSettings(replica_lease_s=1.0, heartbeat_s=0.3, lag_timeout_s=0.8, cede_wait_s=0.3)
+TIMES = ReplicaSettings(replica_lease_s=1.0, heartbeat_s=0.3, lag_timeout_s=0.8, handoff_wait_s=0.3)
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,7 +25,7 @@ from tests.sim.replica.store import ModelBacked, SimStore
 from worker_agent.agent import HANDOFF_TIMEOUT_S
 from worker_agent.replication.interface import (
     Assigned,
-    Foresee,
+    PrepareEpoch,
     Progress,
     ReplicaRole,
     ReplicaStep,
@@ -38,7 +38,7 @@ from worker_agent.session import interface as session_events
 from worker_agent.session.assignments import AssignmentTracker, Persist, decode
 from worker_agent.session.driver import PERSIST_RETRY_S
 from worker_agent.session.machine import WorkerSession
-from worker_agent.shards.opening import QUIET_ATTEMPTS, open_again_s
+from worker_agent.shards.opening import QUIET_ATTEMPTS, open_retry_delay_s
 from worker_agent.shards.redirects import Redirects
 from worker_agent.shards.shard import NEVER_PROMISED
 from worker_agent.state.interface import Elsewhere, Endpoint
@@ -132,7 +132,7 @@ class Slot:
             store = self._find_store()
         except StoreFull:
             self._cannot_open = attempt >= QUIET_ATTEMPTS
-            self._open_later(attempt + 1, open_again_s(attempt))
+            self._open_later(attempt + 1, open_retry_delay_s(attempt))
             return
         self._cannot_open = False
         if store is None:
@@ -337,13 +337,13 @@ class Worker(replica_worker.Worker):
 
     def _leave(self, handing: list[Slot], give_up_at: float) -> None:
         states = [(slot, slot.hosted.machine.state) for slot in handing if slot.hosted is not None]
-        if any(state == State.CEDING.value for _, state in states) and self.clock() < give_up_at:
+        if any(state == State.HANDING_OFF.value for _, state in states) and self.clock() < give_up_at:
             self.later(0.005, lambda: self._leave(handing, give_up_at))
             return
         for slot, state in states:
-            if state == State.CEDED.value and slot.hosted is not None:
-                ceded = slot.hosted.machine.last_word()
-                message = replication_pb2.ShardMessage(shard_id=slot.shard_id, epoch=slot.view.epoch, ceded=ceded)
+            if state == State.HANDED_OFF.value and slot.hosted is not None:
+                ceded = slot.hosted.machine.handoff_message()
+                message = replication_pb2.ShardMessage(shard_id=slot.shard_id, epoch=slot.view.epoch, handoff=ceded)
                 for peer in slot.view.in_sync:
                     if peer != self.name:
                         self.send(SendToPeer(peer, message, False))
@@ -418,7 +418,7 @@ class Worker(replica_worker.Worker):
             case session_events.Apply(assignment, cluster_id):
                 for shard_id, epoch in self._hosting.new_epochs(assignment).items():
                     if (hosted := self.hosted.get(shard_id)) is not None:
-                        hosted.feed(Foresee(epoch))
+                        hosted.feed(PrepareEpoch(epoch))
                 self._persist(self._hosting.on_assignment(assignment, cluster_id))
             case session_events.ApplyCopyDecisions(decisions):
                 # No operator looks at set-aside copies here, so they are as good as deleted.

@@ -300,7 +300,7 @@ class Master:
                 shard.primary, shard.move = move.target, None
                 shard.in_sync.remove(move.source)
                 self._changed(shard, f"{move.target} has taken over from {move.source}")
-            elif report is not None and report.progress is Progress.CEDED:
+            elif report is not None and report.progress is Progress.HANDED_OFF:
                 self.world.checks.ceded(shard, move)
                 if move.target:
                     shard.primary = move.target

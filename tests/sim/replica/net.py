@@ -43,8 +43,8 @@ class Stream:
 
     def _arrive(self, sender: str, receiver: str, item: Item) -> None:
         if self.is_open:
-            is_answer = sender == self.other
-            self._net.world.workers[receiver].enqueue(lambda worker: worker.take(self, sender, item, is_answer))
+            is_response = sender == self.other
+            self._net.world.workers[receiver].enqueue(lambda worker: worker.take(self, sender, item, is_response))
 
     def go_on(self, sender: str) -> None:
         """A hole closed: what waited goes."""

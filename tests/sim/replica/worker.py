@@ -23,10 +23,10 @@ from worker_agent.replication.interface import (
     ApplyLog,
     Assigned,
     Barrier,
-    Foresee,
     PeerConnected,
     PeerLost,
     PeerMessage,
+    PrepareEpoch,
     ReadChunk,
     ReadLog,
     ReplicaEvent,
@@ -370,19 +370,19 @@ class Worker:
 
     def send(self, action: SendToPeer) -> None:
         """A message of a machine."""
-        key = (action.node_id, self.name) if action.is_answer else (self.name, action.node_id)
+        key = (action.node_id, self.name) if action.is_response else (self.name, action.node_id)
         stream = self.world.net.streams.get(key)
-        if stream is not None and stream.is_open and (action.is_answer or self.outgoing.get(key[1]) is stream):
+        if stream is not None and stream.is_open and (action.is_response or self.outgoing.get(key[1]) is stream):
             stream.send(self.name, action.message)
 
-    def take(self, stream: Stream, sender: str, message: replication_pb2.ShardMessage, is_answer: bool) -> None:
+    def take(self, stream: Stream, sender: str, message: replication_pb2.ShardMessage, is_response: bool) -> None:
         """A message came in."""
-        if not stream.is_open or (is_answer and self.outgoing.get(sender) is not stream):
+        if not stream.is_open or (is_response and self.outgoing.get(sender) is not stream):
             return
         hosted = self.hosted.get(message.shard_id)
         if hosted is not None:
-            hosted.feed(PeerMessage(sender, message, is_answer))
-        elif not is_answer:
+            hosted.feed(PeerMessage(sender, message, is_response))
+        elif not is_response:
             refusal = replication_pb2.ShardMessage(shard_id=message.shard_id, epoch=message.epoch)
             refusal.refuse.reason = "not held here"
             stream.send(self.name, refusal)
@@ -419,7 +419,7 @@ class Worker:
             hosted = self.hosted.get(view.shard_id)
             epoch = view.epoch + bool(view.handoff_to)
             if hosted is not None and epoch > hosted.view.epoch:
-                hosted.feed(Foresee(epoch))
+                hosted.feed(PrepareEpoch(epoch))
         delay_s = self.disk_delay_s(SeeEpoch(0))
         self.world.after(delay_s, lambda: self.enqueue(lambda worker: worker.assigned(life, generation, views)))
 

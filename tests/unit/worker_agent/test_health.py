@@ -107,8 +107,9 @@ def test_a_handover_lasts_until_the_next_primary_speaks() -> None:
     """Also one that comes back counts; not what is closed, or never stopped."""
     times = HandoffTimes()
     for now_s, shard_id, state in (
-        (1.0, 1, "serving"), (2.0, 1, "ceding"), (2.01, 1, "ceded"), (2.02, 1, "following"), (9.0, 1, "following"),
-        (3.0, 2, "ceding"), (7.0, 2, "opening"), (3.0, 3, "ceding"), (3.01, 3, "recovering"),
+        (1.0, 1, "serving"), (2.0, 1, "handing_off"), (2.01, 1, "handed_off"), (2.02, 1, "following"),
+        (9.0, 1, "following"),
+        (3.0, 2, "handing_off"), (7.0, 2, "opening"), (3.0, 3, "handing_off"), (3.01, 3, "recovering"),
         (10.0, 3, "serving"),
     ):  # fmt: skip
         times.note(now_s, shard_id, state)

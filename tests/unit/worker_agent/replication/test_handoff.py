@@ -8,8 +8,8 @@ import pytest
 from coordinator.model import Monotonic
 from coordinator.model.errors import CorruptData, NotPrimary
 from tests.support.replica_driver import PROMISE_S, TIMES, Cluster, Node
-from worker_agent.replication.ceding import QUIET_S
-from worker_agent.replication.interface import ApplyLog, Foresee, PeerMessage, Progress, SeeEpoch, StoreFailed
+from worker_agent.replication.handoff import QUIET_S
+from worker_agent.replication.interface import ApplyLog, PeerMessage, PrepareEpoch, Progress, SeeEpoch, StoreFailed
 
 
 def stop(cluster: Cluster, node: Node) -> None:
@@ -30,7 +30,7 @@ def test_ceding_hands_over_from_hand_to_hand() -> None:
     cluster.settle()
     assert old.settled[1].sequence == 1
     assert isinstance(old.settled[2].error, NotPrimary)
-    assert old.report.progress is Progress.CEDED
+    assert old.report.progress is Progress.HANDED_OFF
     new = cluster.nodes["w2"]
     assert new.replica.may_read(cluster.now)
     new.submit(3)
@@ -51,8 +51,8 @@ def test_a_primary_that_stopped_in_the_middle_leaves_the_cutover_to_the_masters(
     cluster.cut("w1", "w3")
     old.submit(1)
     cluster.assign(cluster.view(1, "w1", "w2", "w3", handoff_to="w2"))
-    cluster.pass_time(2 * TIMES.cede_wait_s + 0.1)
-    assert old.report.progress is Progress.CEDED
+    cluster.pass_time(2 * TIMES.handoff_wait_s + 0.1)
+    assert old.report.progress is Progress.HANDED_OFF
     new = cluster.nodes["w2"]
     assert not new.replica.is_serving
     cluster.assign(cluster.view(2, "w2", "w1", "w3"))
@@ -66,7 +66,7 @@ def test_nobody_waits_for_a_disk_during_a_cutover() -> None:
     old, new = cluster.form("w1", "w2", "w3"), cluster.nodes["w2"]
     old.submit(1)
     cluster.settle()
-    old.feed(Foresee(2))
+    old.feed(PrepareEpoch(2))
     assert [type(operation) for operation in old.queue] == [SeeEpoch]
     assert old.replica.epoch == 1, "what is foreseen is not followed"
     new.is_stuck = True
@@ -104,12 +104,12 @@ def test_a_shard_that_is_always_written_is_handed_over_too() -> None:
 
 
 def test_a_replica_that_cannot_write_holds_up_no_hand_over() -> None:
-    """The preparation ends after `cede_wait_s`, and the primary serves all that time."""
+    """The preparation ends after `handoff_wait_s`, and the primary serves all that time."""
     cluster = Cluster("w1", "w2", "w3")
     old = cluster.form("w1", "w2", "w3")
     cluster.nodes["w3"].is_stuck = True
     cluster.assign(cluster.view(1, "w1", "w2", "w3", handoff_to="w2"))
-    cluster.pass_time(TIMES.cede_wait_s - 0.1)
+    cluster.pass_time(TIMES.handoff_wait_s - 0.1)
     assert old.replica.is_serving
     cluster.pass_time(TIMES.heartbeat_s)
     assert not old.replica.is_serving
@@ -151,7 +151,7 @@ def test_lent_leases_end_in_time_by_every_clock(old_rate: float, new_rate: float
         old.work()
     while cluster.mail:
         _, mail = cluster.mail.popleft()
-        new.feed(PeerMessage("w1", mail.message, is_answer=False))
+        new.feed(PeerMessage("w1", mail.message, is_response=False))
         new.work()
         cluster.mail = type(cluster.mail)(each for each in cluster.mail if each[0] == "w1")
     assert new.replica.may_read(new.now)
@@ -171,7 +171,7 @@ def test_a_ceded_primary_serves_again_at_the_next_epoch() -> None:
     old = cluster.form("w1", "w2")
     cluster.assign(cluster.view(1, "w1", "w2", handoff_to="w2"))
     cluster.settle()
-    assert old.report.progress is Progress.CEDED
+    assert old.report.progress is Progress.HANDED_OFF
     cluster.pass_time(3.0)
     assert not old.replica.is_serving
     cluster.assign(cluster.view(3, "w1", "w2"))
@@ -188,7 +188,7 @@ def test_what_the_old_primary_reports_is_what_it_has_said() -> None:
     cluster.cut("w1", "w3")
     old.assign(cluster.view(1, "w1", "w2", "w3", handoff_to="w2"))
     cluster.settle()
-    cluster.now = Monotonic(cluster.now + TIMES.cede_wait_s)
+    cluster.now = Monotonic(cluster.now + TIMES.handoff_wait_s)
     old.advance()
     assert not old.replica.is_serving
     cluster.mend("w1", "w3")
@@ -198,7 +198,7 @@ def test_what_the_old_primary_reports_is_what_it_has_said() -> None:
     cluster.mail.extend(late)
     cluster.settle()
     assert not cluster.nodes["w2"].replica.is_serving
-    assert old.report.progress is Progress.CEDED
+    assert old.report.progress is Progress.HANDED_OFF
     assert old.report.caught_up == ()
 
 
@@ -210,7 +210,7 @@ def test_a_replica_that_is_lost_takes_nothing_over() -> None:
     old.work()
     cluster.deliver()
     new = cluster.nodes["w2"]
-    new.feed(Foresee(2))
+    new.feed(PrepareEpoch(2))
     new.work()
     cluster.deliver()
     old.work()

@@ -3,7 +3,7 @@ order."""
 
 from __future__ import annotations
 
-from coordinator.api.v1.replication_pb2 import Append, Ceded, CopyChunk, Record, ShardMessage
+from coordinator.api.v1.replication_pb2 import Append, CopyChunk, Handoff, Record, ShardMessage
 from worker_agent.replication.outbox import PeerOutbox
 
 
@@ -18,7 +18,7 @@ async def test_a_word_passes_the_rows_of_other_shards() -> None:
     rows = [chunk(1, b"a"), chunk(1, b"b"), chunk(2, b"")]
     for message in rows:
         outbox.put(message)
-    word = ShardMessage(shard_id=3, ceded=Ceded(last_sequence=7))
+    word = ShardMessage(shard_id=3, handoff=Handoff(last_sequence=7))
     outbox.put(word)
     assert await outbox.take() == [word, rows[0]]
     late = ShardMessage(shard_id=4, append=Append())

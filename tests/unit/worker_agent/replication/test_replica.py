@@ -294,7 +294,7 @@ def test_a_sealed_shard_is_applied_everywhere() -> None:
         primary.submit(token)
     cluster.assign(cluster.view(1, "w1", "w2", "w3", is_sealed=True), "w1")
     cluster.pass_time(0.1)
-    assert primary.report.progress is Progress.CEDED
+    assert primary.report.progress is Progress.HANDED_OFF
     for node in cluster.nodes.values():
         position = node.store.position()
         assert (position.last, position.applied) == (5, 5)
@@ -415,7 +415,7 @@ def test_a_tail_of_several_epochs_is_learnt_after_a_restart() -> None:
     cluster = Cluster("w1")
     node = cluster.add("w2", store)
     node.assign(cluster.view(6, "w2"))
-    assert not node.replica._core.disk.knows_its_tail
+    assert not node.replica._core.disk.is_tail_known
     cluster.pass_time(PROMISE_S + 0.1)
     assert node.replica.is_serving
     assert store.position().applied == 7
@@ -498,7 +498,7 @@ def test_a_joining_replica_that_gets_no_further_is_named(where: str) -> None:
     assert not primary.report.lagging
     cluster.pass_time(TIMES.stall_s + 5.0)
     assert primary.report.lagging == ("w2",)
-    assert "got no further" in primary.report.reason
+    assert "made no progress" in primary.report.reason
     assert primary.replica.is_serving
     primary.submit(1_000)
     cluster.settle()

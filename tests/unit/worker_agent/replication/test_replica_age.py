@@ -64,7 +64,7 @@ def test_an_old_message_that_is_read_late_makes_nothing_new() -> None:
     assert held
     cluster.now = Monotonic(cluster.now + 60.0)
     for sender, action in held:
-        backup.feed(PeerMessage(sender, action.message, action.is_answer))
+        backup.feed(PeerMessage(sender, action.message, action.is_response))
     assert backup.replica.age_s(cluster.now) > 60.0
 
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 from coordinator.model.errors import OutcomeUnknown
 from tests.sim.replica.store import SimStore
 from tests.support.replica_driver import PROMISE_S, TIMES, Cluster
-from worker_agent.replication.core import TRY_S
+from worker_agent.replication.core import WRITE_PROBE_INTERVAL_S
 from worker_agent.replication.interface import ReadChunk, ReplicaRole, ReportReplica
 from worker_agent.storage.interface import StoreFull
 
@@ -70,10 +70,10 @@ def test_a_last_copy_without_writers_notices_that_its_disk_has_room_again() -> N
     primary.submit(1)
     cluster.settle()
     assert isinstance(primary.settled[1].error, StoreFull)
-    cluster.pass_time(2 * TRY_S)
+    cluster.pass_time(2 * WRITE_PROBE_INTERVAL_S)
     assert "no space" in primary.replica.problem
     primary.store.is_full = False
-    cluster.pass_time(TRY_S + 1.0)
+    cluster.pass_time(WRITE_PROBE_INTERVAL_S + 1.0)
     assert (primary.replica.problem, primary.report.reason, primary.store.position().last) == ("", "", 0)
 
 
@@ -170,7 +170,7 @@ def test_an_heir_whose_assignments_are_far_behind_takes_nothing_over() -> None:
     cluster.form("w1", "w2")
     heir = cluster.nodes["w2"]
     cluster.assign(cluster.view(4, "w1", "w2", handoff_to="w2"), "w1")
-    cluster.pass_time(3 * TIMES.cede_wait_s)
+    cluster.pass_time(3 * TIMES.handoff_wait_s)
     heir.restart(cluster.view(5, "w2", "w1"))
     cluster.assign(cluster.view(5, "w2", "w1"), "w1")
     cluster.pass_time(PROMISE_S + 0.1)

@@ -45,7 +45,7 @@ class Peer:
         self.lost += 1
         self.changed.set()
 
-    def _on_message(self, node_id: str, message: ShardMessage, is_answer: bool) -> None:
+    def _on_message(self, node_id: str, message: ShardMessage, is_response: bool) -> None:
         error, self.error = self.error, None
         if error is not None:
             raise error
@@ -89,14 +89,14 @@ async def test_a_stream_that_was_cut_for_its_full_queue_is_opened_again(monkeypa
     """Shows that a peer that let too much wait is dialled again, and hears what is sent then."""
     async with a_pair() as (dialling, listening):
         monkeypatch.setattr(transport, "QUEUE_BYTES_MAX", 1_000)
-        dialling.streams.send("w2", LARGE, is_answer=False)
+        dialling.streams.send("w2", LARGE, is_response=False)
         await listening.until_received(LARGE.shard_id)
         assert dialling.lost == 0, "a peer that takes what it gets may get much at once"
-        monkeypatch.setattr(transport, "QUEUE_PATIENCE_S", 0.0)
-        dialling.streams.send("w2", LARGE, is_answer=False)
+        monkeypatch.setattr(transport, "QUEUE_STALL_S", 0.0)
+        dialling.streams.send("w2", LARGE, is_response=False)
         await dialling.until_connected(2)
         assert dialling.lost == 1
-        dialling.streams.send("w2", ShardMessage(shard_id=2), is_answer=False)
+        dialling.streams.send("w2", ShardMessage(shard_id=2), is_response=False)
         await listening.until_received(2)
 
 
@@ -104,22 +104,22 @@ async def test_a_stream_that_ended_with_a_bug_is_opened_again(caplog: pytest.Log
     """Shows that what a message did to its receiver costs one stream, and is told, and not all streams from then on."""
     async with a_pair() as (dialling, listening):
         dialling.error = ValueError("a message that nobody expected")
-        listening.streams.send("w1", ShardMessage(shard_id=1), is_answer=True)
+        listening.streams.send("w1", ShardMessage(shard_id=1), is_response=True)
         await dialling.until_connected(2)
         assert "a message that nobody expected" in caplog.text
-        listening.streams.send("w1", ShardMessage(shard_id=2), is_answer=True)
+        listening.streams.send("w1", ShardMessage(shard_id=2), is_response=True)
         await dialling.until_received(2)
 
 
-@pytest.mark.parametrize("is_answer", [False, True])
-async def test_a_peer_that_has_nothing_to_say_gives_receipts(is_answer: bool) -> None:
+@pytest.mark.parametrize("is_response", [False, True])
+async def test_a_peer_that_has_nothing_to_say_gives_receipts(is_response: bool) -> None:
     """Shows that frames go on coming in either direction, and that their writer hears how far they were read."""
     async with a_pair() as (dialling, listening):
-        writer, reader = (listening, dialling) if is_answer else (dialling, listening)
+        writer, reader = (listening, dialling) if is_response else (dialling, listening)
         for shard_id in range(1, 31):
-            writer.streams.send("w1" if is_answer else "w2", ShardMessage(shard_id=shard_id), is_answer=is_answer)
+            writer.streams.send("w1" if is_response else "w2", ShardMessage(shard_id=shard_id), is_response=is_response)
             await reader.until_received(shard_id)
-        queue = writer.streams._incoming["w1"] if is_answer else writer.streams._outgoing["w2"]._queue
+        queue = writer.streams._incoming["w1"] if is_response else writer.streams._outgoing["w2"]._queue
         assert queue is not None
         assert queue._acked_part >= 30 - UNREAD_MAX
 

@@ -13,7 +13,7 @@ from coordinator.model import HASH_SPACE, ManualClock
 from coordinator.model.errors import CorruptData
 from worker_agent.replication.interface import ReadChunk, SeeEpoch, StoreDone, StoreFailed
 from worker_agent.shards.integrity import ScrubStats
-from worker_agent.shards.scrub import EMPTY_WAIT_S_MAX, Scrub, stretches
+from worker_agent.shards.scrub import EMPTY_WAIT_S_MAX, Scrub, batch_count
 from worker_agent.storage.queue import StoreQueue
 from worker_agent.storage.scan import SCRUB_ROWS
 from worker_agent.storage.store import ShardStore, create_store
@@ -63,22 +63,22 @@ async def test_a_round_visits_every_stretch_and_takes_its_time(monkeypatch: pyte
     small, large, closed = Played(10, 3), Played(4 * SCRUB_ROWS, 7), Played(0, 1)
     tally, clock = ScrubStats(), ManualClock()
     scrub = Scrub(lambda: [small, large, closed], 1_000.0, tally, clock)
-    turns = TimeSlice(monkeypatch, 3 + 7 + 2)
+    parent_locks = TimeSlice(monkeypatch, 3 + 7 + 2)
     with pytest.raises(EndOfTest):
         await scrub.run()
     assert [cursor for _, cursor in small.asked] == [b"", b"1", b"2"]
     assert [cursor for _, cursor in large.asked] == [b"", *(b"%d" % number for number in range(1, 7))]
     assert (closed.asked, tally.rounds, tally.round_ended_at) == ([], 1, clock.monotonic())
-    assert stretches(10) + stretches(4 * SCRUB_ROWS) == 10
-    assert turns.slept_s[0] == pytest.approx(100.0), "ten stretches in a thousand seconds"
+    assert batch_count(10) + batch_count(4 * SCRUB_ROWS) == 10
+    assert parent_locks.slept_s[0] == pytest.approx(100.0), "ten stretches in a thousand seconds"
 
 
 async def test_a_worker_without_shards_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Where there is nothing to check it looks again after a while, and does not spin."""
-    turns = TimeSlice(monkeypatch, 2)
+    parent_locks = TimeSlice(monkeypatch, 2)
     with pytest.raises(EndOfTest):
         await Scrub(lambda: [], 86_400.0, ScrubStats(), ManualClock()).run()
-    assert turns.slept_s == [EMPTY_WAIT_S_MAX] * 3
+    assert parent_locks.slept_s == [EMPTY_WAIT_S_MAX] * 3
 
 
 async def test_a_question_to_a_store_ends_in_any_case(tmp_path: Path) -> None:
@@ -86,14 +86,14 @@ async def test_a_question_to_a_store_ends_in_any_case(tmp_path: Path) -> None:
     store = create_store(tmp_path / "1.sqlite", 1, 0, HASH_SPACE)
     events: list[StoreDone | StoreFailed] = []
 
-    def damage(store: ShardStore) -> int:
+    def corruption(store: ShardStore) -> int:
         raise CorruptData("it is damaged")
 
     with ThreadPoolExecutor(1) as pool:
         queue = StoreQueue(store, pool, pool, events.append)
         assert await queue.call(lambda store: store.position().last) == 0
         with pytest.raises(CorruptData):
-            await queue.call(damage)
+            await queue.call(corruption)
         queue.put(SeeEpoch("no epoch"))  # type: ignore[arg-type]
         assert await queue.call(lambda store: store.position().last) is None
         assert [type(event) for event in events] == [StoreFailed]

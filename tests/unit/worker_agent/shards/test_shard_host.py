@@ -89,7 +89,7 @@ class AssignmentTracker:
         effects = replication_pb2.Effects(user="ann", effects=[replication_pb2.Effect(key=key, value=b"value")])
         await self.shard.submit(effects.SerializeToString())
 
-    def damage(self) -> None:
+    def corruption(self) -> None:
         """Somebody changes the rows behind the store's back."""
         with closing(sqlite3.connect(self.path)) as connection, connection:
             connection.execute("UPDATE entries SET value = x'00'")
@@ -101,15 +101,15 @@ class AssignmentTracker:
 
     async def damage_told(self) -> str:
         """What the leader hears."""
-        figure = await self.shard.figures()
+        figure = await self.shard.stats()
         assert figure is not None
         return figure.corruption
 
     async def scrub(self) -> None:
         """A whole round."""
-        cursor = await self.shard.care.scrub(b"")
+        cursor = await self.shard.integrity.scrub(b"")
         while cursor:
-            cursor = await self.shard.care.scrub(cursor)
+            cursor = await self.shard.integrity.scrub(cursor)
 
 
 @pytest.fixture
@@ -123,12 +123,12 @@ async def hosting(tmp_path: Path) -> AsyncIterator[AssignmentTracker]:
             copies_pool=pool,
             clock=SystemClock(),
             store_settings=StoreSettings(),
-            times=ReplicaSettings(replica_lease_s=0.1, heartbeat_s=0.02),
+            replica_settings=ReplicaSettings(replica_lease_s=0.1, heartbeat_s=0.02),
             has_session_lease=lambda now: True,
             report=lambda report: made.say(made.reports, report),
-            send=lambda node_id, message, is_answer: made.say(made.sent, message),
+            send=lambda node_id, message, is_response: made.say(made.sent, message),
             connected_peers=lambda: (),
-            place=lambda node_id: Endpoint(node_id, ""),
+            endpoint=lambda node_id: Endpoint(node_id, ""),
             on_changed=lambda: made.changed.set(),
             changed=lambda: made.next_change(),
             on_serving=lambda shard, is_serving: made.serving.append(is_serving),
@@ -194,7 +194,7 @@ async def test_a_last_copy_takes_writes_again_after_a_failed_sync(
     monkeypatch.setattr(store_queue, "copy_wal", write_log)
     monkeypatch.setattr(store_queue, "reopen_store", open_store)
     monkeypatch.setattr(store_queue, "REOPEN_DELAY_S", 0.05)
-    monkeypatch.setattr(core, "TRY_S", 0.1)
+    monkeypatch.setattr(core, "WRITE_PROBE_INTERVAL_S", 0.1)
     await hosting.put("a")
     assert hosting.shard._queue is not None
     store = hosting.shard._queue.store
@@ -240,13 +240,13 @@ async def test_the_last_copy_stays_in_service(hosting: AssignmentTracker, caplog
     await hosting.put("a")
     await hosting.scrub()
     assert not caplog.records, "a sound store is no news"
-    hosting.damage()
+    hosting.corruption()
     await hosting.scrub()
-    assert "its last copy is damaged, and stays in service" in caplog.text
+    assert "the last copy is corrupt and stays in service" in caplog.text
     assert hosting.shard.is_serving
     await hosting.put("b")
     assert "does not match" in await hosting.damage_told()
-    assert (hosting.tally.found, hosting.tally.mended) == (1, 0)
+    assert (hosting.tally.found, hosting.tally.repaired) == (1, 0)
 
 
 async def test_a_damaged_row_that_is_written_again_is_forgiven(hosting: AssignmentTracker) -> None:
@@ -259,17 +259,17 @@ async def test_a_damaged_row_that_is_written_again_is_forgiven(hosting: Assignme
     await hosting.put("a")
     await hosting.scrub()
     assert await hosting.damage_told() == ""
-    assert (hosting.tally.found, hosting.tally.mended) == (1, 1)
+    assert (hosting.tally.found, hosting.tally.repaired) == (1, 1)
     assert hosting.tally.bytes > len("annavalue")
 
 
 async def test_damage_behind_the_scrub_is_not_forgiven_by_it(hosting: AssignmentTracker) -> None:
     """A row is found damaged in a round that has passed it: only the next round can say that no damage is left."""
     await hosting.put("a")
-    cursor = await hosting.shard.care.scrub(b"")
+    cursor = await hosting.shard.integrity.scrub(b"")
     assert not hosting.shard.report_corruption(CorruptData("key 'a' does not match"))
     while cursor:
-        cursor = await hosting.shard.care.scrub(cursor)
+        cursor = await hosting.shard.integrity.scrub(cursor)
     assert await hosting.damage_told()
     await hosting.scrub()
     assert await hosting.damage_told() == ""
@@ -278,11 +278,11 @@ async def test_damage_behind_the_scrub_is_not_forgiven_by_it(hosting: Assignment
 async def test_a_damaged_last_copy_goes_when_there_is_another(hosting: AssignmentTracker) -> None:
     """As soon as another worker is in sync the damaged copy is given up, and the files of it are not to be used."""
     await hosting.put("a")
-    hosting.damage()
+    hosting.corruption()
     await hosting.scrub()
     hosting.shard.assign(replace(ALONE, is_initialized=True, epoch=2, in_sync=("w1", "w2")))
     assert hosting.shard.state == "lost"
-    assert hosting.shard.care.is_given_up
+    assert hosting.shard.integrity.is_abandoned
     assert hosting.reports[-1].progress == session_pb2.REPLICA_PROGRESS_LOST
 
 
@@ -290,10 +290,10 @@ async def test_a_copy_of_a_damaged_last_copy_fails_and_harms_nothing(hosting: As
     """All rows are read before the first is sent, for which its receiver would forget an older copy."""
     for key in ("a", "b"):
         await hosting.put(key)
-    hosting.damage()
+    hosting.corruption()
     hosting.shard.assign(replace(ALONE, is_initialized=True, epoch=2, joining=("w2",)))
     hosting.shard.feed(PeerConnected("w2"))
-    standing = replication_pb2.ShardMessage(shard_id=1, epoch=2, standing=replication_pb2.Standing())
+    standing = replication_pb2.ShardMessage(shard_id=1, epoch=2, position=replication_pb2.ReplicaPosition())
     await hosting.until(lambda: any(message.HasField("probe") for message in hosting.sent))
     hosting.shard.feed(PeerMessage("w2", standing, True))
     await hosting.until(lambda: bool(hosting.reports[-1].lagging))
@@ -318,11 +318,11 @@ async def test_a_damaged_record_costs_a_last_copy_nothing(
         connection.execute("UPDATE log SET payload = x'00' WHERE sequence = 2")
     hosting.shard.assign(replace(ALONE, is_initialized=True, epoch=2, joining=("w2",)))
     hosting.shard.feed(PeerConnected("w2"))
-    stands = replication_pb2.Standing(last_sequence=1, last_epoch=1, applied_sequence=1, is_complete=True)
+    stands = replication_pb2.ReplicaPosition(last_sequence=1, last_epoch=1, applied_sequence=1, is_complete=True)
     for _ in range(2):
         await hosting.until(lambda: any(message.HasField("probe") for message in hosting.sent))
         hosting.sent.clear()
-        hosting.shard.feed(PeerMessage("w2", replication_pb2.ShardMessage(shard_id=1, epoch=2, standing=stands), True))
+        hosting.shard.feed(PeerMessage("w2", replication_pb2.ShardMessage(shard_id=1, epoch=2, position=stands), True))
     await hosting.until(lambda: any(message.HasField("copy_chunk") for message in hosting.sent))
     assert hosting.shard.is_serving
     assert "log record 2 does not match" in await hosting.damage_told()
@@ -343,7 +343,7 @@ async def test_a_disk_that_hangs_is_told(hosting: AssignmentTracker, monkeypatch
     await begun.wait()
     assert not hosting.shard.problem, "it may only be slow"
     monkeypatch.setattr(shard_module, "HUNG_WRITE_FACTOR", 0.0)
-    assert "hangs" in hosting.shard.problem
+    assert "is hung" in hosting.shard.problem
     assert hosting.shard.is_serving, "its reads go on"
     goes_on.set()
     await writing
@@ -356,15 +356,15 @@ async def test_a_damaged_last_copy_is_not_cut(hosting: AssignmentTracker) -> Non
     assert not hosting.shard.report_corruption(CorruptData("a row"))
     hosting.shard.assign(replace(ALONE, is_initialized=True, is_sealed=True))
     assert hosting.shard.is_serving
-    hosting.shard.care.damage = ""
+    hosting.shard.integrity.corruption = ""
     hosting.flip()
     hosting.shard.assign(replace(ALONE, is_initialized=True))
     hosting.shard.assign(replace(ALONE, is_initialized=True, is_sealed=True))
     async with asyncio.timeout(10):
-        while not hosting.shard.care.unfit:  # noqa: ASYNC110 - nobody tells of it
+        while not hosting.shard.integrity.verification_error:  # noqa: ASYNC110 - nobody tells of it
             await asyncio.sleep(0.01)
     assert hosting.shard.is_serving, "also where nobody has read the damaged row before"
-    hosting.shard.care.begin_anew()
+    hosting.shard.integrity.reset()
     await hosting.put("a")
     hosting.shard.assign(replace(ALONE, is_initialized=True))
     hosting.shard.assign(replace(ALONE, is_initialized=True, is_sealed=True))
@@ -376,12 +376,12 @@ async def test_a_write_that_fails_says_nothing_of_the_rows(hosting: AssignmentTr
     await hosting.put("a")
     queue, looked = hosting.shard._queue, asyncio.Event()
     assert queue is not None
-    hosting.shard.care.make_sure(looked.set)
+    hosting.shard.integrity.verify(looked.set)
     await asyncio.sleep(0)
     queue._drop()
     async with asyncio.timeout(10):
         await looked.wait()
-    assert (hosting.shard.care.is_sure, hosting.shard.care.unfit) == (True, "")
+    assert (hosting.shard.integrity.is_verified, hosting.shard.integrity.verification_error) == (True, "")
 
 
 async def test_a_read_that_finds_damage_gives_the_copy_up(hosting: AssignmentTracker) -> None:
@@ -389,7 +389,7 @@ async def test_a_read_that_finds_damage_gives_the_copy_up(hosting: AssignmentTra
     await hosting.put("a")
     assert not hosting.shard.report_corruption(CorruptData("a row"))
     assert (hosting.shard.is_serving, await hosting.damage_told()) == (True, "a row")
-    hosting.shard.care.damage = ""
+    hosting.shard.integrity.corruption = ""
     hosting.shard.assign(replace(ALONE, is_initialized=True, epoch=2, in_sync=("w1", "w2")))
     assert hosting.shard.report_corruption(CorruptData("a row"))
     assert hosting.shard.report_corruption(CorruptData("another row"))
@@ -401,13 +401,13 @@ async def test_a_damaged_copy_beside_others_is_lost(hosting: AssignmentTracker) 
     """Where there is another copy, a damaged one stops at once, says LOST, and is not checked any more."""
     await hosting.put("a")
     hosting.shard.assign(replace(ALONE, is_initialized=True, epoch=2, in_sync=("w1", "w2")))
-    hosting.damage()
+    hosting.corruption()
     await hosting.scrub()
     assert hosting.shard.state == "lost"
     assert hosting.serving == [True, False]
     assert hosting.reports[-1].progress == session_pb2.REPLICA_PROGRESS_LOST
     assert "does not match" in hosting.reports[-1].reason
-    assert await hosting.shard.care.rows() == 0
+    assert await hosting.shard.integrity.rows() == 0
 
 
 class Peers:
@@ -419,7 +419,7 @@ class Peers:
         self.reported = asyncio.Event()
         """The leader was told something."""
 
-    def send(self, node_id: str, message: replication_pb2.ShardMessage, *, is_answer: bool) -> None:
+    def send(self, node_id: str, message: replication_pb2.ShardMessage, *, is_response: bool) -> None:
         """Another message."""
         self.told.append(message)
         self._answered.set()
@@ -474,7 +474,7 @@ async def test_who_opens_a_store_says_so(host: tuple[Shards, Peers]) -> None:
     shards.on_message("w2", replication_pb2.ShardMessage(shard_id=9, epoch=1), False)
     assert [(message.shard_id, message.refuse.is_opening) for message in peers.told] == [(1, True), (9, False)]
     await until_open(shards)
-    assert (await peers.answer(shards, probe)).WhichOneof("message") == "standing"
+    assert (await peers.answer(shards, probe)).WhichOneof("message") == "position"
 
 
 async def test_a_shard_is_known_as_it_was_handed_over(host: tuple[Shards, Peers]) -> None:
@@ -483,9 +483,9 @@ async def test_a_shard_is_known_as_it_was_handed_over(host: tuple[Shards, Peers]
     shards.follow([replace(FOLLOWING, is_initialized=False)], {}, 0)
     await until_open(shards)
     probe = replication_pb2.ShardMessage(shard_id=1, epoch=1, probe=replication_pb2.Probe(sent_at_us=1))
-    assert (await peers.answer(shards, probe)).WhichOneof("message") == "standing"
-    word = replication_pb2.Ceded(successor="w1", holders=["w1", "w2"])
-    shards.on_message("w2", replication_pb2.ShardMessage(shard_id=1, epoch=1, ceded=word), False)
+    assert (await peers.answer(shards, probe)).WhichOneof("message") == "position"
+    word = replication_pb2.Handoff(successor="w1", holders=["w1", "w2"])
+    shards.on_message("w2", replication_pb2.ShardMessage(shard_id=1, epoch=1, handoff=word), False)
     shard = shards.shards[0]
     assert (shard.view.epoch, shard.view.role, shard.view.primary) == (2, ReplicaRole.PRIMARY, "w1")
     shards.follow([replace(FOLLOWING, is_initialized=True)], {}, 0)
@@ -534,7 +534,7 @@ async def test_an_open_store_does_not_wait_for_those_that_open(
     await asyncio.sleep(0)  # Their openings begin.
     try:
         probe = replication_pb2.ShardMessage(shard_id=1, epoch=2, probe=replication_pb2.Probe(sent_at_us=1))
-        assert (await peers.answer(shards, probe)).WhichOneof("message") == "standing"
+        assert (await peers.answer(shards, probe)).WhichOneof("message") == "position"
         assert not may_open.is_set()
     finally:
         may_open.set()
@@ -545,13 +545,13 @@ def test_the_rate_of_copies_counts_for_what_waits_already() -> None:
     """A second's worth leaves at once, the rest in line at the rate; a new rate holds for those in line too."""
     rate = CopyRate()
     rate.set(0.0, 0)
-    assert rate.delay_s(0.0, rate.book(0.0, 10_000_000)) == 0.0
+    assert rate.delay_s(0.0, rate.reserve(0.0, 10_000_000)) == 0.0
     rate.set(10.0, 1_000)
-    first, second, third = (rate.book(10.0, 600) for _ in range(3))
+    first, second, third = (rate.reserve(10.0, 600) for _ in range(3))
 
-    def left_at(place: int, now_s: float) -> float:
-        while delay_s := rate.delay_s(now_s, place):
-            assert delay_s <= CopyRate.LOOK_S
+    def left_at(endpoint: int, now_s: float) -> float:
+        while delay_s := rate.delay_s(now_s, endpoint):
+            assert delay_s <= CopyRate.POLL_INTERVAL_S
             now_s += delay_s
         return now_s
 
@@ -559,17 +559,17 @@ def test_the_rate_of_copies_counts_for_what_waits_already() -> None:
     assert left_at(second, 10.0) == pytest.approx(10.6), "it was not idle at this rate before"
     assert left_at(third, 10.6) == pytest.approx(11.2)
     rate.set(11.2, 100)
-    last = rate.book(11.2, 1_000_000)
-    assert rate.delay_s(11.2, last) == CopyRate.LOOK_S
+    last = rate.reserve(11.2, 1_000_000)
+    assert rate.delay_s(11.2, last) == CopyRate.POLL_INTERVAL_S
     assert left_at(last, 11.2) == pytest.approx(17.2)
-    slow = rate.book(20.0, 1)
+    slow = rate.reserve(20.0, 1)
     rate.set(20.0, 1)
-    assert rate.delay_s(30.0, slow) == CopyRate.LOOK_S
+    assert rate.delay_s(30.0, slow) == CopyRate.POLL_INTERVAL_S
     rate.set(30.0, 0)
     assert rate.delay_s(30.0, slow) == 0.0
     rate.set(40.0, 1_000)
-    assert [left_at(rate.book(41.0, 900), 41.0) for _ in range(2)] == [41.0, 41.0], "a second's worth is free"
-    assert left_at(rate.book(41.0, 900), 41.0) == pytest.approx(41.8)
+    assert [left_at(rate.reserve(41.0, 900), 41.0) for _ in range(2)] == [41.0, 41.0], "a second's worth is free"
+    assert left_at(rate.reserve(41.0, 900), 41.0) == pytest.approx(41.8)
 
 
 def test_small_copies_count_as_what_they_weigh() -> None:
@@ -577,8 +577,8 @@ def test_small_copies_count_as_what_they_weigh() -> None:
     rate, now_s = CopyRate(), 10.0
     rate.set(now_s, 1_000)
     for _ in range(100):
-        place = rate.book(now_s, 500_000)
-        while delay_s := rate.delay_s(now_s, place):
+        endpoint = rate.reserve(now_s, 500_000)
+        while delay_s := rate.delay_s(now_s, endpoint):
             now_s += delay_s
-        rate.give_back(500_000 - 100)
+        rate.refund(500_000 - 100)
     assert now_s == pytest.approx(10.0 + 99 * 100 / 1_000, abs=1.0)

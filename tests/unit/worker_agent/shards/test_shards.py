@@ -40,8 +40,8 @@ class Peers:
     def open_peers(self) -> tuple[str, ...]:
         return ()
 
-    def send(self, node_id: str, message: replication_pb2.ShardMessage, *, is_answer: bool) -> None:
-        if is_answer:
+    def send(self, node_id: str, message: replication_pb2.ShardMessage, *, is_response: bool) -> None:
+        if is_response:
             self.said.put_nowait(message)
 
 
@@ -72,7 +72,7 @@ async def test_a_question_that_comes_too_early_is_answered_as_soon_as_the_store_
         shards.follow([JOINING], {"w1": "here:1"}, 0)
         async with asyncio.timeout(10):
             answer = await peers.said.get()
-        assert answer.standing.sent_at_us == 5
+        assert answer.position.sent_at_us == 5
     finally:
         await shards.close()
 
@@ -169,15 +169,15 @@ async def test_what_a_shard_is_to_be_made_of_is_not_forgotten_before_that(
     has_room, tried = asyncio.Event(), asyncio.Event()
     loop, attempts = asyncio.get_running_loop(), itertools.count(1)
 
-    def find_room(path: Path, view: ShardView, *rest: Any, is_anew: bool) -> Any:
+    def find_room(path: Path, view: ShardView, *rest: Any, replace_existing: bool) -> Any:
         if view.shard_id == 2 and not has_room.is_set():
             if next(attempts) == 10:
                 loop.call_soon_threadsafe(tried.set)
             raise OSError("no space left on device")
-        return find_store(path, view, *rest, is_anew=is_anew)
+        return find_store(path, view, *rest, replace_existing=replace_existing)
 
     monkeypatch.setattr(shard_module, "find_store", find_room)
-    monkeypatch.setattr(opening, "OPEN_AGAIN_S_MAX", 0.01)
+    monkeypatch.setattr(opening, "OPEN_RETRY_S_MAX", 0.01)
     try:
         async with asyncio.timeout(20):
             shards.follow([whole], {}, 0)
@@ -185,7 +185,7 @@ async def test_what_a_shard_is_to_be_made_of_is_not_forgotten_before_that(
                 await shards.changed()
             shards.follow([half], {}, 0)
             await tried.wait()
-            assert not (await shards.figures()).copies
+            assert not (await shards.stats()).copies
             assert (tmp_path / "1.sqlite").exists()
             assert "no space left" in shards.shards[0].problem
             assert not shards.reports()
@@ -193,7 +193,7 @@ async def test_what_a_shard_is_to_be_made_of_is_not_forgotten_before_that(
             while not shards.shards[0].is_open:
                 await shards.changed()
             # Only one half was made here, so the parent stays until the leader allows its deletion.
-            [parent] = [copy for copy in (await shards.figures()).copies if not copy.is_open]
+            [parent] = [copy for copy in (await shards.stats()).copies if not copy.is_open]
             shards.apply_copy_decisions(session_pb2.CopyDecisions(delete=[parent]))
             while (tmp_path / "1.sqlite").exists():  # noqa: ASYNC110 - nobody tells of it
                 await asyncio.sleep(0.01)
@@ -206,11 +206,11 @@ async def test_a_first_store_that_cannot_be_made_holds_nobody_up(
 ) -> None:
     """While a shard has no data the replica is given up: the others begin without it."""
 
-    def fail(*arguments: Any, is_anew: bool) -> Any:
+    def fail(*arguments: Any, replace_existing: bool) -> Any:
         raise OSError("no space left on device")
 
     monkeypatch.setattr(shard_module, "find_store", fail)
-    monkeypatch.setattr(opening, "OPEN_AGAIN_S_MAX", 0.01)
+    monkeypatch.setattr(opening, "OPEN_RETRY_S_MAX", 0.01)
     shards, _ = make(tmp_path)
     try:
         shards.follow([replace(IN_SYNC, is_initialized=False)], {"w1": "here:1"}, 0)
@@ -252,7 +252,7 @@ async def test_what_a_restored_cluster_does_not_know_is_kept(tmp_path: Path, cap
             while path.exists() or shards._closing:  # noqa: ASYNC110 - nobody tells of it
                 await asyncio.sleep(0.01)
         await shards.close()
-    assert f"300.sqlite is not this worker's in the restored cluster; kept in {aside}" in caplog.text
+    assert f"300.sqlite is not assigned to this worker in the restored cluster; kept in {aside}" in caplog.text
     with closing(open_store(aside / path.name, 300, 0, HASH_SPACE)) as kept:
         assert kept.position().last == 1
 

@@ -10,7 +10,7 @@ from tests.support.replica_driver import PROMISE_S, SHARD, Cluster, Node
 from worker_agent.replication.interface import Assigned, SendToPeer, ShardView
 from worker_agent.shards.context import ShardContext
 from worker_agent.shards.shard import Shard
-from worker_agent.shards.shutdown import HandOver
+from worker_agent.shards.shutdown import ShutdownHandoff
 
 
 class Held:
@@ -34,8 +34,8 @@ class Held:
         self.view = view
         self.node.feed(Assigned(view))
 
-    def last_word(self) -> replication_pb2.Ceded:
-        return self.node.replica.last_word()
+    def handoff_message(self) -> replication_pb2.Handoff:
+        return self.node.replica.handoff_message()
 
 
 class Context:
@@ -50,10 +50,10 @@ class Context:
     async def changed(self) -> None:
         await self._turn.wait()
 
-    def send(self, peer: str, message: replication_pb2.ShardMessage, is_answer: bool) -> None:
-        self._cluster.post("w1", SendToPeer(peer, message, is_answer))
+    def send(self, peer: str, message: replication_pb2.ShardMessage, is_response: bool) -> None:
+        self._cluster.post("w1", SendToPeer(peer, message, is_response))
 
-    async def go_on(self) -> None:
+    async def on_assignment(self) -> None:
         """Lets a little time pass, for machines and tasks."""
         for _ in range(10):
             self._cluster.pass_time(0.02)
@@ -69,18 +69,18 @@ async def test_what_an_assignment_changes_is_handed_over_again() -> None:
     node = cluster.form("w1", "w2", "w3")
     context, held = Context(cluster), Held(node, cluster.view(1, "w1", "w2", "w3"))
     shards = [cast("Shard", held)]
-    hand_over = HandOver(cast("ShardContext", context))
-    hand_over.go_on(shards)
+    hand_off = ShutdownHandoff(cast("ShardContext", context))
+    hand_off.on_assignment(shards)
     assert node.replica.is_serving, "an assignment alone ends nothing"
-    stopping = asyncio.create_task(hand_over.run(shards, 60.0))
+    stopping = asyncio.create_task(hand_off.run(shards, 60.0))
     await asyncio.sleep(0)
     for peer in ("w1", "w2"):
         cluster.cut(peer, "w3")
     view = cluster.view(2, "w1", "w2")
     cluster.assign(view, "w2")
     held.assign(view)
-    hand_over.go_on(shards)
-    await context.go_on()
+    hand_off.on_assignment(shards)
+    await context.on_assignment()
     assert stopping.done()
     cluster.cut("w1", "w2")
     cluster.cut("w2", "w1")
@@ -99,6 +99,6 @@ async def test_a_stop_waits_no_longer_than_it_may() -> None:
     node.submit(1)
     held: Any = Held(node, cluster.view(1, "w1", "w2"))
     async with asyncio.timeout(10.0):
-        await HandOver(cast("ShardContext", Context(cluster))).run([held], 0.01)
-    assert node.replica.state == "ceding"
+        await ShutdownHandoff(cast("ShardContext", Context(cluster))).run([held], 0.01)
+    assert node.replica.state == "handing_off"
     assert len(asyncio.all_tasks()) == 1
