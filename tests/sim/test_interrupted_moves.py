@@ -58,7 +58,7 @@ KINDS = {
     "A to B: handoff",
     "B to A: handoff_acknowledge",
     "B to leader: report SERVING",
-    "A to leader: report CEDED with B",
+    "A to leader: report HANDED_OFF with B",
     "B to A: append",
     "A to B: acknowledge",
     "B to R: append",
