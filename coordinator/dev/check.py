@@ -223,7 +223,7 @@ class Check:
     def _sample_replicas(self, done: threading.Event) -> int:
         """Verify the replica counts repeatedly until `done` is set, and return the number of samples."""
         client, samples = self._cluster.client(), 0
-        while not done.wait(0.01):
+        while not done.wait(0.001):  # The whole drain can take well under a second.
             samples += 1
             for shard in client.shards.list().shards:
                 if len(set(shard.in_sync)) < 2 or shard.primary not in shard.in_sync:
