@@ -560,7 +560,7 @@ async def test_a_damaged_file_stops_the_agent(
     path.write_bytes(b"half a fi")
     status, errors = await (await start_process("--config", write_config(tmp_path, master), "--id", "w1")).ended()
     assert status == 1
-    assert errors.startswith(f"worker-agent: {path} is damaged; move the file away")
+    assert errors.startswith(f"worker-agent: {path} is corrupt; move the file away")
     assert len(errors.splitlines()) == 1
 
 
