@@ -492,7 +492,7 @@ async def test_configuration_that_cannot_work_is_refused(tmp_path: Path) -> None
         with pytest.raises(ConfigError, match="'m9' is not among the masters m1, m2, m3"):
             masters.make("m9")
         masters.settings = RaftSettings(command_bytes_max=1 << 30)
-        with pytest.raises(ConfigError, match="at most"):
+        with pytest.raises(ConfigError, match="the maximum is"):
             masters.make("m1")
         masters.settings = RaftSettings()
         masters.masters = (replace(masters.masters[0], peer_address="nowhere"),)
