@@ -26,7 +26,7 @@ def check_key(key: str, what: str = "key") -> bytes:
     except UnicodeEncodeError:
         raise InvalidRequest(f"{what} {key!r} is not valid Unicode; use text that encodes as UTF-8") from None
     if not 1 <= len(encoded) <= KEY_BYTES_MAX:
-        raise InvalidRequest(f"a {what} has 1 to {KEY_BYTES_MAX} bytes of UTF-8, this one has {len(encoded)}")
+        raise InvalidRequest(f"a {what} must have 1 to {KEY_BYTES_MAX} bytes of UTF-8, got {len(encoded)}")
     return encoded
 
 

@@ -119,7 +119,7 @@ def test_a_master_whose_clock_is_wrong_never_leads(shifted: LocalCluster) -> Non
     """A real master that lives 10 s ahead is named by status and log, and is not elected, whoever is killed."""
     first = shifted.wait_leader()
     assert first != "m3"
-    problem = f"the wall clock of master m3 {AHEAD} the other masters', so it refuses to lead: check the time"
+    problem = f"the wall clock of master m3 {AHEAD} the other masters', so it refuses to lead: check time"
     client = shifted.client()
     wait_until(lambda: [line for line in client.status().problems if re.match(problem, line)], 10.0, "m3 is named")
     found = {master.id: master for master in client.masters.list().masters}

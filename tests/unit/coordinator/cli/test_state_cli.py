@@ -107,7 +107,7 @@ async def test_what_is_refused_is_told_in_one_line(
         for arguments, expected_status, expected in (
             (("put", "ann", "seen", "x", "--expected-version", "0"), 1, b"key 'seen' has version 1, but the write"),
             (("get", "ann", "name"), 1, b"user ann has no key 'name'; `clusterctl state scan ann` lists"),
-            (("get", "", "name"), 1, b"a user has 1 to 512 bytes of UTF-8, this one has 0"),
+            (("get", "", "name"), 1, b"a user must have 1 to 512 bytes of UTF-8, got 0"),
             (("put", "ann", "name"), 2, b"specify exactly one of VALUE, - (standard input) or --file"),
             (("put", "ann", "name", "x", "--file", "y"), 2, b"exactly one of"),
             (("put", "ann", "name", "--file", str(tmp_path / "none")), 2, b"cannot be read: No such file"),
