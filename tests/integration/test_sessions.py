@@ -187,7 +187,7 @@ async def test_a_worker_that_does_not_read_is_cut() -> None:
     assert not session.has_ended
     session.put(message)
     assert session.has_ended
-    assert session.cut.is_set()
+    assert session.overflowed.is_set()
 
 
 async def test_assignments_that_wait_become_one() -> None:
