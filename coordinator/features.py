@@ -48,6 +48,7 @@ FEATURES: tuple[Feature, ...] = (
         commands=(CliCommand("cron", "coordinator.cron.cli.commands:cron", "Manage cron jobs and their launches."),),
         event_kinds=("cron", "launch"),
     ),
+    Feature("tasks", roles="coordinator.tasks.roles:ROLES"),
 )
 
 

@@ -32,6 +32,16 @@ _BY_NAME: dict[str, type[CoordinatorError]] = {
     kind.__name__: kind
     for kind in (
         errors.InvalidRequest,
+        errors.UnknownTask,
+        errors.InvalidArguments,
+        errors.PayloadTooLarge,
+        errors.TaskNotFound,
+        errors.QueueFull,
+        errors.BackendUnavailable,
+        errors.TaskError,
+        errors.TaskFailed,
+        errors.TaskCancelled,
+        errors.TaskExpired,
         errors.Unauthenticated,
         errors.Forbidden,
         errors.NoLeader,

@@ -26,6 +26,7 @@ from coordinator.model.options import (
     TableName,
     matches,
 )
+from coordinator.tasks.settings import TaskSettings
 
 ADDRESS = Check(check_address)
 WORKER_ADDRESS = Check(lambda address: check_address(address, port_min=0))
@@ -299,6 +300,7 @@ class ClusterConfig:
     moves: MoveSettings = field(default_factory=MoveSettings)
     state: StateSettings = field(default_factory=StateSettings)
     cron: CronSettings = field(default_factory=CronSettings)
+    tasks: TaskSettings = field(default_factory=TaskSettings)
     logging: LoggingSettings = field(default_factory=LoggingSettings)
     worker: WorkerSettings = field(default_factory=WorkerSettings)
     workers: Annotated[tuple[WorkerSettings, ...], Inherits("worker")] = ()

@@ -4,6 +4,12 @@
     ├── DefiniteError             nothing was changed; a retry is safe
     │   ├── Refused               the state machine refused the command (carries a RefusalReason)
     │   ├── InvalidRequest        the request is malformed
+    │   │   ├── UnknownTask       no application defines the task name
+    │   │   ├── InvalidArguments  the arguments do not match the handler
+    │   │   └── PayloadTooLarge   a task payload exceeds the limit
+    │   ├── TaskNotFound          no such task id, or its record has expired
+    │   ├── QueueFull             a task queue or pipeline buffer is full
+    │   ├── BackendUnavailable    a queue's broker is down
     │   ├── ConfigError           the configuration is invalid
     │   ├── Unauthenticated       the caller has no certificate from this cluster
     │   ├── Forbidden             the caller's role does not permit the call
@@ -19,6 +25,7 @@
     ├── IndefiniteError           it may have been applied; retry only with the same request id
     │   ├── OutcomeUnknown        the leader changed while the command was in flight
     │   └── TimedOut              no response before the deadline
+    ├── TaskError                 a task finished without a result: TaskFailed, TaskCancelled or TaskExpired
     ├── UpgradeRequired           the log or a snapshot needs newer software; the daemon must stop
     └── CorruptData               data on disk is corrupt and must not be used
 
@@ -80,6 +87,38 @@ class InvalidRequest(DefiniteError):
     """A request field is invalid regardless of the cluster's state."""
 
     GRPC_STATUS = "INVALID_ARGUMENT"
+
+
+class UnknownTask(InvalidRequest):
+    """No application has registered a task or pipeline with this name."""
+
+    GRPC_STATUS = "NOT_FOUND"
+
+
+class InvalidArguments(InvalidRequest):
+    """A task's arguments are not JSON or do not match the handler's signature."""
+
+
+class PayloadTooLarge(InvalidRequest):
+    """A task payload exceeds `tasks.payload_bytes_max`."""
+
+
+class TaskNotFound(DefiniteError):
+    """The task does not exist, or its record has expired."""
+
+    GRPC_STATUS = "NOT_FOUND"
+
+
+class QueueFull(DefiniteError):
+    """A task queue or pipeline buffer is full. The client does not retry."""
+
+    GRPC_STATUS = "RESOURCE_EXHAUSTED"
+
+
+class BackendUnavailable(DefiniteError):
+    """A queue's broker cannot be used. The client does not retry submissions."""
+
+    GRPC_STATUS = "UNAVAILABLE"
 
 
 class ConfigError(DefiniteError):
@@ -192,6 +231,24 @@ class TimedOut(IndefiniteError):
     """No response arrived before the deadline."""
 
     GRPC_STATUS = "DEADLINE_EXCEEDED"
+
+
+class TaskError(CoordinatorError):
+    """A task finished without a result."""
+
+    GRPC_STATUS = "ABORTED"
+
+
+class TaskFailed(TaskError):
+    """The task is a dead letter."""
+
+
+class TaskCancelled(TaskError):
+    """The task was cancelled."""
+
+
+class TaskExpired(TaskError):
+    """The task's deadline or time to live passed."""
 
 
 class UpgradeRequired(CoordinatorError):

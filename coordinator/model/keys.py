@@ -11,6 +11,12 @@ from xxhash import xxh3_64_intdigest
 from coordinator.model.errors import InvalidRequest
 
 KEY_BYTES_MAX = 512
+SYSTEM_PREFIX = "\U0010ffff" * 4
+"""Starts every reserved name. U+10FFFF is a noncharacter, and reserved names sort after all others.
+
+In place of a user, it forms a system key, whose rows the State API cannot reach. Within a user's state, it forms a
+hidden key, which only requests with `include_hidden` can reach. Both are replicated, moved and backed up as usual.
+"""
 HASH_SPACE = 1 << 64
 """Number of key hashes; the `hi` of the last shard."""
 

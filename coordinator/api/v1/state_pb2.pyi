@@ -70,6 +70,7 @@ class WriteRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     IS_FORWARDED_FIELD_NUMBER: _builtins.int
     DELETE_USER_FIELD_NUMBER: _builtins.int
+    INCLUDE_HIDDEN_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """The user, 1 to 512 bytes of UTF-8."""
     request_id: _builtins.str
@@ -78,6 +79,8 @@ class WriteRequest(_message.Message):
     """True if another worker forwarded the request. It is not forwarded again."""
     delete_user: _builtins.bool
     """Deletes all keys of the user atomically. `mutations` must be empty."""
+    include_hidden: _builtins.bool
+    """Allows the user's hidden keys, where executors keep task completion markers. Not for applications."""
     @_builtins.property
     def mutations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Mutation]:
         """The changes, with at most one per key."""
@@ -90,10 +93,11 @@ class WriteRequest(_message.Message):
         request_id: _builtins.str = ...,
         is_forwarded: _builtins.bool = ...,
         delete_user: _builtins.bool = ...,
+        include_hidden: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete_user", b"delete_user", "is_forwarded", b"is_forwarded", "mutations", b"mutations", "request_id", b"request_id", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete_user", b"delete_user", "include_hidden", b"include_hidden", "is_forwarded", b"is_forwarded", "mutations", b"mutations", "request_id", b"request_id", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -169,12 +173,15 @@ class ReadRequest(_message.Message):
     KEYS_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
     IS_FORWARDED_FIELD_NUMBER: _builtins.int
+    INCLUDE_HIDDEN_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """The user."""
     stale: _builtins.bool
     """Allows any replica to respond from its applied state."""
     is_forwarded: _builtins.bool
     """As in WriteRequest."""
+    include_hidden: _builtins.bool
+    """Allows the user's hidden keys, where executors keep task completion markers. Not for applications."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The keys; 1,000 at most."""
@@ -186,10 +193,11 @@ class ReadRequest(_message.Message):
         keys: _abc.Iterable[_builtins.str] | None = ...,
         stale: _builtins.bool = ...,
         is_forwarded: _builtins.bool = ...,
+        include_hidden: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_forwarded", b"is_forwarded", "keys", b"keys", "stale", b"stale", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["include_hidden", b"include_hidden", "is_forwarded", b"is_forwarded", "keys", b"keys", "stale", b"stale", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -239,6 +247,7 @@ class ScanRequest(_message.Message):
     LIMIT_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
     IS_FORWARDED_FIELD_NUMBER: _builtins.int
+    INCLUDE_HIDDEN_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     """The user."""
     from_key: _builtins.str
@@ -251,6 +260,8 @@ class ScanRequest(_message.Message):
     """As in ReadRequest."""
     is_forwarded: _builtins.bool
     """As in WriteRequest."""
+    include_hidden: _builtins.bool
+    """Allows the user's hidden keys, where executors keep task completion markers. Not for applications."""
     def __init__(
         self,
         *,
@@ -260,10 +271,11 @@ class ScanRequest(_message.Message):
         limit: _builtins.int = ...,
         stale: _builtins.bool = ...,
         is_forwarded: _builtins.bool = ...,
+        include_hidden: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_key", b"from_key", "is_forwarded", b"is_forwarded", "limit", b"limit", "prefix", b"prefix", "stale", b"stale", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_key", b"from_key", "include_hidden", b"include_hidden", "is_forwarded", b"is_forwarded", "limit", b"limit", "prefix", b"prefix", "stale", b"stale", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,1 @@
+"""Queue backends. They store and order tasks; the dispatcher implements all semantics."""
