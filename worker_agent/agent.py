@@ -28,6 +28,7 @@ from typing import Any
 
 from coordinator import __version__
 from coordinator.api.v1 import session_pb2, types_pb2
+from coordinator.client import AsyncClusterClient
 from coordinator.config.settings import ClusterConfig, WorkerSettings
 from coordinator.discovery import make_discovery
 from coordinator.discovery.interface import Discovery, Registration
@@ -147,6 +148,8 @@ class WorkerAgent:
         credentials = daemon_credentials(self._config, certificates.Role.WORKER, self._settings.id)
         self._certificate_expires_ms = credentials.expires_ms if credentials else NEVER_MS
         discovery = make_discovery(self._config)
+        masters = [master.grpc_address for master in self._config.masters]
+        self._cluster = await stack.enter_async_context(AsyncClusterClient(masters, credentials=credentials))
         node = self._build_components(discovery, stored, credentials)
         self.grpc_address = node.grpc_address = await self._advertised_address(await self._server.start())
         # Closed a second time, because calls can be forwarded until the server has stopped.

@@ -28,6 +28,7 @@ from coordinator.machine.backup import MAGIC as MASTERS_MAGIC
 from coordinator.machine.backup import Backup, decode_backup
 from coordinator.model import HASH_SPACE, key_hash
 from coordinator.model.errors import CoordinatorError, CorruptData, InvalidRequest, OutcomeUnknown
+from coordinator.model.keys import SYSTEM_PREFIX
 from coordinator.runtime.files import sync_directory
 
 _MAGIC = b"FCFULL"
@@ -141,7 +142,7 @@ def read_backup(path: Path, report: Report = ignore_progress) -> BackupFile:
             for batch in frames.section():
                 report(f"verifying {path.name}: {lo / HASH_SPACE:.0%}, {keys} keys")
                 for page in batch.users:
-                    users += page.user != previous_user
+                    users += page.user != previous_user and not page.user.startswith(SYSTEM_PREFIX)
                     keys += len(page.items)
                     previous_user = page.user
             sections.append(Section(lo, batch.through_hash + 1, offset, seed))

@@ -54,6 +54,10 @@ class AsyncClusterClient:
         self.shards = admin.AsyncShardsClient(self._masters)
         self.moves = admin.AsyncMovesClient(self._masters)
         self.state = AsyncStateClient(self._state_calls, timeout_s)
+        # Imported here because the router imports this package.
+        from coordinator.tasks.router import TaskRouter
+
+        self.task_router = TaskRouter(self._masters, self._state_calls)
         self.cron = cron.AsyncCronClient(self._masters, self._workers)
 
     async def close(self) -> None:
@@ -61,7 +65,8 @@ class AsyncClusterClient:
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._masters.close)
             stack.push_async_callback(self._workers.close)
-            await self._state_calls.close()
+            stack.push_async_callback(self._state_calls.close)
+            await self.task_router.close()
 
     async def __aenter__(self) -> Self:
         return self

@@ -6,12 +6,14 @@ import hashlib
 import json
 import re
 import secrets
-from typing import NamedTuple, TypeAlias
+from collections.abc import Callable, Iterable, Iterator
+from typing import NamedTuple, TypeAlias, TypeVar
 
 from coordinator.api.v1 import catalog_pb2, task_pb2
-from coordinator.model.errors import InvalidRequest, TaskNotFound
+from coordinator.model.errors import InvalidRequest, TaskNotFound, UnknownTask
 from coordinator.model.keys import SYSTEM_PREFIX, key_hash
 
+T = TypeVar("T")
 Priority: TypeAlias = catalog_pb2.TaskPriority.ValueType
 
 DEFAULT_POOL = "default"
@@ -24,6 +26,8 @@ QUEUES = ("critical", "high", "normal", "background")
 BATCH_TASKS_MAX = 1_000
 BATCH_BYTES = 2 << 20
 """A message is closed once it reaches this size. With one more record, it stays far below gRPC's 16 MiB."""
+LIST_TASKS_DEFAULT = 100
+LIST_TASKS_MAX = 10_000
 STEPS_BYTES_MAX = 1 << 20
 """Total size of one task's step names and results."""
 LOG_CHARS_MAX = 8_192
@@ -124,3 +128,33 @@ MARKER_PREFIX = f"{SYSTEM_PREFIX}done/"
 def marker_key(task_id: str, submitted_unix_ms: int) -> str:
     """Return the hidden key, in the user's own state, that records a task's completion. Keys sort oldest first."""
     return f"{MARKER_PREFIX}{submitted_unix_ms:013d}/{task_id}"
+
+
+def find_definition(catalog: catalog_pb2.Catalog, name: str) -> catalog_pb2.TaskDefinition:
+    """Return the definition of a task, or of a pipeline's first stage. Raises UnknownTask."""
+    if name in catalog.pipelines:
+        name = catalog.pipelines[name].stages[0].task
+    if name not in catalog.tasks:
+        known = ", ".join(sorted([*catalog.tasks, *catalog.pipelines])[:20])
+        advice = f"known tasks: {known}" if known else "start a worker with --app"
+        raise UnknownTask(f"unknown task {name[:100]!r}; {advice}")
+    return catalog.tasks[name]
+
+
+def defines_all(catalog: catalog_pb2.Catalog, submissions: Iterable[task_pb2.TaskSubmission]) -> bool:
+    """Return whether the catalog has every submitted name."""
+    return all(name in catalog.tasks or name in catalog.pipelines for name in {each.name for each in submissions})
+
+
+def batches(items: Iterable[T], size_bytes: Callable[[T], int]) -> Iterator[list[T]]:
+    """Split items, in order, into lists that each fit into one message."""
+    batch: list[T] = []
+    total_bytes = 0
+    for item in items:
+        batch.append(item)
+        total_bytes += size_bytes(item)
+        if len(batch) == BATCH_TASKS_MAX or total_bytes >= BATCH_BYTES:
+            yield batch
+            batch, total_bytes = [], 0
+    if batch:
+        yield batch

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from coordinator.api.v1 import replication_pb2, state_pb2
 from coordinator.model import HASH_SPACE, check_key, key_hash
 from coordinator.model.errors import CorruptData, InvalidRequest, NotPrimary, RefusalReason, Refused
+from coordinator.model.keys import SYSTEM_PREFIX
 from worker_agent.state import writes
 from worker_agent.state.interface import HostedShard
 from worker_agent.storage.interface import Reader
@@ -30,7 +31,9 @@ def list_users(request: state_pb2.ListUsersRequest, reader: Reader, hi: int) -> 
         following = state_pb2.ListUsersRequest(from_hash=key_hash(users[-1]), after_user=users[-1], limit=limit)
     elif hi < HASH_SPACE:
         following = state_pb2.ListUsersRequest(from_hash=hi, limit=limit)
-    return state_pb2.ListUsersResponse(users=users, next=following)
+    return state_pb2.ListUsersResponse(
+        users=[user for user in users if not user.startswith(SYSTEM_PREFIX)], next=following
+    )
 
 
 def export_users(snapshot: Reader, from_hash: int, hi: int) -> Iterator[state_pb2.ExportUsersResponse]:
@@ -51,7 +54,7 @@ def export_users(snapshot: Reader, from_hash: int, hi: int) -> Iterator[state_pb
 
 
 def _user_pages(snapshot: Reader, user: str) -> Iterator[state_pb2.UserItems]:
-    request = state_pb2.ScanRequest(user=user, limit=writes.SCAN_ITEMS_MAX)
+    request = state_pb2.ScanRequest(user=user, limit=writes.SCAN_ITEMS_MAX, include_hidden=True)
     found = 0
     while True:
         page = writes.scan(request, snapshot)

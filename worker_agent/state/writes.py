@@ -24,6 +24,7 @@ from coordinator.api.v1 import replication_pb2, state_pb2
 from coordinator.config.settings import StateSettings
 from coordinator.model import KEY_BYTES_MAX, check_key
 from coordinator.model.errors import CoordinatorError, InvalidRequest, RefusalReason, Refused, VersionConflict
+from coordinator.model.keys import SYSTEM_PREFIX
 from worker_agent.storage.interface import Reader, StateItem
 
 MUTATIONS_MAX = 1_000
@@ -249,7 +250,7 @@ def check_write(request: state_pb2.WriteRequest, settings: StateSettings) -> Non
     total = 0
     seen: set[str] = set()
     for mutation in request.mutations:
-        _check_name("key", mutation.key)
+        _check_name("key", mutation.key, request.include_hidden)
         if mutation.key in seen:
             raise InvalidRequest(f"key {mutation.key!r} appears twice in one write; write each key once")
         seen.add(mutation.key)
@@ -275,7 +276,7 @@ def check_read(request: state_pb2.ReadRequest) -> None:
     if not 1 <= len(request.keys) <= KEYS_READ_MAX:
         raise InvalidRequest(f"a read must have 1 to {KEYS_READ_MAX} keys, got {len(request.keys)}")
     for key in request.keys:
-        _check_name("key", key)
+        _check_name("key", key, request.include_hidden)
 
 
 def check_scan(request: state_pb2.ScanRequest) -> None:
@@ -285,10 +286,12 @@ def check_scan(request: state_pb2.ScanRequest) -> None:
         raise InvalidRequest(f"a page must have at most {SCAN_ITEMS_MAX} items, got {request.limit}")
     for what, name in (("from_key", request.from_key), ("prefix", request.prefix)):
         if name:
-            _check_name(what, name)
+            _check_name(what, name, request.include_hidden)
 
 
-def _check_name(what: str, name: str) -> None:
+def _check_name(what: str, name: str, allow_reserved: bool = False) -> None:
+    if name.startswith(SYSTEM_PREFIX) and not allow_reserved:
+        raise InvalidRequest(f"{what} {name[:40]!r} starts with a reserved prefix; use another name")
     if not name or len(name) * 4 > KEY_BYTES_MAX:  # Shorter names fit even at 4 bytes per character.
         try:
             check_key(name)
@@ -336,6 +339,8 @@ def _scan(request: state_pb2.ScanRequest, reader: Reader) -> state_pb2.ScanRespo
         step = wanted if is_small else min(wanted, LOAD_BATCH_ITEMS)
         items = reader.scan(request.user, start, request.prefix, step)
         for item in items:
+            if item.key.startswith(SYSTEM_PREFIX) and not request.include_hidden:  # Hidden keys sort last.
+                return state_pb2.ScanResponse(items=map(_item, found))
             total += len(item.value)
             if len(found) == limit or (found and total > READ_BYTES_MAX):
                 return state_pb2.ScanResponse(items=map(_item, found), next_key=item.key)
