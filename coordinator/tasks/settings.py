@@ -54,6 +54,12 @@ class PoolSettings:
         "power_of_two",
     ] = ""
     """How to choose an instance; empty uses the default of each task's class."""
+    slow_start_s: Annotated[float, Range(0, 3600)] = 30.0
+    """Time over which a new or recovered instance ramps up to its full share of tasks; 0 disables this."""
+    ejected_percent_max: Annotated[int, Range(0, 100)] = 50
+    """Share of instances that may be ejected for failing tasks. It does not limit exclusion by health checks."""
+    panic_percent: Annotated[int, Range(1, 100)] = 50
+    """If a smaller share of instances is routable, ejected and degraded instances receive tasks again."""
     partitions: Annotated[int, Range(1, 256)] = 1
     """Dispatchers that share the pool by user hash. Fixed when the pool is first registered."""
     reserved_slots: Annotated[int, Range(0, 100_000)] = 0

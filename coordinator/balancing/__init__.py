@@ -1,0 +1,1 @@
+"""Load balancing and health checks for task instances. See README.md."""

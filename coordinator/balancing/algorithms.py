@@ -1,0 +1,144 @@
+"""The balancing algorithms. Each chooses among routable instances that have a free slot, and performs no I/O."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from random import Random
+from typing import NamedTuple
+
+from xxhash import xxh3_64_intdigest
+
+from coordinator.api.v1 import dispatch_pb2
+
+URGENT_PRIORITY_MAX = 3
+"""P0 to P3: the critical and high queues."""
+
+
+class Request(NamedTuple):
+    """The task to route."""
+
+    key: str
+    """The user, or the task id if there is none."""
+    priority: int = 2
+    """0 (P0) to 6."""
+    avoid: str = ""
+    """The instance of the last failed attempt."""
+
+
+@dataclass(slots=True)
+class Candidate:
+    """What the algorithms know about an instance."""
+
+    id: str
+    status: dispatch_pb2.InstanceStatus
+    running: int = 0
+    response_ms: float = 0.0
+    """Expected duration of an attempt."""
+    needs_sample: bool = False
+    """The response time is unknown or out of date."""
+    last_pick: int = 0
+    """Sequence number of its latest task. Ties go to the instance that has waited longest."""
+    credit: float = 0.0
+    """Maintained by weighted round robin."""
+
+    @property
+    def capacity(self) -> float:
+        """Slots times the worker's weight. Always positive."""
+        return (self.status.slots or 1) * (self.status.weight or 1.0)
+
+    @property
+    def headroom(self) -> float:
+        """The idle share of the CPU times the free share of memory."""
+        return (1 - self.status.cpu_percent / 100) * (1 - self.status.memory_percent / 100)
+
+    @property
+    def dynamic_weight(self) -> float:
+        """Capacity, discounted for resource use, response time, running tasks and model thinking time."""
+        cost = (1 + self.response_ms / 1_000) * (1 + self.running / 10) * (1 + self.status.thinking_ms / 5_000)
+        return max(self.capacity * self.headroom / cost, 0.1)
+
+
+def unit_hash(text: str) -> float:
+    """Hash text to a number strictly between 0 and 1, the same in every process."""
+    return ((xxh3_64_intdigest(text.encode()) >> 12) + 0.5) / (1 << 52)
+
+
+def least_connections(candidates: Sequence[Candidate], request: Request, rng: Random) -> Candidate:
+    """Choose the instance with the fewest running tasks."""
+    return min(candidates, key=lambda each: (each.running, each.last_pick))
+
+
+def round_robin(candidates: Sequence[Candidate], request: Request, rng: Random) -> Candidate:
+    """Choose the instance that has waited longest. Unlike an index, this stays fair when the candidates change."""
+    return min(candidates, key=lambda each: each.last_pick)
+
+
+def weighted_round_robin(candidates: Sequence[Candidate], request: Request, rng: Random) -> Candidate:
+    """Interleave turns in proportion to capacity (smooth weighted round robin). Updates the credits."""
+    total = sum(each.capacity for each in candidates)
+    for each in candidates:
+        each.credit += each.capacity / total
+    chosen = max(candidates, key=lambda each: each.credit)
+    chosen.credit -= 1
+    return chosen
+
+
+def consistent_hash(candidates: Sequence[Candidate], request: Request, rng: Random) -> Candidate:
+    """Choose by weighted rendezvous hashing, so that only the keys of an absent instance move."""
+    # Slots are left out: they change while tasks wait for their children, which would move keys.
+    return min(
+        candidates, key=lambda each: -math.log(unit_hash(f"{each.id}/{request.key}")) / (each.status.weight or 1)
+    )
+
+
+def priority_queue(candidates: Sequence[Candidate], request: Request, rng: Random) -> Candidate:
+    """Send urgent tasks to the fastest instance, and others to the one with the most free slots."""
+    if request.priority <= URGENT_PRIORITY_MAX:
+        return least_response_time(candidates, request, rng)
+    return min(candidates, key=lambda each: (each.running - each.status.slots, each.last_pick))
+
+
+def random_with_retry(candidates: Sequence[Candidate], request: Request, rng: Random) -> Candidate:
+    """Choose uniformly. The pool has already removed the instance of a failed attempt."""
+    return rng.choice(candidates)
+
+
+def least_response_time(candidates: Sequence[Candidate], request: Request, rng: Random) -> Candidate:
+    """Minimize response time times load. An idle instance without a recent sample gets one trial task."""
+
+    def score(each: Candidate) -> tuple[float, int]:
+        is_trial = each.needs_sample and not each.running
+        return 0.0 if is_trial else each.response_ms * (each.running + 1), each.last_pick
+
+    return min(candidates, key=score)
+
+
+def resource_based(candidates: Sequence[Candidate], request: Request, rng: Random) -> Candidate:
+    """Maximize free CPU and memory per task. Counting tasks spreads a burst that arrives between two samples."""
+    return min(candidates, key=lambda each: (-each.headroom / (each.running + 1), each.last_pick))
+
+
+def dynamic_weighted(candidates: Sequence[Candidate], request: Request, rng: Random) -> Candidate:
+    """Choose at random, in proportion to the dynamic weights."""
+    return rng.choices(candidates, [each.dynamic_weight for each in candidates])[0]
+
+
+def power_of_two(candidates: Sequence[Candidate], request: Request, rng: Random) -> Candidate:
+    """Choose the less utilized of two random instances."""
+    return min(rng.sample(candidates, min(2, len(candidates))), key=lambda each: each.running / each.capacity)
+
+
+Algorithm = Callable[[Sequence[Candidate], Request, Random], Candidate]
+
+GREEDY: tuple[Algorithm, ...] = (least_connections, round_robin, priority_queue, least_response_time, resource_based)
+"""These can choose an idle instance every time that it is a candidate."""
+PROPORTIONAL: tuple[Algorithm, ...] = (
+    weighted_round_robin,
+    consistent_hash,
+    random_with_retry,
+    dynamic_weighted,
+    power_of_two,
+)
+ALGORITHMS = {algorithm.__name__: algorithm for algorithm in GREEDY + PROPORTIONAL}
