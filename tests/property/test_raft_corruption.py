@@ -116,7 +116,7 @@ def start(directory: Path) -> Found:
             journal.align(snapshot.before, snapshot.last)
             state, done = snapshot.state, snapshot.index
         elif journal[0][1] != 1:
-            raise CorruptData(f"{journal.begin}: the log begins at entry {journal[0][1]}; {ADVICE}")
+            raise CorruptData(f"{journal.start_location}: the log begins at entry {journal[0][1]}; {ADVICE}")
         state = apply_all(state, [one for one in journal[:] if one[1] > done])
         return Found(state, journal[-1], journal.getCurrentTerm(), journal.getVotedForNodeId())
 

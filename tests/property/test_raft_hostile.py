@@ -303,5 +303,5 @@ def test_buffering_before_the_hello_is_bounded() -> None:
         tracemalloc.stop()
     with pytest.raises(ProtocolViolation, match="4097 bytes exceeds the limit of 4096"):
         list(splitter.feed((HELLO_BYTES_MAX + 1).to_bytes(4, "big")))
-    with pytest.raises(ValueError, match="at most"):
+    with pytest.raises(ValueError, match="exceeds the limit"):
         pack(peer_pb2.PeerFrame(apply_command=peer_pb2.ApplyCommand(command=bytes(FRAME_BYTES_MAX))))
