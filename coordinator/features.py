@@ -49,6 +49,20 @@ FEATURES: tuple[Feature, ...] = (
         event_kinds=("cron", "launch"),
     ),
     Feature("tasks", roles="coordinator.tasks.roles:ROLES"),
+    Feature(
+        "tokens",
+        machine="coordinator.tokens.machine:PART",
+        server="coordinator.tokens.server:PART",
+        roles="coordinator.tokens.roles:ROLES",
+        commands=(
+            CliCommand(
+                "tokens",
+                "coordinator.tokens.cli.commands:tokens",
+                "Create, list or revoke bearer tokens for HTTP callers.",
+            ),
+        ),
+        event_kinds=("token",),
+    ),
 )
 
 

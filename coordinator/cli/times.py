@@ -10,7 +10,7 @@ import click
 
 from coordinator.cli.session import now_unix_ms
 
-_AGO = re.compile(r"(?:(\d{1,6})d)?(?:(\d{1,6})h)?(?:(\d{1,6})m)?(?:(\d{1,9})s)?", re.ASCII)
+_DURATION = re.compile(r"(?:(\d{1,6})d)?(?:(\d{1,6})h)?(?:(\d{1,6})m)?(?:(\d{1,9})s)?", re.ASCII)
 _UNITS_S = (86_400, 3_600, 60, 1)
 
 if TYPE_CHECKING:
@@ -18,6 +18,13 @@ if TYPE_CHECKING:
 else:
     # ParamType is not generic in all supported versions of click.
     MomentType = click.ParamType
+
+
+def parse_duration_s(text: str) -> int | None:
+    """Convert a duration such as "2h30m" to seconds, or return None if it is invalid."""
+    if not text or (match := _DURATION.fullmatch(text)) is None:
+        return None
+    return sum(int(count or 0) * unit_s for count, unit_s in zip(match.groups(), _UNITS_S, strict=True))
 
 
 class Moment(MomentType):
@@ -28,11 +35,8 @@ class Moment(MomentType):
     def convert(self, value: object, parameter: click.Parameter | None, context: click.Context | None) -> int:
         """Convert the value to Unix milliseconds, or raise a usage error."""
         text = str(value).strip()
-        ago = _AGO.fullmatch(text)
-        if text and ago is not None:
-            return now_unix_ms() - 1_000 * sum(
-                int(count or 0) * unit_s for count, unit_s in zip(ago.groups(), _UNITS_S, strict=True)
-            )
+        if (ago_s := parse_duration_s(text)) is not None:
+            return now_unix_ms() - 1_000 * ago_s
         try:
             moment = datetime.fromisoformat(text).astimezone(UTC)
         except (ValueError, OverflowError, OSError):

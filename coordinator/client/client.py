@@ -29,6 +29,7 @@ from coordinator.client.workers import WorkerLinks
 from coordinator.cron import client as cron
 from coordinator.model.errors import CoordinatorError, TimedOut
 from coordinator.security.credentials import Credentials
+from coordinator.tokens import client as tokens
 
 TIMEOUT_S = 10.0
 
@@ -53,6 +54,7 @@ class AsyncClusterClient:
         self.nodes = admin.AsyncNodesClient(self._masters)
         self.shards = admin.AsyncShardsClient(self._masters)
         self.moves = admin.AsyncMovesClient(self._masters)
+        self.tokens = tokens.AsyncTokensClient(self._masters)
         self.state = AsyncStateClient(self._state_calls, timeout_s)
         # Imported here because the router imports this package.
         from coordinator.tasks.router import TaskRouter
@@ -182,6 +184,7 @@ class ClusterClient(Blocking[AsyncClusterClient]):
         self.nodes = admin.NodesClient(client.nodes, self._loop)
         self.shards = admin.ShardsClient(client.shards, self._loop)
         self.moves = admin.MovesClient(client.moves, self._loop)
+        self.tokens = tokens.TokensClient(client.tokens, self._loop)
         self.state = StateClient(client.state, self._loop)
         self.cron = cron.CronClient(client.cron, self._loop)
 

@@ -9,6 +9,7 @@ changes when their meaning does, and coordinator/machine/snapshot.py reads every
 
 from collections import abc as _abc
 from coordinator.api.v1 import command_pb2 as _command_pb2
+from coordinator.api.v1 import token_types_pb2 as _token_types_pb2
 from coordinator.api.v1 import types_pb2 as _types_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
@@ -118,6 +119,7 @@ class Snapshot(_message.Message):
     NEXT_EVENT_SEQUENCE_FIELD_NUMBER: _builtins.int
     MASTERS_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
+    TOKENS_FIELD_NUMBER: _builtins.int
     format_version: _builtins.int
     """Snapshot format version, currently 1."""
     cluster_id: _builtins.str
@@ -174,6 +176,10 @@ class Snapshot(_message.Message):
     def masters(self) -> _containers.RepeatedCompositeFieldContainer[Global___AdmittedMaster]:
         """Masters whose disk was replaced, sorted by id."""
 
+    @_builtins.property
+    def tokens(self) -> _containers.RepeatedCompositeFieldContainer[_token_types_pb2.Token]:
+        """Bearer tokens, sorted by name."""
+
     def __init__(
         self,
         *,
@@ -195,10 +201,11 @@ class Snapshot(_message.Message):
         next_event_sequence: _builtins.int = ...,
         masters: _abc.Iterable[Global___AdmittedMaster] | None = ...,
         cluster_version: _builtins.int = ...,
+        tokens: _abc.Iterable[_token_types_pb2.Token] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "cluster_version", b"cluster_version", "ended_moves", b"ended_moves", "events", b"events", "format_version", b"format_version", "index", b"index", "jobs", b"jobs", "launches", b"launches", "masters", b"masters", "moves", b"moves", "next_event_sequence", b"next_event_sequence", "next_move_id", b"next_move_id", "next_shard_id", b"next_shard_id", "nodes", b"nodes", "results", b"results", "settings", b"settings", "shards", b"shards", "time_unix_ms", b"time_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "cluster_version", b"cluster_version", "ended_moves", b"ended_moves", "events", b"events", "format_version", b"format_version", "index", b"index", "jobs", b"jobs", "launches", b"launches", "masters", b"masters", "moves", b"moves", "next_event_sequence", b"next_event_sequence", "next_move_id", b"next_move_id", "next_shard_id", b"next_shard_id", "nodes", b"nodes", "results", b"results", "settings", b"settings", "shards", b"shards", "time_unix_ms", b"time_unix_ms", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

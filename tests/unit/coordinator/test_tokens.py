@@ -1,0 +1,111 @@
+"""The token table and the verifier."""
+
+import asyncio
+import math
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from coordinator.api.v1.token_pb2 import SyncTokensResponse
+from coordinator.api.v1.token_types_pb2 import CreateToken, RevokeToken
+from coordinator.machine.draft import Draft
+from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
+from coordinator.machine.state import State
+from coordinator.model import SystemClock, WallMs
+from coordinator.model.errors import Forbidden, NoLeader, Refused, Unauthenticated, Unreachable
+from coordinator.tokens.machine import TOKENS, TOKENS_MAX, create_token, revoke_token
+from coordinator.tokens.model import hash_secret, new_secret
+from coordinator.tokens.verifier import TokenVerifier
+
+SUBMIT = "/coordinator.api.v1.TaskService/SubmitTasks"
+
+
+class Tokens(SystemClock):
+    """A token table with a manual clock, and a verifier that reads it."""
+
+    def __init__(self) -> None:
+        self.draft = Draft(State(), 1, WallMs(1_000), "")
+        self.verifier = TokenVerifier(self._fetch, self)
+        self.has_leader = True
+        self.fetches = 0
+
+    def wall_ms(self) -> WallMs:
+        return self.draft.time_ms
+
+    def create(self, **fields: Any) -> str:
+        """Create a token and return its Authorization header."""
+        secret = new_secret()
+        fields = {"name": "web", "role": "service", "secret_hash": hash_secret(secret), "ttl_s": 60, **fields}
+        create_token(self.draft, CreateToken(**fields))
+        return f"Bearer {secret}"
+
+    async def _fetch(self, known_digest: bytes) -> SyncTokensResponse:
+        self.fetches += 1
+        if not self.has_leader:
+            raise NoLeader("no leader")
+        tokens = [token.to_proto() for token in TOKENS.of(self.draft).values()]
+        return SyncTokensResponse(tokens=tokens, digest=b"%d" % self.fetches)
+
+
+@pytest.fixture
+async def tokens() -> AsyncIterator[Tokens]:
+    tokens = Tokens()
+    polling = asyncio.create_task(tokens.verifier.run())
+    yield tokens
+    polling.cancel()
+    await asyncio.wait([polling])
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [{"name": "a b"}, {"role": "master"}, {"ttl_s": 0}, {"ttl_s": math.nan}, {"ttl_s": math.inf}, {"secret_hash": b""}],
+)
+def test_invalid_tokens_are_refused(fields: dict[str, Any]) -> None:
+    """A token needs a valid name, a caller's role, a finite lifetime and a hash."""
+    with pytest.raises(Refused):
+        Tokens().create(**fields)
+
+
+def test_expiry_frees_names_and_capacity() -> None:
+    """Names are unique and the table is bounded, but expired tokens count for neither."""
+    tokens = Tokens()
+    for number in range(TOKENS_MAX):
+        tokens.create(name=f"t{number}")
+    for name, message in (("t0", "exists"), ("more", "limit")):
+        with pytest.raises(Refused, match=message):
+            tokens.create(name=name)
+    tokens.draft.time_ms = WallMs(61_000)
+    tokens.create(name="t0")
+    assert list(TOKENS.of(tokens.draft)) == ["t0"]
+    assert TOKENS.of(decode_snapshot(encode_snapshot(tokens.draft.finish()))) == TOKENS.of(tokens.draft)
+    with pytest.raises(Refused, match="no token 't1'"):
+        revoke_token(tokens.draft, RevokeToken(name="t1"))
+
+
+async def test_a_new_token_works_immediately_within_its_role(tokens: Tokens) -> None:
+    """Tokens created after the last poll are found."""
+    assert (await tokens.verifier.authorize(tokens.create(), SUBMIT)).name == "web"
+    with pytest.raises(Forbidden, match="service or operator"):
+        await tokens.verifier.authorize(tokens.create(name="monitor", role="reader"), SUBMIT)
+
+
+async def test_known_tokens_work_without_masters_until_they_expire(tokens: Tokens) -> None:
+    """An unknown token is reported as unverifiable rather than invalid."""
+    header = tokens.create()
+    await tokens.verifier.authorize(header, SUBMIT)
+    tokens.has_leader = False
+    with pytest.raises(Unreachable):
+        await tokens.verifier.authorize(f"Bearer {new_secret()}", SUBMIT)
+    await tokens.verifier.authorize(header, SUBMIT)
+    tokens.draft.time_ms = WallMs(61_000)
+    with pytest.raises(Unauthenticated, match="'web' has expired"):
+        await tokens.verifier.authorize(header, SUBMIT)
+
+
+async def test_invalid_tokens_share_one_fetch(tokens: Tokens) -> None:
+    """Unauthenticated callers cannot flood the masters."""
+    headers = ["", "Basic eDp5", "Bearer fleet_\udcff", *(f"Bearer {new_secret()}" for _ in range(100))]
+    errors = await asyncio.gather(*(tokens.verifier.authorize(h, SUBMIT) for h in headers), return_exceptions=True)
+    assert {type(error) for error in errors} == {Unauthenticated}
+    assert tokens.fetches <= 2
