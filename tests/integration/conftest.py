@@ -2,26 +2,20 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from coordinator.dev.consul_agent import ConsulAgent
-from tools.dev.debian_package import CONSUL, PackageError, install
-from tools.dev.run_tests import SERVERS_REQUIRED
+from tests.support.programs import require_program
+from tools.dev.debian_package import CONSUL
 
 
 @pytest.fixture(scope="session")
 def consul_binary() -> Path:
-    """A real Consul. Where none can be had, `tools/test` fails; only a pytest started by hand leaves the tests out."""
-    try:
-        return install(CONSUL)
-    except PackageError as error:
-        if os.environ.get(SERVERS_REQUIRED):
-            pytest.fail(f"no Consul: {error}", pytrace=False)
-        pytest.skip(f"no Consul: {error}")
+    """The Consul executable."""
+    return require_program(CONSUL)
 
 
 @pytest.fixture

@@ -39,7 +39,7 @@ Acquire::Languages "none";
 
 
 class PackageError(InstallError):
-    """A Debian package could not be downloaded or unpacked."""
+    """A package could not be downloaded or unpacked."""
 
 
 @dataclass(frozen=True)
@@ -54,13 +54,14 @@ class Package:
     suite: str
     """The Debian release that includes it."""
     program: str
-    """The executable in the package's /usr/bin."""
+    """The executable's name."""
     version_argument: str
     """The argument that prints the version."""
     epoch: str = ""
     """The Debian version epoch, for example "5:"."""
     libraries: tuple[str, ...] = ()
     """Shared-library packages from the same release to unpack with it."""
+    program_directory: str = "usr/bin"
 
     @property
     def directory(self) -> Path:
@@ -70,7 +71,7 @@ class Package:
     @property
     def cached(self) -> Path:
         """The path of the executable in the cache."""
-        return self.directory / "usr" / "bin" / self.program
+        return self.directory / self.program_directory / self.program
 
     @property
     def environment(self) -> dict[str, str]:
@@ -209,9 +210,9 @@ def _fetch(package: Package, sources: list[AptSource], scratch: Path) -> None:
         wanted = f"{package.title} {package.version} ({package.suite})"
         raise PackageError(f"cannot download {wanted} from any configured mirror: {failure}")
     for archive in sorted(scratch.glob("*.deb")):
-        _run(["dpkg", "-x", str(archive), str(scratch / "package")], scratch)
-    binary = scratch / "package" / "usr" / "bin" / package.program
-    output = _run([str(binary), package.version_argument], scratch, _environment(scratch / "package"))
+        run_command(["dpkg", "-x", str(archive), str(scratch / "package")], scratch)
+    binary = scratch / "package" / package.program_directory / package.program
+    output = run_command([str(binary), package.version_argument], scratch, _environment(scratch / "package"))
     if package.version not in output:
         raise PackageError(f"expected {package.title} {package.version}, found {output.splitlines()[:1]}")
 
@@ -239,11 +240,11 @@ def _download(package: Package, source: AptSource, scratch: Path) -> None:
     (scratch / "sources.list").write_text(f"deb {brackets}{source.uri} {package.suite} main\n")
     (scratch / "apt.conf").write_text(APT_CONFIGURATION.format(scratch=scratch))
     apt = ["apt-get", "-c", str(scratch / "apt.conf"), "-q"]
-    _run([*apt, "-o", "APT::Update::Error-Mode=any", "update"], scratch)
-    _run([*apt, "download", f"{package.name}={package.epoch}{package.version}*", *package.libraries], scratch)
+    run_command([*apt, "-o", "APT::Update::Error-Mode=any", "update"], scratch)
+    run_command([*apt, "download", f"{package.name}={package.epoch}{package.version}*", *package.libraries], scratch)
 
 
-def _run(arguments: list[str], directory: Path, environment: Mapping[str, str] | None = None) -> str:
+def run_command(arguments: list[str], directory: Path, environment: Mapping[str, str] | None = None) -> str:
     """Run a command and return its output. Raises PackageError with its first error line."""
     name = " ".join([Path(arguments[0]).name, arguments[-1]]) if arguments[0] == "apt-get" else Path(arguments[0]).name
     try:

@@ -1,0 +1,22 @@
+"""Install the third-party programs that tests run."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from tools.dev import conda_package, debian_package
+from tools.dev.run_tests import SERVERS_REQUIRED
+
+
+def require_program(package: debian_package.Package | conda_package.CondaPackage) -> Path:
+    """Return a package's executable. If it cannot be installed, fail under `tools/test` and skip otherwise."""
+    try:
+        if isinstance(package, debian_package.Package):
+            return debian_package.install(package)
+        return conda_package.install(package)
+    except debian_package.PackageError as error:
+        message = f"cannot install {package.name}: {error}"
+    if os.environ.get(SERVERS_REQUIRED):
+        pytest.fail(message, pytrace=False)
+    pytest.skip(message)
