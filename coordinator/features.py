@@ -48,7 +48,6 @@ FEATURES: tuple[Feature, ...] = (
         commands=(CliCommand("cron", "coordinator.cron.cli.commands:cron", "Manage cron jobs and their launches."),),
         event_kinds=("cron", "launch"),
     ),
-    Feature("tasks", roles="coordinator.tasks.roles:ROLES"),
     Feature(
         "tokens",
         machine="coordinator.tokens.machine:PART",
@@ -62,6 +61,13 @@ FEATURES: tuple[Feature, ...] = (
             ),
         ),
         event_kinds=("token",),
+    ),
+    Feature(
+        "tasks",
+        machine="coordinator.tasks.catalog:PART",
+        server="coordinator.tasks.server:PART",
+        roles="coordinator.tasks.roles:ROLES",
+        event_kinds=("app",),
     ),
 )
 

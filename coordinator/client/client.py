@@ -29,6 +29,8 @@ from coordinator.client.workers import WorkerLinks
 from coordinator.cron import client as cron
 from coordinator.model.errors import CoordinatorError, TimedOut
 from coordinator.security.credentials import Credentials
+from coordinator.tasks import client as tasks
+from coordinator.tasks import router
 from coordinator.tokens import client as tokens
 
 TIMEOUT_S = 10.0
@@ -56,10 +58,10 @@ class AsyncClusterClient:
         self.moves = admin.AsyncMovesClient(self._masters)
         self.tokens = tokens.AsyncTokensClient(self._masters)
         self.state = AsyncStateClient(self._state_calls, timeout_s)
-        # Imported here because the router imports this package.
-        from coordinator.tasks.router import TaskRouter
-
-        self.task_router = TaskRouter(self._masters, self._state_calls)
+        self.task_router = router.TaskRouter(self._masters, self._state_calls)
+        self.tasks = tasks.AsyncTasksClient(self.task_router)
+        self.queues = tasks.AsyncQueuesClient(self.task_router)
+        self.pools = tasks.AsyncPoolsClient(self._masters, self.task_router)
         self.cron = cron.AsyncCronClient(self._masters, self._workers)
 
     async def close(self) -> None:
@@ -186,6 +188,9 @@ class ClusterClient(Blocking[AsyncClusterClient]):
         self.moves = admin.MovesClient(client.moves, self._loop)
         self.tokens = tokens.TokensClient(client.tokens, self._loop)
         self.state = StateClient(client.state, self._loop)
+        self.tasks = tasks.TasksClient(client.tasks, self._loop)
+        self.queues = tasks.QueuesClient(client.queues, self._loop)
+        self.pools = tasks.PoolsClient(client.pools, self._loop)
         self.cron = cron.CronClient(client.cron, self._loop)
 
     def close(self) -> None:

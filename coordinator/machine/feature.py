@@ -27,6 +27,8 @@ class MachinePart:
     indexes: Sequence[Index[Any, Any]] = ()
     on_settings_changed: Callable[[Draft, ClusterSettings], None] = lambda draft, before: None
     """Runs in the command that sets `draft.settings`. May raise Refused."""
+    on_node_removed: Callable[[Draft, str], None] = lambda draft, node_id: None
+    """Runs in the command that deletes a worker."""
     pause_after_restore: Callable[[Draft], None] = lambda draft: None
     """Stops work that a backup shows as pending, when the operator asks for a paused restore."""
     forget_workers: Callable[[Draft], None] = lambda draft: None

@@ -12,6 +12,7 @@ from dataclasses import replace
 from coordinator.api.v1 import command_pb2
 from coordinator.machine.codec import node_from_proto
 from coordinator.machine.draft import Draft
+from coordinator.machine.feature import machine_parts
 from coordinator.machine.losses import Loss, lose_replicas, skip_reserved_epochs
 from coordinator.machine.moves import without_name
 from coordinator.machine.quarantine import retract_loss
@@ -206,6 +207,8 @@ def remove_node(draft: Draft, command: command_pb2.RemoveNode) -> None:
         )
     _clear_shard_references(draft, node.id)
     draft.drop_node(node)
+    for part in machine_parts():
+        part.on_node_removed(draft, node.id)
     draft.record("node", node.id, "is removed")
 
 

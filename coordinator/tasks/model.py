@@ -81,6 +81,16 @@ def state_name(state: task_pb2.TaskState.ValueType) -> str:
     return task_pb2.TaskState.Name(state).removeprefix("TASK_STATE_").lower()
 
 
+STATES = {state_name(state): state for state in task_pb2.TaskState.values() if state}
+
+
+def parse_state(name: str) -> task_pb2.TaskState.ValueType:
+    """Convert a display name to the enum. Raises InvalidRequest."""
+    if name not in STATES:
+        raise InvalidRequest(f"invalid task state {name!r}; use one of {', '.join(STATES)}")
+    return STATES[name]
+
+
 # A partition is named "POOL.INDEX" and has one dispatcher. A task id is "POOL.INDEX.TOKEN".
 
 _TASK_ID = re.compile(r"([A-Za-z0-9][A-Za-z0-9._-]{0,62}\.(?:0|[1-9][0-9]{0,2}))\.[0-9a-f]{24}")

@@ -25,8 +25,7 @@ from coordinator.client.state_calls import StateCalls
 from coordinator.client.workers import WorkerLink
 from coordinator.model import check_key, errors, key_hash
 from coordinator.model.errors import CoordinatorError
-from coordinator.tasks import model
-from coordinator.tasks.catalog_cache import CatalogCache
+from coordinator.tasks import catalog_cache, model
 
 T = TypeVar("T")
 Submitted = SubmitOutcome | CoordinatorError
@@ -49,7 +48,7 @@ class TaskRouter:
     """Sends task calls to the right dispatchers, with batching and retries. Bound to one event loop."""
 
     def __init__(self, masters: Masters, calls: StateCalls) -> None:
-        self.catalog = CatalogCache(masters)
+        self.catalog = catalog_cache.CatalogCache(masters)
         self._calls = calls
         self._timeout_s = masters.timeout_s
         self._submissions: dict[str, list[tuple[TaskSubmission, asyncio.Future[Submitted]]]] = {}

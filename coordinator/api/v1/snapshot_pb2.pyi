@@ -8,6 +8,7 @@ changes when their meaning does, and coordinator/machine/snapshot.py reads every
 """
 
 from collections import abc as _abc
+from coordinator.api.v1 import catalog_pb2 as _catalog_pb2
 from coordinator.api.v1 import command_pb2 as _command_pb2
 from coordinator.api.v1 import token_types_pb2 as _token_types_pb2
 from coordinator.api.v1 import types_pb2 as _types_pb2
@@ -118,6 +119,10 @@ class Snapshot(_message.Message):
     NEXT_MOVE_ID_FIELD_NUMBER: _builtins.int
     NEXT_EVENT_SEQUENCE_FIELD_NUMBER: _builtins.int
     MASTERS_FIELD_NUMBER: _builtins.int
+    TASK_DEFINITIONS_FIELD_NUMBER: _builtins.int
+    PIPELINES_FIELD_NUMBER: _builtins.int
+    POOLS_FIELD_NUMBER: _builtins.int
+    APP_INSTANCES_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
     format_version: _builtins.int
@@ -177,6 +182,22 @@ class Snapshot(_message.Message):
         """Masters whose disk was replaced, sorted by id."""
 
     @_builtins.property
+    def task_definitions(self) -> _containers.RepeatedCompositeFieldContainer[_catalog_pb2.TaskDefinition]:
+        """Task definitions, sorted by name."""
+
+    @_builtins.property
+    def pipelines(self) -> _containers.RepeatedCompositeFieldContainer[_catalog_pb2.PipelineDefinition]:
+        """Pipeline definitions, sorted by name."""
+
+    @_builtins.property
+    def pools(self) -> _containers.RepeatedCompositeFieldContainer[_catalog_pb2.PoolDefinition]:
+        """Pools, sorted by name."""
+
+    @_builtins.property
+    def app_instances(self) -> _containers.RepeatedCompositeFieldContainer[_catalog_pb2.AppInstance]:
+        """Workers that have registered an application, sorted by id."""
+
+    @_builtins.property
     def tokens(self) -> _containers.RepeatedCompositeFieldContainer[_token_types_pb2.Token]:
         """Bearer tokens, sorted by name."""
 
@@ -200,12 +221,16 @@ class Snapshot(_message.Message):
         next_move_id: _builtins.int = ...,
         next_event_sequence: _builtins.int = ...,
         masters: _abc.Iterable[Global___AdmittedMaster] | None = ...,
+        task_definitions: _abc.Iterable[_catalog_pb2.TaskDefinition] | None = ...,
+        pipelines: _abc.Iterable[_catalog_pb2.PipelineDefinition] | None = ...,
+        pools: _abc.Iterable[_catalog_pb2.PoolDefinition] | None = ...,
+        app_instances: _abc.Iterable[_catalog_pb2.AppInstance] | None = ...,
         cluster_version: _builtins.int = ...,
         tokens: _abc.Iterable[_token_types_pb2.Token] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "cluster_version", b"cluster_version", "ended_moves", b"ended_moves", "events", b"events", "format_version", b"format_version", "index", b"index", "jobs", b"jobs", "launches", b"launches", "masters", b"masters", "moves", b"moves", "next_event_sequence", b"next_event_sequence", "next_move_id", b"next_move_id", "next_shard_id", b"next_shard_id", "nodes", b"nodes", "results", b"results", "settings", b"settings", "shards", b"shards", "time_unix_ms", b"time_unix_ms", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_instances", b"app_instances", "cluster_id", b"cluster_id", "cluster_version", b"cluster_version", "ended_moves", b"ended_moves", "events", b"events", "format_version", b"format_version", "index", b"index", "jobs", b"jobs", "launches", b"launches", "masters", b"masters", "moves", b"moves", "next_event_sequence", b"next_event_sequence", "next_move_id", b"next_move_id", "next_shard_id", b"next_shard_id", "nodes", b"nodes", "pipelines", b"pipelines", "pools", b"pools", "results", b"results", "settings", b"settings", "shards", b"shards", "task_definitions", b"task_definitions", "time_unix_ms", b"time_unix_ms", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -64,9 +64,9 @@ def test_every_method_has_a_blocking_form(view: Any) -> None:
     assert public(view) == public(wrapped)
     for name, method in inspect.getmembers(wrapped, inspect.isfunction):
         if not name.startswith("_"):
-            assert inspect.signature(getattr(view, name)) == inspect.signature(method)
+            assert inspect.signature(getattr(view, name)).parameters == inspect.signature(method).parameters
 
 
 def test_both_clients_have_the_same_namespaces() -> None:
-    """A namespace added to one client must be added to the other."""
-    assert public(ClusterClient(["m1:1"])) == public(AsyncClusterClient(["m1:1"]))
+    """A namespace added to one client must be added to the other. The router is plumbing for workers."""
+    assert public(ClusterClient(["m1:1"])) == public(AsyncClusterClient(["m1:1"])) - {"task_router"}

@@ -1,0 +1,47 @@
+"""Serve the task catalog on the masters."""
+
+from __future__ import annotations
+
+import operator
+
+from coordinator.api.v1 import catalog_pb2, command_pb2
+from coordinator.api.v1.catalog_pb2_grpc import CatalogServiceServicer, add_CatalogServiceServicer_to_server
+from coordinator.serving import Call, Master, ServerPart, Service
+from coordinator.tasks import catalog
+
+
+class CatalogService(CatalogServiceServicer):
+    """Any master answers. Registrations go through Raft."""
+
+    def __init__(self, master: Master) -> None:
+        self._master = master
+        self._response = catalog_pb2.GetCatalogResponse()
+        self._sources: tuple[object, ...] = (None,)
+        """The immutable maps that `_response` was built from."""
+
+    async def GetCatalog(self, request: catalog_pb2.GetCatalogRequest, context: Call) -> catalog_pb2.GetCatalogResponse:
+        """Return the catalog, unless the caller already has this version."""
+        state = await self._master.read(request.consistency, context)
+        sources = (state.nodes, *(table.of(state) for table in catalog.PART.tables))
+        if not all(map(operator.is_, sources, self._sources)):
+            # The version is a Raft index at which this catalog was current, so it is comparable between masters.
+            self._response = catalog_pb2.GetCatalogResponse(catalog=catalog.build_catalog(state), version=state.index)
+            self._sources = sources
+        if request.known_version == self._response.version:
+            return catalog_pb2.GetCatalogResponse(version=request.known_version)
+        return self._response
+
+    async def RegisterApp(
+        self, request: catalog_pb2.RegisterAppRequest, context: Call
+    ) -> catalog_pb2.RegisterAppResponse:
+        """Record what an instance offers."""
+        catalog.check_registration(request)  # Keeps oversized requests out of the log.
+        partitions = {name: self._master.config.tasks.pool(name).partitions for name in catalog.pool_names(request)}
+        command = command_pb2.Command(register_app=catalog_pb2.RegisterApp(app=request, partitions=partitions))
+        await self._master.submit(command, request.request_id, context)
+        return catalog_pb2.RegisterAppResponse()
+
+
+PART = ServerPart(
+    services=[Service("coordinator.api.v1.CatalogService", CatalogService, add_CatalogServiceServicer_to_server)],
+)
