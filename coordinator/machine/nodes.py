@@ -214,5 +214,5 @@ def remove_node(draft: Draft, command: command_pb2.RemoveNode) -> None:
 
 def _clear_shard_references(draft: Draft, node_id: str) -> None:
     for shard in sorted(draft.shards.values(), key=lambda shard: shard.id):
-        absent, eligible = without_name(shard.absent, node_id), without_name(shard.eligible, node_id)
-        draft.put_shard(replace(shard, absent=absent, eligible=eligible))
+        # The worker stays eligible: if it rejoins with its disk, it may have the only complete copy.
+        draft.put_shard(replace(shard, absent=without_name(shard.absent, node_id)))

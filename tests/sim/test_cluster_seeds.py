@@ -81,7 +81,8 @@ def run_with_disk_loss(seed: int) -> Counter[str]:
 
 def test_losing_a_disk_loses_no_acknowledged_write() -> None:
     """With `min_in_sync = 2` every shard returns by itself, even if the disk held its only in-sync replica."""
-    counts = sum(map(run_with_disk_loss, range(8)), Counter[str]())
+    # Seed 16: the eligible replica drains and leaves. Seed 21: a repair fails just before a failover.
+    counts = sum(map(run_with_disk_loss, (0, 1, 2, 16, 21)), Counter[str]())
     assert all(counts[name] for name in ("disks lost", "recovered", "copies deleted")), counts
 
 

@@ -122,8 +122,9 @@ class MoveControl:
         self._state = event.state
         affected: set[int] = set()
         for change in event.changes:
-            if isinstance(change, ShardChanged) and change.after is not None and change.after.recovery is not None:
-                self._stalls.note_recovered(change.after.id)
+            if isinstance(change, ShardChanged) and (before := change.before) and (after := change.after):
+                if after.recovery is not None or after.primary != before.primary:
+                    self._stalls.note_new_source(after.id)
             match change:
                 case MoveChanged():
                     affected.add(change.after.id)

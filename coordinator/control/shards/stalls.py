@@ -43,8 +43,8 @@ class Stalls:
         self._until.pop(node_id, None)
         self._unwritable_until.pop(node_id, None)
 
-    def note_recovered(self, shard_id: int) -> None:
-        """Allow copies of a shard again, because it has a new store."""
+    def note_new_source(self, shard_id: int) -> None:
+        """Allow copies of a shard again, because they are now read from another store."""
         self._shards_until.pop(shard_id, None)
 
     def avoided(self, now: Monotonic) -> frozenset[str]:
