@@ -8,6 +8,7 @@ import math
 from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
+from coordinator.balancing.settings import HealthSettings
 from coordinator.config.addresses import check_address
 from coordinator.config.diagnostics import Report
 from coordinator.config.toml import KeyPath
@@ -301,6 +302,7 @@ class ClusterConfig:
     state: StateSettings = field(default_factory=StateSettings)
     cron: CronSettings = field(default_factory=CronSettings)
     tasks: TaskSettings = field(default_factory=TaskSettings)
+    health: HealthSettings = field(default_factory=HealthSettings)
     logging: LoggingSettings = field(default_factory=LoggingSettings)
     worker: WorkerSettings = field(default_factory=WorkerSettings)
     workers: Annotated[tuple[WorkerSettings, ...], Inherits("worker")] = ()

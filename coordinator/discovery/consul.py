@@ -29,13 +29,13 @@ from consul.exceptions import ACLDisabled, ACLPermissionDenied, BadRequest, Clie
 
 from coordinator.config.settings import ConsulSettings, MasterSettings
 from coordinator.discovery.consul_client import ConsulClient
-from coordinator.discovery.interface import HealthySet, MasterAddress, Registration
+from coordinator.discovery.interface import HealthySet, LayerCheck, MasterAddress, Registration
 from coordinator.runtime.backoff import Backoff
 
 logger = logging.getLogger(__name__)
 
 LEADER_TAG = "leader"
-HEALTH_PATH = "/health"
+LAYER_CHECK_PREFIX = "layer:"
 ANTI_ENTROPY_PERIOD_S = 3.0
 REQUEST_TIMEOUT_S = 2.0
 STOP_TIMEOUT_S = 2.0
@@ -131,7 +131,7 @@ class ConsulDiscovery:
         self._has_changed.set()
 
     def healthy(self, service: str) -> HealthySet:
-        """Return this cluster's instances whose checks all pass. The first call starts watching the service."""
+        """Return this cluster's instances whose membership checks pass. The first call starts watching the service."""
         self._watch(service)
         view = self._views.get(service)
         is_trusted = self._client is not None and not self._failing and self._loop_time_s() >= self._trusted_from_s
@@ -181,7 +181,8 @@ class ConsulDiscovery:
                 and (actual["Tags"] or []) == tags
                 and (actual["Meta"] or {}) == meta
             )
-            if is_same and checks:
+            layer_count = sum(check_id.startswith(LAYER_CHECK_PREFIX) for check_id in checks)
+            if is_same and len(checks) > layer_count == len(desired.layers):
                 return
         settings = self._settings
         await client.agent.service.register(
@@ -192,14 +193,27 @@ class ConsulDiscovery:
             tags=tags,
             meta=meta,
             check=Check.http(
-                f"http://{desired.http_address}{HEALTH_PATH}",
+                f"http://{desired.http_address}{desired.health_path}",
                 interval=go_duration(settings.check_interval_s),
                 timeout=go_duration(settings.check_timeout_s),
                 deregister=go_duration(settings.deregister_critical_after_s),
             ),
+            extra_checks=[self._layer_check(desired, layer) for layer in desired.layers],
             replace_existing_checks=True,
         )
         logger.info("registered in Consul as %s of service %s, tags %s", service_id, desired.service, tags)
+
+    def _layer_check(self, registration: Registration, layer: LayerCheck) -> dict[str, object]:
+        """Build a Consul check definition."""
+        url = f"http://{registration.http_address}{layer.path}"
+        return {
+            "CheckID": f"{LAYER_CHECK_PREFIX}{self._service_id(registration)}:{layer.name}",
+            "Name": layer.name,
+            "Interval": go_duration(layer.interval_s or self._settings.check_interval_s),
+            "Timeout": go_duration(layer.timeout_s or self._settings.check_timeout_s),
+            "FailuresBeforeCritical": layer.failure_threshold,
+            **({"HTTP": url} if layer.path else {"TCP": registration.grpc_address}),
+        }
 
     def _watch(self, service: str) -> None:
         """Start watching a service unless it is already watched."""
@@ -236,11 +250,15 @@ class ConsulDiscovery:
             service = entry["Service"]
             meta = service["Meta"] or {}
             if meta.get("cluster") == self._cluster_name and meta.get("id") and meta.get("grpc_address"):
+                # A worker whose application is failing can still hold shards and run cron jobs.
+                checks = [
+                    each for each in entry["Checks"] if not each.get("CheckID", "").startswith(LAYER_CHECK_PREFIX)
+                ]
                 instances.append(
                     Instance(
                         id=meta["id"],
                         grpc_address=meta["grpc_address"],
-                        is_passing=all(check["Status"] == "passing" for check in entry["Checks"]),
+                        is_passing=all(check["Status"] == "passing" for check in checks),
                         tags=frozenset(service["Tags"] or ()),
                     )
                 )

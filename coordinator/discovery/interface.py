@@ -17,6 +17,20 @@ class MasterAddress:
 
 
 @dataclass(frozen=True, slots=True)
+class LayerCheck:
+    """A check of a worker's application. It is shown in the backend, but does not affect cluster membership."""
+
+    name: str
+    path: str
+    """The HTTP path; empty for a TCP check of the gRPC address."""
+    interval_s: float = 0.0
+    """0 uses the backend's setting."""
+    timeout_s: float = 0.0
+    """0 uses the backend's setting."""
+    failure_threshold: int = 1
+
+
+@dataclass(frozen=True, slots=True)
 class Registration:
     """The service entry that a daemon publishes."""
 
@@ -28,6 +42,9 @@ class Registration:
     tags: tuple[str, ...] = ()
     meta: tuple[tuple[str, str], ...] = ()
     """Sorted pairs of name and value."""
+    health_path: str = "/health"
+    """The check that decides whether the daemon is healthy for cluster membership."""
+    layers: tuple[LayerCheck, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,11 +28,16 @@ Health = Callable[[], tuple[int, Mapping[str, Any]]]
 
 
 class HttpServer:
-    """Serves `/health` and `/metrics` at `address` ("host:port"; port 0 picks a free one)."""
+    """Serves `/health` and `/metrics` at `address` ("host:port"; port 0 picks a free one).
 
-    def __init__(self, address: str, health: Health, registry: CollectorRegistry) -> None:
+    Each entry of `parts` is served at `/health/NAME`.
+    """
+
+    def __init__(
+        self, address: str, health: Health, registry: CollectorRegistry, parts: Mapping[str, Health] | None = None
+    ) -> None:
         self._address = address
-        self._health = health
+        self._health = {"/health": health} | {f"/health/{name}": part for name, part in (parts or {}).items()}
         self._registry = registry
         self._runner: web.AppRunner | None = None
 
@@ -45,7 +50,8 @@ class HttpServer:
         """
         host, port = split_address(self._address)
         application = web.Application()
-        application.router.add_get("/health", self._handle_health)
+        for path in self._health:
+            application.router.add_get(path, self._handle_health)
         application.router.add_get("/metrics", self._handle_metrics)
         runner = web.AppRunner(application, access_log=None, handle_signals=False, shutdown_timeout=STOP_TIMEOUT_S)
         await runner.setup()
@@ -69,7 +75,7 @@ class HttpServer:
 
     async def _handle_health(self, request: web.Request) -> web.Response:
         try:
-            status, document = self._health()
+            status, document = self._health[request.path]()
             body = json.dumps(document, separators=(",", ":"), ensure_ascii=False)
         except Exception:
             # The endpoint is unauthenticated, so the reason only goes to the log.

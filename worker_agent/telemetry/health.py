@@ -1,9 +1,10 @@
 """Build `/health` and `/metrics` from a WorkerStatus.
 
-    status      condition                                               HTTP
-    healthy     the session is open and its lease is valid              200
-    degraded    no session, no lease, or an unwritable shard            200
-    unhealthy   shutting down, or unable to persist the assignment      503
+    status      condition                                                                       HTTP
+    healthy     the session is open, its lease is valid, and all checks pass                    200
+    degraded    no session or lease, an unwritable shard, or a failed dependency or broker      200
+    starting    the application has not passed its first checks                                 503
+    unhealthy   shutting down, unable to persist the assignment, or a failed local check        503
 
 Consul polls `/health`. A worker without a leader still passes: unreachable masters are not its fault, and a new worker
 must be discoverable before the masters can admit it.
@@ -22,7 +23,9 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from coordinator.api.v1 import session_pb2
+from coordinator.balancing.health import Verdict, combine, verdict_for
 from coordinator.model import WallMs
+from coordinator.runtime.http import Health
 from worker_agent.replication.interface import ReplicaRole
 from worker_agent.session.interface import Phase
 from worker_agent.shards.handoff_times import HandoffTimes
@@ -70,6 +73,13 @@ class WorkerStatus:
     """Describes one shard that cannot be written or opened; empty if there is none."""
     storage_problem: str = ""
     is_stopping: bool = False
+    checks: Mapping[str, Verdict] = field(default_factory=dict)
+    """The health check layers; empty without an application."""
+    dependencies: Mapping[str, str] = field(default_factory=dict)
+    task_problems: tuple[str, ...] = ()
+    """Problems of the executor and the hosted dispatchers. Empty strings are ignored."""
+    tasks_waiting: int = 0
+    """Tasks queued in the hosted dispatchers."""
 
     @property
     def is_connected(self) -> bool:
@@ -77,12 +87,21 @@ class WorkerStatus:
         return self.phase is Phase.OPEN
 
     @property
-    def status(self) -> str:
-        """One of "healthy", "degraded" and "unhealthy"."""
-        if self.is_stopping or self.storage_problem:
-            return "unhealthy"
-        is_healthy = self.is_connected and self.lease_left_s > 0 and not self.metrics.unwritable_shards
-        return "healthy" if is_healthy else "degraded"
+    def worker_verdict(self) -> Verdict:
+        """The health of the worker without its application."""
+        lease_problem = "" if self.lease_left_s > 0 else "no session lease"
+        return combine(
+            verdict_for("shutting down" if self.is_stopping else "", "unhealthy"),
+            verdict_for(self.storage_problem, "unhealthy"),
+            verdict_for(lease_problem if self.is_connected else "no session with the leader", "degraded"),
+            verdict_for(self.storage if self.metrics.unwritable_shards else "", "degraded"),
+        )
+
+    @property
+    def verdict(self) -> Verdict:
+        """The overall health, which controls routing."""
+        tasks = (verdict_for(problem, "degraded") for problem in self.task_problems)
+        return combine(self.worker_verdict, *self.checks.values(), *tasks)
 
     @property
     def storage(self) -> str:
@@ -93,10 +112,10 @@ class WorkerStatus:
 
 def health_document(view: WorkerStatus, now: WallMs) -> tuple[int, dict[str, Any]]:
     """Return the HTTP status code and JSON body for `/health`."""
-    status = view.status
+    verdict = view.verdict
     owned = view.jobs_owned
-    document = {
-        "status": status,
+    document: dict[str, Any] = {
+        "status": verdict.status,
         "instance_id": view.worker_id,
         "timestamp": datetime.fromtimestamp(now / 1_000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),
         "metrics": {
@@ -104,16 +123,33 @@ def health_document(view: WorkerStatus, now: WallMs) -> tuple[int, dict[str, Any
             "memory_percent": round(view.metrics.memory_percent, 1),
             "disk_percent": round(view.metrics.disk_percent, 1),
             "active_connections": view.metrics.open_streams,
-            "queue_depth": view.queue_depth,
+            "queue_depth": view.queue_depth + view.tasks_waiting,
         },
         "services": {
+            **view.dependencies,
             "masters": "connected" if view.is_connected else "connecting",
             "lease": "held" if view.lease_left_s > 0 else "none",
             "storage": view.storage,
         },
         "loops": {"running": len(owned), "healthy": sum(job not in view.jobs_failing for job in owned)},
     }
-    return 503 if status == "unhealthy" else 200, document
+    if verdict.reasons:
+        document["reasons"] = list(verdict.reasons)
+    if view.checks:
+        document["checks"] = {name: check.status for name, check in view.checks.items()}
+    return 200 if verdict.is_serving else 503, document
+
+
+def health_parts(view: Callable[[], WorkerStatus]) -> dict[str, Health]:
+    """Return the handlers of `/health/worker` and `/health/LAYER`."""
+
+    def respond(verdict: Verdict, degraded_code: int) -> tuple[int, dict[str, Any]]:
+        return {"healthy": 200, "degraded": degraded_code}.get(verdict.status, 503), verdict._asdict()
+
+    def layer(name: str) -> Health:
+        return lambda: respond(view().checks[name], 429)  # Consul shows 429 as a warning.
+
+    return {"worker": lambda: respond(view().worker_verdict, 200)} | {name: layer(name) for name in view().checks}
 
 
 class WorkerCollector(Collector):

@@ -1,0 +1,135 @@
+"""Run the four health check layers of an instance, and pass its verdict to the executor for routing."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Protocol
+
+import aiohttp
+
+from coordinator.balancing.health import Check, Verdict, layers
+from coordinator.balancing.settings import HealthSettings
+from coordinator.discovery.interface import LayerCheck
+from coordinator.runtime.http import split_address
+
+WORKER_PATH = "/health/worker"
+"""The worker's health without its application."""
+PUBLISH_INTERVAL_S = 0.5
+"""How soon routing follows a change that no probe reports, such as a lost session."""
+
+_log = logging.getLogger(__name__)
+
+
+class Application(Protocol):
+    """The part of the executor that health checks use."""
+
+    async def ping(self) -> object:
+        """Make a round trip through the handler processes, or raise."""
+
+    async def check_dependencies(self) -> Mapping[str, str]:
+        """Return each dependency's error, or "" if it works."""
+
+    def set_health(self, status: str, reason: str) -> None:
+        """Report the verdict to the dispatchers."""
+
+
+class HealthProbes:
+    """Probes one instance. `verdict` returns the worker's overall verdict, which includes `checks`."""
+
+    def __init__(self, settings: HealthSettings, application: Application, verdict: Callable[[], Verdict]) -> None:
+        self._application = application
+        self._verdict = verdict
+        self._checks = {layer.name: Check(layer) for layer in layers(settings)}
+        self._errors: Mapping[str, str] = {}
+        self._published: Verdict | None = None
+        self._has_started = asyncio.Event()
+        application.set_health("starting", "not checked yet")
+
+    @property
+    def checks(self) -> dict[str, Verdict]:
+        """The verdict of each layer."""
+        return {name: check.verdict for name, check in self._checks.items()}
+
+    @property
+    def dependencies(self) -> dict[str, str]:
+        """The latest result of each dependency check: "connected" or "failed"."""
+        return {name: "failed" if error else "connected" for name, error in self._errors.items()}
+
+    def discovery_checks(self) -> tuple[LayerCheck, ...]:
+        """Return the checks for Consul, which repeats the first two layers and reads the results of the others."""
+        tcp, http, *deep = (check.layer for check in self._checks.values())
+        return (
+            LayerCheck(tcp.name, "", tcp.interval_s, tcp.timeout_s, tcp.failure_threshold),
+            LayerCheck(http.name, "/health", http.interval_s, http.timeout_s, http.failure_threshold),
+            *(LayerCheck(layer.name, f"/health/{layer.name}") for layer in deep),
+        )
+
+    async def run(self, grpc_address: str, http_address: str) -> None:
+        """Probe until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._repeat("tcp", lambda: _probe_tcp(grpc_address)))
+            group.create_task(self._repeat("http", lambda: _probe_http(http_address)))
+            group.create_task(self._repeat("application", self._probe_application))
+            await self._has_started.wait()  # Dependency checks may use what the startup hooks create.
+            group.create_task(self._repeat("dependencies", self._probe_dependencies))
+            while True:
+                await asyncio.sleep(PUBLISH_INTERVAL_S)
+                self._publish()
+
+    async def _repeat(self, name: str, probe: Callable[[], Awaitable[str]]) -> None:
+        check, loop = self._checks[name], asyncio.get_running_loop()
+        while True:
+            started_s = loop.time()
+            try:
+                async with asyncio.timeout(check.layer.timeout_s):
+                    check.record(await probe())
+            except TimeoutError:
+                check.record(f"timed out after {check.layer.timeout_s:g} s")
+            except Exception as error:
+                if check.has_passed and not check.failures:
+                    _log.warning("%s health check failed: %s", name, error)
+                check.record(f"probe failed ({type(error).__name__})")
+            self._publish()
+            await asyncio.sleep(started_s + check.interval_s - loop.time())
+
+    async def _probe_application(self) -> str:
+        await self._application.ping()
+        self._has_started.set()
+        return ""
+
+    async def _probe_dependencies(self) -> str:
+        try:
+            errors = await self._application.check_dependencies()
+        except BaseException:
+            self._errors = {}  # Do not keep showing a hung dependency as connected.
+            raise
+        failed = sorted(name for name, error in errors.items() if error)
+        for name in failed:
+            if not self._errors.get(name):
+                _log.warning("dependency check %s failed: %s", name, errors[name])
+        self._errors = errors
+        return f"{', '.join(failed)} failed" if failed else ""
+
+    def _publish(self) -> None:
+        verdict = self._verdict()
+        if verdict == self._published:
+            return
+        reason = "; ".join(verdict.reasons)
+        if self._published is not None and verdict.status != self._published.status:
+            _log.info("instance is %s%s", verdict.status, reason and f": {reason}")
+        self._published = verdict
+        self._application.set_health(verdict.status, reason)
+
+
+async def _probe_tcp(address: str) -> str:
+    transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, *split_address(address))
+    transport.close()
+    return ""
+
+
+async def _probe_http(address: str) -> str:
+    # Not /health: that includes this probe's own result, so a failure could never clear.
+    async with aiohttp.request("GET", f"http://{address}{WORKER_PATH}") as response:
+        return "" if response.ok else f"status {response.status}"
