@@ -152,7 +152,7 @@ def test_ejection_needs_consecutive_failures_and_grows_longer() -> None:
     for duration_s in (30, 60, 90):
         pool.fail("a", 20)
         pool.now_s += duration_s - 1
-        assert pool.excluded == "a"
+        assert "a" not in pool.picks("round_robin")
         pool.now_s += 1
         assert not pool.excluded
 
