@@ -49,6 +49,16 @@ FEATURES: tuple[Feature, ...] = (
         event_kinds=("cron", "launch"),
     ),
     Feature(
+        "balancing",
+        commands=(
+            CliCommand(
+                "health",
+                "coordinator.balancing.cli.health:health",
+                "Show the health checks of all workers, or of NODE.",
+            ),
+        ),
+    ),
+    Feature(
         "tokens",
         machine="coordinator.tokens.machine:PART",
         server="coordinator.tokens.server:PART",

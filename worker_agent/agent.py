@@ -54,7 +54,7 @@ from worker_agent.state.application import Handlers, OwnedShard, load_applicatio
 from worker_agent.state.interface import HostedShard
 from worker_agent.state.local import LocalState
 from worker_agent.state.service import StateService
-from worker_agent.telemetry.health import WorkerStatus, health_document, make_registry
+from worker_agent.telemetry.health import WorkerStatus, health_document, heartbeat_metrics, make_registry
 from worker_agent.telemetry.system import compute_metrics, read_counters
 
 ASSIGNMENT_FILE = "assignment.bin"
@@ -239,7 +239,7 @@ class WorkerAgent:
             discovery=discovery,
             clock=self._clock,
             assignment_path=self._assignment_path,
-            metrics=self._node_metrics,
+            metrics=lambda: heartbeat_metrics(self._status()),
             credentials=credentials,
         )
         return node

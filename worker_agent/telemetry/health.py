@@ -152,6 +152,15 @@ def health_parts(view: Callable[[], WorkerStatus]) -> dict[str, Health]:
     return {"worker": lambda: respond(view().worker_verdict, 200)} | {name: layer(name) for name in view().checks}
 
 
+def heartbeat_metrics(view: WorkerStatus) -> session_pb2.NodeMetrics:
+    """Return the metrics and verdict to send to the leader."""
+    status, reasons = view.verdict
+    checks = {name: check.status for name, check in view.checks.items()}
+    metrics = session_pb2.NodeMetrics(health=status, health_reasons=reasons, health_checks=checks)
+    metrics.MergeFrom(view.metrics)
+    return metrics
+
+
 class WorkerCollector(Collector):
     """Builds the worker's Prometheus metrics on each scrape."""
 

@@ -432,6 +432,26 @@ class NodeMetrics(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class HealthChecksEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     CPU_PERCENT_FIELD_NUMBER: _builtins.int
     MEMORY_PERCENT_FIELD_NUMBER: _builtins.int
     DISK_PERCENT_FIELD_NUMBER: _builtins.int
@@ -443,6 +463,9 @@ class NodeMetrics(_message.Message):
     DISK_READ_BYTES_PER_S_FIELD_NUMBER: _builtins.int
     DISK_WRITE_BYTES_PER_S_FIELD_NUMBER: _builtins.int
     UNWRITABLE_SHARDS_FIELD_NUMBER: _builtins.int
+    HEALTH_FIELD_NUMBER: _builtins.int
+    HEALTH_REASONS_FIELD_NUMBER: _builtins.int
+    HEALTH_CHECKS_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRES_UNIX_MS_FIELD_NUMBER: _builtins.int
     WRITE_MS_FIELD_NUMBER: _builtins.int
     cpu_percent: _builtins.float
@@ -467,10 +490,20 @@ class NodeMetrics(_message.Message):
     """Bytes written per second to all disks."""
     unwritable_shards: _builtins.int
     """Number of shards that cannot be written because the disk is full or hung. They still serve reads."""
+    health: _builtins.str
+    """The health verdict: starting, healthy, degraded or unhealthy."""
     certificate_expires_unix_ms: _builtins.int
     """When its certificate expires; 0 without TLS."""
     write_ms: _builtins.float
     """Recent mean latency of user writes, from acceptance to apply, in milliseconds; 0 if there were none."""
+    @_builtins.property
+    def health_reasons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Why it is not healthy, the most severe first."""
+
+    @_builtins.property
+    def health_checks(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The verdict of each health check layer; empty without an application."""
+
     def __init__(
         self,
         *,
@@ -485,12 +518,15 @@ class NodeMetrics(_message.Message):
         disk_read_bytes_per_s: _builtins.float = ...,
         disk_write_bytes_per_s: _builtins.float = ...,
         unwritable_shards: _builtins.int = ...,
+        health: _builtins.str = ...,
+        health_reasons: _abc.Iterable[_builtins.str] | None = ...,
+        health_checks: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         certificate_expires_unix_ms: _builtins.int = ...,
         write_ms: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_expires_unix_ms", b"certificate_expires_unix_ms", "cpu_percent", b"cpu_percent", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "resident_memory_bytes", b"resident_memory_bytes", "running_launches", b"running_launches", "unwritable_shards", b"unwritable_shards", "write_ms", b"write_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_expires_unix_ms", b"certificate_expires_unix_ms", "cpu_percent", b"cpu_percent", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "health", b"health", "health_checks", b"health_checks", "health_reasons", b"health_reasons", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "resident_memory_bytes", b"resident_memory_bytes", "running_launches", b"running_launches", "unwritable_shards", b"unwritable_shards", "write_ms", b"write_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
