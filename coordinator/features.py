@@ -77,6 +77,13 @@ FEATURES: tuple[Feature, ...] = (
         machine="coordinator.tasks.catalog:PART",
         server="coordinator.tasks.server:PART",
         roles="coordinator.tasks.roles:ROLES",
+        commands=(
+            CliCommand("tasks", "coordinator.tasks.cli.tasks:tasks", "Submit, inspect and cancel tasks."),
+            CliCommand(
+                "queues", "coordinator.tasks.cli.queues:queues", "Inspect task queues, and replay or drop dead letters."
+            ),
+            CliCommand("pools", "coordinator.tasks.cli.pools:pools", "Inspect task pools and their instances."),
+        ),
         event_kinds=("app",),
     ),
 )

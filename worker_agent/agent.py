@@ -193,6 +193,7 @@ class WorkerAgent:
             incarnation=secrets.token_hex(8),
             labels=dict(self._settings.labels),
             min_in_sync=self._config.state.min_in_sync,
+            is_stateless=self._settings.stateless,
         )
         self._session = WorkerSession(
             node,
@@ -255,6 +256,7 @@ class WorkerAgent:
             has_lease=lambda: self._session.has_lease(self._clock.monotonic()),
             # Use half of the leader's lease margin. The other half covers the kill and clock drift.
             lease_grace_s=0.5 * session.session_lease_s * (session.lease_margin - 1.0),
+            tasks=self._cluster.tasks,
         )
 
     async def _advertised_address(self, bound: str) -> str:

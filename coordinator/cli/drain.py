@@ -1,8 +1,8 @@
-"""Track a draining worker. Its shards and jobs move away; its cron runs finish in place.
+"""Track a draining worker. Its shards and jobs move away; its tasks and cron runs finish in place.
 
 A draining worker gets no launches while another worker is available, and none at all once it owns no jobs. Launches
 committed before that are due within a second. The worker is therefore empty only if nothing is running SETTLE_S after
-its last job has moved.
+its last job has moved. Likewise, a task may still be on its way when the worker stops accepting tasks.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ def runs_on(client: ClusterClient, node_id: str) -> list[Run]:
 
 
 class DrainMonitor:
-    """Reports what remains on a draining worker. With `force`, it does not wait for cron runs."""
+    """Reports what remains on a draining worker. With `force`, it does not wait for tasks or cron runs."""
 
     def __init__(
         self, client: ClusterClient, node_id: str, force: bool = False, now: Callable[[], float] = time.monotonic
@@ -91,12 +91,15 @@ class DrainMonitor:
             return f"{self._node_id}: {moving}"
         if self._force:
             return None
+        if view.connected and view.metrics.accepts_tasks:
+            self._jobless_since_s = None
+            return f"{self._node_id}: still accepting tasks"
         if self._jobless_since_s is None:
             self._jobless_since_s = now_s
         count = runs_of(view)
         if not count or count != self._count or now_s >= self._refreshed_at_s + REFRESH_S:
             self._refresh(count)
-        if runs := self._runs_text():
+        if runs := "; ".join(filter(None, [_tasks_text(view), self._runs_text()])):
             return f"{self._node_id}: {runs}"
         is_settled = now_s >= self._jobless_since_s + SETTLE_S
         return None if is_settled else f"{self._node_id}: no shards and no jobs left; a run may be about to begin"
@@ -105,9 +108,11 @@ class DrainMonitor:
         """Describe what remains and what stopping the worker would do to its runs. Return "" if it is empty."""
         view = get_node(self._client, self._node_id)
         self._refresh(runs_of(view))
-        parts = [_moving_text(view), self._runs_text()]
-        if self._runs:
-            ends = [f"{run.job_id} {'starts over elsewhere' if run.is_retried else 'is lost'}" for run in self._runs]
+        parts = [_moving_text(view), _tasks_text(view), self._runs_text()]
+        ends = [f"{run.job_id} {'starts over elsewhere' if run.is_retried else 'is lost'}" for run in self._runs]
+        if _tasks_text(view):
+            ends.append("its tasks are interrupted")
+        if ends:
             parts.append(f"if {self._node_id} is stopped now, {', '.join(dict.fromkeys(ends))}")
         return "; ".join(filter(None, parts))
 
@@ -126,3 +131,8 @@ def _moving_text(view: cluster_pb2.NodeView) -> str:
     if not (view.replicas or view.joining or view.jobs):
         return ""
     return f"{view.replicas} shards and {view.jobs} jobs left, {view.primaries} as primary"
+
+
+def _tasks_text(view: cluster_pb2.NodeView) -> str:
+    """Describe the tasks in the worker's last heartbeat, or return ""."""
+    return f"tasks left: {view.metrics.running_tasks}" if view.connected and view.metrics.running_tasks else ""

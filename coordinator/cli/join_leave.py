@@ -103,7 +103,7 @@ def join(
 def leave(session: Session, node: str, directory: Path | None, wait_timeout: float, force: bool, dry_run: bool) -> None:
     """Drain and stop a worker on this machine.
 
-    Waits for its cron runs, and then until the masters and Consul have deregistered it. Refuses if a shard would fall
+    Waits for its tasks and cron runs, then until the masters and Consul deregister it. Refuses if a shard would fall
     below its replica count. Uses the configuration saved by `nodes join` unless --config is given. Safe to repeat.
 
     \b
@@ -181,7 +181,11 @@ def _find_node(client: ClusterClient, node: str) -> cluster_pb2.NodeView | None:
 
 
 def _describe_join(client: ClusterClient, worker: WorkerSettings) -> str:
-    others = [view.node for view in client.nodes.list().nodes if view.node.id != worker.id]
+    if worker.stateless:
+        return f"would start {worker.id} (stateless, gRPC {worker.grpc_address})"
+    others = [
+        view.node for view in client.nodes.list().nodes if view.node.id != worker.id and not view.node.is_stateless
+    ]
     total = worker.weight + sum(node.weight for node in others if node.state in IN_SERVICE and not node.drain_requested)
     return (
         f"would start {worker.id} (zone {worker.zone or '-'}, weight {worker.weight:g}, gRPC {worker.grpc_address}) "

@@ -94,6 +94,7 @@ def cli(
     \b
     Examples:
       clusterctl status                     check the cluster's health
+      clusterctl tasks catalog              list the tasks that can be submitted
       clusterctl nodes list                 list workers and their load
       clusterctl shards locate alice bob    find the shards of users
       clusterctl state scan alice           list a user's keys

@@ -43,7 +43,7 @@ def state_text(node: types_pb2.Node) -> str:
 
 def _still_runs(view: cluster_pb2.NodeView) -> str:
     """Format a draining worker's run count. It is not empty until these runs finish."""
-    runs = runs_of(view) if view.node.drain_requested else 0
+    runs = runs_of(view) + view.metrics.running_tasks if view.node.drain_requested and view.connected else 0
     return f", {runs} run{'s' if runs == 1 else ''}" if runs else ""
 
 
@@ -64,7 +64,7 @@ def nodes_table(views: Iterable[cluster_pb2.NodeView]) -> str:
             str(view.replicas),
             str(view.joining),
             str(view.jobs),
-            percent(view.key_share),
+            "stateless" if view.node.is_stateless and not view.replicas else percent(view.key_share),
             f"{view.metrics.cpu_percent:.0f}%" if view.connected else NOTHING,
             f"{view.metrics.memory_percent:.0f}%" if view.connected else NOTHING,
             heartbeat_age_text(view),
@@ -90,7 +90,7 @@ def node_text(view: cluster_pb2.NodeView) -> str:
         ("process", f"{node.incarnation or NOTHING}, {'connected' if view.connected else 'not connected'}"),
         ("last seen", f"{heartbeat_age_text(view)} ago" if heartbeat_age_text(view) != NOTHING else NOTHING),
         ("assigned", f"{view.primaries} primaries, {view.replicas} replicas, {view.joining} joining, {view.jobs} jobs"),
-        ("key space", f"{percent(view.key_share)} as primary"),
+        ("key space", f"{percent(view.key_share)} as primary" + (" (stateless)" if node.is_stateless else "")),
     ]
     if view.connected:
         received, sent = size(metrics.network_received_bytes_per_s), size(metrics.network_sent_bytes_per_s)
@@ -103,7 +103,7 @@ def node_text(view: cluster_pb2.NodeView) -> str:
             (
                 "process load",
                 f"{size(metrics.resident_memory_bytes)} resident, {metrics.open_streams} streams, "
-                f"{metrics.running_launches} launches running"
+                f"{metrics.running_tasks} tasks and {metrics.running_launches} launches running"
                 + (f", writes take {metrics.write_ms:.0f} ms" if metrics.write_ms else ""),
             ),
         ]
@@ -135,7 +135,7 @@ def list_nodes(session: Session) -> None:
     """List the workers with their state and load.
 
     KEYS is the share of the key space for which the worker is primary. SEEN is the age of its last heartbeat. For a
-    draining worker, STATE includes the number of unfinished cron runs.
+    draining worker, STATE includes the number of unfinished tasks and cron runs.
 
     \b
     Examples:
@@ -164,16 +164,16 @@ def show_node(session: Session, node: str) -> None:
 @click.argument("node", type=NODE)
 @click.option("--dry-run", is_flag=True, help="Only check whether the drain is safe and summarize its moves.")
 @click.option("--moves", "show_moves", is_flag=True, help="With --dry-run: list every move.")
-@click.option("--wait", is_flag=True, help="Wait until the worker is empty and its cron runs have finished.")
+@click.option("--wait", is_flag=True, help="Wait until the worker is empty and its tasks and runs have finished.")
 @click.option("--wait-timeout", type=float, default=3600.0, show_default=True, help="Seconds to wait with --wait.")
-@click.option("--force", is_flag=True, help="With --wait: report unfinished cron runs instead of waiting for them.")
+@click.option("--force", is_flag=True, help="With --wait: report unfinished tasks and runs instead of waiting.")
 @pass_session
 def drain(
     session: Session, node: str, dry_run: bool, show_moves: bool, wait: bool, wait_timeout: float, force: bool
 ) -> int:
     """Move all shards and jobs off a worker.
 
-    Shards keep their replica count throughout. Cron runs finish in place, and new launches go to other workers when
+    Shards keep their replica count throughout. Tasks and cron runs finish in place, and new ones go elsewhere when
     possible. The drain lasts until `nodes undrain` or until the empty worker stops. After a restart, the worker
     receives load again. Exits with status 1 if the drain is unsafe.
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import click
 
 from coordinator.api.v1 import cluster_pb2
@@ -9,12 +11,14 @@ from coordinator.cli.formatting import local_time
 from coordinator.cli.masters import masters_table
 from coordinator.cli.session import Command, Session, pass_session
 from coordinator.cli.table import facts, paragraph
-from coordinator.model.errors import IndefiniteError, NoLeader, NotLeader
+from coordinator.model.errors import CoordinatorError, IndefiniteError, NoLeader, NotLeader
+from coordinator.tasks.cli.formatting import pool_problems
+from coordinator.tasks.summary import PoolSummary
 
 STALE = cluster_pb2.CONSISTENCY_STALE
 
 
-def status_text(response: cluster_pb2.GetStatusResponse) -> str:
+def status_text(response: cluster_pb2.GetStatusResponse, pools: Sequence[PoolSummary] = ()) -> str:
     """Format the status, with warnings first."""
     warnings = [paragraph(problem, "warning: ") for problem in response.problems]
     states = ", ".join(f"{count} {state}" for state, count in sorted(response.nodes_by_state.items()) if count)
@@ -41,10 +45,18 @@ def status_text(response: cluster_pb2.GetStatusResponse) -> str:
         ("shards", shards),
         ("moves", moves),
         ("cron jobs", jobs),
+        *([("tasks", _tasks_text(pools))] if pools else []),
         ("time", local_time(response.time_unix_ms)),
     ]
     parts = [*warnings, *([""] if warnings else []), facts(pairs), "", masters_table(response.masters)]
     return "\n".join(parts)
+
+
+def _tasks_text(pools: Sequence[PoolSummary]) -> str:
+    return (
+        f"{sum(pool.running for pool in pools)} running in {sum(pool.slots for pool in pools)} slots, "
+        f"{sum(pool.waiting for pool in pools)} waiting, {sum(pool.dead for pool in pools)} dead"
+    )
 
 
 @click.command(cls=Command)
@@ -65,5 +77,12 @@ def status(session: Session) -> int:
     except (NoLeader, NotLeader, IndefiniteError) as error:
         response, exit_status = client.status(consistency=STALE), 1
         response.problems.insert(0, f"{error}; showing one master's view, which may be stale")
-    session.show(response, lambda: status_text(response))
+    pools: list[PoolSummary] = []
+    if response.pools:  # Only the dispatchers know the state of the queues.
+        try:
+            pools = client.pools.list()
+        except CoordinatorError as error:
+            response.problems.append(f"cannot read the task pools: {error}")
+    response.problems.extend(pool_problems(pools))
+    session.show(response, lambda: status_text(response, pools))
     return exit_status

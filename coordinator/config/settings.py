@@ -259,6 +259,8 @@ class WorkerSettings:
     """Address of /health and /metrics, which are unauthenticated; port 0 picks a free port."""
     labels: StringMap = ()
     """Labels that jobs can require, such as { disk = "nvme" }."""
+    stateless: bool = False
+    """Only run tasks. The worker gets no shards or cron jobs, so starting and stopping it moves no data."""
     launches_max: Annotated[int, Range(1, 10_000)] = 32
     """Concurrent cron launches, including those dispatched early. Others go to another worker or wait for a slot."""
     output_bytes_max: Annotated[int, Range(0, 65_536), Compare("at most", "raft.command_bytes_max", 1 / 4)] = 1_024

@@ -31,4 +31,4 @@ def _flatten(option: Option, spec: CronJobSpec) -> dict[str, str]:
     value = option.dump(getattr(spec, option.name))
     if isinstance(value, dict):
         return {format_key((option.key, name)): format_value(item) for name, item in value.items()}
-    return {} if option.key in ("command", "python") and not value else {option.key: format_value(value)}
+    return {} if option.key in ("command", "python", "task") and not value else {option.key: format_value(value)}

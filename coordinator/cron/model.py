@@ -13,6 +13,7 @@ from coordinator.model.options import (
     IMPORT_PATH,
     NAME,
     NO_NUL,
+    OPTIONAL_NAME,
     Alias,
     Compare,
     Range,
@@ -95,9 +96,15 @@ class CronJobSpec:
     priority_class: Annotated[int, Alias("priority", PRIORITY_CLASSES)] = 5
     """Priority class. "high" is p3, "medium" is p4 and "low" is p5."""
     command: tuple[str, ...] = ()
-    """Program and arguments to run. Set exactly one of command and python."""
+    """Program and arguments to run. Set exactly one of command, python and task."""
     python: Annotated[str, IMPORT_PATH] = ""
     """"package.module:function" to call in the worker's Python environment. An integer result is the exit status."""
+    task: Annotated[str, OPTIONAL_NAME] = ""
+    """Task or pipeline to submit, in class P5. The launch lasts until the task finishes."""
+    task_arguments: str = ""
+    """The task's arguments as JSON, such as '{"days": 7}'. Every role can read them."""
+    task_user: str = ""
+    """The user whose state the task sees."""
     environment: StringMap = field(default=(), repr=False)
     """Extra environment variables. The API redacts the values, but the masters store them and backups contain them."""
     secret_files: StringMap = ()

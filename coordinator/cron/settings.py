@@ -7,7 +7,21 @@ from coordinator.config.diagnostics import Report
 from coordinator.config.toml import KeyPath
 from coordinator.cron.model import REDACTED, CronJobSpec
 from coordinator.cron.schedule.parser import schedule_fault, zone_fault
-from coordinator.model.options import DAY_S, Range
+from coordinator.model.keys import KEY_BYTES_MAX
+from coordinator.model.options import DAY_S, Range, parse_json_object
+
+_PROCESS_OPTIONS = (
+    "command",
+    "python",
+    "environment",
+    "secret_files",
+    "secret_variables",
+    "working_directory",
+    "user",
+    "memory_bytes_max",
+    "cpu_s_max",
+    "open_files_max",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,10 +79,11 @@ def check_job(job: CronJobSpec, report: Report, path: KeyPath) -> None:
     command, python = (*path, "command"), (*path, "python")
     if job.command and job.python:
         report.reject(python, "conflicts with command; set exactly one of them")
-    elif not job.command and not job.python:
-        report.reject(command, "leaves nothing to run; set either command or python", python)
+    elif not (job.command or job.python or job.task):
+        report.reject(command, "leaves nothing to run; set command, python or task", python)
     elif job.command and (not job.command[0] or "\0" in "".join(job.command)):
         report.reject(command, "must start with a program name and contain no NUL characters")
+    _check_task(job, report, path)
     if any(not name for name, _ in job.required_labels):
         report.reject((*path, "required_labels"), "has an empty label name; use the name of a worker label")
     sources: dict[str, str] = {}
@@ -82,3 +97,21 @@ def check_job(job: CronJobSpec, report: Report, path: KeyPath) -> None:
                 report.reject(variable, f"is also set in {sources[name]}; remove one of them")
             elif not value and key != "environment":
                 report.reject(variable, "is empty; name the file or variable on the worker")
+
+
+def _check_task(job: CronJobSpec, report: Report, path: KeyPath) -> None:
+    if not job.task:
+        for key in ("task_arguments", "task_user"):
+            if getattr(job, key):
+                report.reject((*path, key), "has no effect without task; set task or remove it")
+        return
+    for key in _PROCESS_OPTIONS:
+        if getattr(job, key):
+            advice = "use task_user" if key == "user" else "remove one of them"
+            report.reject((*path, "task"), f"conflicts with {key}, which is for jobs that run a process; {advice}")
+    if len(job.task_user.encode(errors="replace")) > KEY_BYTES_MAX:
+        report.reject((*path, "task_user"), f"is too long; use at most {KEY_BYTES_MAX} bytes")
+    try:
+        parse_json_object(job.task_arguments or "{}")
+    except ValueError as error:
+        report.reject((*path, "task_arguments"), f"is {error}")

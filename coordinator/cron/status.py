@@ -13,6 +13,7 @@ from coordinator.machine.state import State
 from coordinator.model import WallMs
 from coordinator.model.formatting import format_duration, format_names
 from coordinator.placement.projection import is_draining
+from coordinator.tasks.catalog import PIPELINES, TASKS
 
 TIME_AHEAD_MS = 5_000
 """Log time never decreases, so it is ahead of a wall clock that was set back. Smaller gaps are not reported."""
@@ -26,6 +27,9 @@ def problems(state: State, now_ms: WallMs) -> list[str]:
     if orphans:
         have = "job has" if len(orphans) == 1 else "jobs have"
         found.append(f"{len(orphans)} cron {have} no owner: {format_names(orphans)}")
+    defined = {"", *TASKS.of(state), *PIPELINES.of(state)}
+    if unknown := sorted({job.spec.task for job in JOBS.of(state).values() if not job.paused} - defined):
+        found.append(f"cron jobs submit unknown tasks: {format_names(unknown)}; see `clusterctl tasks catalog`")
     if JOBS.of(state) and state.time_ms - now_ms > TIME_AHEAD_MS:
         found.append(
             f"no cron job is launched by its schedule before {format_wall(state.time_ms)}: a leader's wall clock was "

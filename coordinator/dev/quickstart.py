@@ -153,7 +153,8 @@ def active_workers(client: ClusterClient) -> set[str]:
 
 def is_replicated(client: ClusterClient, replicas: int) -> bool:
     """Return whether every shard is initialized and has its primary and in-sync replicas on active workers."""
-    active, shards = active_workers(client), client.shards.list().shards
+    stateless = {view.node.id for view in client.nodes.list().nodes if view.node.is_stateless}
+    active, shards = active_workers(client) - stateless, client.shards.list().shards
     return bool(shards) and all(
         shard.initialized and shard.primary in active and len(set(shard.in_sync) & active) >= min(replicas, len(active))
         for shard in shards

@@ -48,6 +48,7 @@ def node_to_proto(node: Node) -> types_pb2.Node:
         registered_unix_ms=node.registered_ms,
         configured_weight=node.configured_weight,
         min_in_sync=node.min_in_sync,
+        is_stateless=node.is_stateless,
     )
 
 
@@ -69,6 +70,7 @@ def node_from_proto(message: types_pb2.Node) -> Node:
         labels=sorted_pairs(message.labels),
         configured_weight=message.configured_weight,
         min_in_sync=message.min_in_sync,
+        is_stateless=message.is_stateless,
     )
 
 

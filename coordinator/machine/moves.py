@@ -17,7 +17,7 @@ from dataclasses import replace
 from coordinator.api.v1 import command_pb2
 from coordinator.machine.draft import Draft
 from coordinator.machine.restoring import base_sequence_at
-from coordinator.model import Move, MoveKind, MovePhase, NodeState, Shard
+from coordinator.model import Move, MoveKind, MovePhase, Node, NodeState, Shard
 from coordinator.model.errors import RefusalReason, Refused
 
 
@@ -137,8 +137,11 @@ def _check_move(draft: Draft, shard: Shard, kind: MoveKind, source: str, target:
     if target in shard.replicas:
         raise precondition(f"worker {target} already holds shard {shard.id}")
     if not node.may_receive:
-        suffix = ", suspect" if node.is_suspect else ""
-        raise precondition(f"worker {target} is {node.state.name.lower()}{suffix} and cannot receive a shard")
+        raise precondition(f"worker {target} is {_describe_node(node)} and cannot receive a shard")
+
+
+def _describe_node(node: Node) -> str:
+    return "stateless" if node.is_stateless else node.state.name.lower() + (", suspect" if node.is_suspect else "")
 
 
 def promote_replica(draft: Draft, command: command_pb2.PromoteReplica) -> None:
@@ -272,8 +275,8 @@ def assign_shards(draft: Draft, command: command_pb2.AssignShards) -> None:
             raise Refused(RefusalReason.INVALID, f"shard {shard.id} needs distinct workers, not {replicas}")
         for name in replicas:
             node = draft.node(name)
-            if node.state is not NodeState.ACTIVE or node.is_suspect:
-                raise precondition(f"worker {name} is {node.state.name.lower()} and cannot receive shard {shard.id}")
+            if not node.may_receive:
+                raise precondition(f"worker {name} is {_describe_node(node)} and cannot receive shard {shard.id}")
         if shard.restoring_from:
             shard = replace(shard, base_sequence=base_sequence_at(draft.time_ms))
         draft.put_shard(replace(shard, epoch=1, primary=replicas[0], in_sync=tuple(sorted(replicas))))

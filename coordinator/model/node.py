@@ -40,6 +40,8 @@ class Node:
     """The last weight from the worker's configuration. A change to it overwrites a `weight` set by an operator."""
     min_in_sync: int = 0
     """The worker acknowledges no write of a shard with fewer in-sync replicas; 0 if unknown."""
+    is_stateless: bool = False
+    """The worker only runs tasks."""
 
     @property
     def is_suspect(self) -> bool:
@@ -49,7 +51,7 @@ class Node:
     @property
     def may_receive(self) -> bool:
         """True when new shards and jobs may be placed on it."""
-        return self.state is NodeState.ACTIVE and not self.is_suspect
+        return self.state is NodeState.ACTIVE and not self.is_suspect and not self.is_stateless
 
     @property
     def is_serving(self) -> bool:

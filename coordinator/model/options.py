@@ -13,10 +13,11 @@ A field with `repr=False` is a secret: errors never show its value. For any othe
 only uses settings does not pay for importing pydantic.
 """
 
+import json
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Literal
 
 DAY_S = 86_400
 
@@ -87,3 +88,15 @@ NO_NUL = matches(r"[^\0]*", "contains a NUL character; remove it")
 def check_id(value: str) -> str | None:
     """Return advice if `value` is not a valid master, worker or job id, else None."""
     return None if re.fullmatch(_ID, value) else _ID_ADVICE
+
+
+def parse_json_object(text: str) -> dict[str, Any]:
+    """Decode a JSON object. Raises ValueError with advice."""
+    try:
+        value = json.loads(text)
+        json.dumps(value, allow_nan=False)
+    except (ValueError, RecursionError) as error:
+        raise ValueError(f"not valid JSON: {error}") from None
+    if not isinstance(value, dict):
+        raise ValueError('not a JSON object; use the form {"name": "value"}')
+    return value

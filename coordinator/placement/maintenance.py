@@ -171,6 +171,8 @@ def describe(node: Node) -> str:
     """Describe a worker's state in one word."""
     if node.is_suspect:
         return "suspect"
+    if node.is_stateless and node.state is NodeState.ACTIVE:
+        return "stateless"
     return "draining" if node.drain_requested and node.state is NodeState.ACTIVE else node.state.name.lower()
 
 

@@ -149,7 +149,9 @@ def _refuse_unassigned(projection: Projection) -> None:
 
 
 def _loads(projection: Projection) -> tuple[LoadChange, ...]:
-    names = {node.id for node in projection.nodes.values() if node.state is not NodeState.LEFT}
+    names = {
+        node.id for node in projection.nodes.values() if node.state is not NodeState.LEFT and not node.is_stateless
+    }
     names |= {name for name, load in projection.load_before.items() if load} | {
         name for name, load in projection.load.items() if load
     }

@@ -39,8 +39,8 @@ class _Times:
 
 
 def is_draining(node: Node) -> bool:
-    """Return whether an operator has asked to drain the worker."""
-    return node.drain_requested or node.state is NodeState.DRAINING
+    """Return whether the worker must give up its shards and jobs. That includes one restarted as stateless."""
+    return node.drain_requested or node.state is NodeState.DRAINING or node.is_stateless
 
 
 def ring_member(node: Node) -> RingMember:

@@ -79,7 +79,7 @@ def check_registration(app: RegisterAppRequest) -> None:
     for kind, names in (("worker id", [app.instance.id]), ("name", list(counts)), ("pool", pool_names(app))):
         for name in names:
             if advice := check_id(name):
-                raise _invalid(f"{kind} {name[:100]!r} {advice}")
+                raise _invalid(f"invalid {kind} {name[:100]!r}; {advice}")
     for definition in definitions:
         if counts[definition.name] > 1:
             raise _invalid(f"{definition.name!r} is defined twice; give each task and pipeline its own name")

@@ -6,7 +6,7 @@ import asyncio
 import builtins
 import json
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, asynccontextmanager
 from typing import Any, Required, TypedDict, Unpack
 
 from coordinator.api.v1 import catalog_pb2, task_pb2
@@ -68,26 +68,28 @@ class AsyncTaskHandle:
 
     async def wait(self, timeout_s: float | None = None) -> task_pb2.Task:
         """Wait for the task and return its final record, whatever the outcome. Raises TimedOut."""
-        try:
-            async with asyncio.timeout(timeout_s):
-                return await self._router.wait(self.id)
-        except TimeoutError:
-            raise TimedOut(
-                f"timed out after {timeout_s:g} s waiting for the task; see `clusterctl tasks show {self.id}`"
-            ) from None
+        if timeout_s is None:
+            return await self._router.wait(self.id)
+        async with self._time_limit(timeout_s, asyncio.get_running_loop().time()):
+            return await self._router.wait(self.id)
 
-    async def stream(self) -> AsyncGenerator[Any, None]:
+    async def stream(self, timeout_s: float | None = None) -> AsyncGenerator[Any, None]:
         """Yield the values passed to `ctx.emit` until the task finishes. A retry starts its output again.
 
         Raises:
             TaskError: The task finished without a result.
+            TimedOut: It did not finish within `timeout_s`. The task is not cancelled.
         """
+        started_s = asyncio.get_running_loop().time()
         async with aclosing(self._router.stream(self.id)) as responses:
-            async for response in responses:
+            while True:
+                async with self._time_limit(timeout_s, started_s):
+                    response = await anext(responses)
                 for output in response.output:
                     yield json.loads(output.value)
                 if response.HasField("task"):
                     router.task_result(response.task)
+                    return
 
     async def get(self) -> task_pb2.Task:
         """Return the task's record: its state, attempts, logs, and why it is waiting."""
@@ -96,6 +98,16 @@ class AsyncTaskHandle:
     async def cancel(self) -> task_pb2.Task:
         """Cancel the task and return its record. A running task is asked to stop and may still succeed."""
         return await self._router.cancel(self.id)
+
+    @asynccontextmanager
+    async def _time_limit(self, timeout_s: float | None, started_s: float) -> AsyncGenerator[None, None]:
+        try:
+            async with asyncio.timeout_at(None if timeout_s is None else started_s + timeout_s):
+                yield
+        except TimeoutError:
+            raise TimedOut(
+                f"timed out after {timeout_s:g} s waiting for the task; see `clusterctl tasks show {self.id}`"
+            ) from None
 
 
 class TaskHandle(Blocking[AsyncTaskHandle]):

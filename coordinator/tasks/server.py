@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import operator
 
-from coordinator.api.v1 import catalog_pb2, command_pb2
+from coordinator.api.v1 import catalog_pb2, cluster_pb2, command_pb2
 from coordinator.api.v1.catalog_pb2_grpc import CatalogServiceServicer, add_CatalogServiceServicer_to_server
+from coordinator.machine.state import State
 from coordinator.serving import Call, Master, ServerPart, Service
 from coordinator.tasks import catalog
 
@@ -42,6 +43,11 @@ class CatalogService(CatalogServiceServicer):
         return catalog_pb2.RegisterAppResponse()
 
 
+def _fill_status(response: cluster_pb2.GetStatusResponse, state: State) -> None:
+    response.pools = len(catalog.POOLS.of(state))
+
+
 PART = ServerPart(
     services=[Service("coordinator.api.v1.CatalogService", CatalogService, add_CatalogServiceServicer_to_server)],
+    fill_status=_fill_status,
 )

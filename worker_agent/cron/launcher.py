@@ -39,6 +39,7 @@ from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.config.settings import WorkerSettings
 from coordinator.model import Clock, Monotonic
 from coordinator.runtime.threads import in_thread
+from coordinator.tasks.client import AsyncTasksClient
 from worker_agent.cron.command import (
     build_arguments,
     build_environment,
@@ -50,6 +51,7 @@ from worker_agent.cron.command import (
 from worker_agent.cron.journal import Begin, CommitQueue, LaunchJournal
 from worker_agent.cron.output import LaunchKey, LaunchOutputs, RunOutput
 from worker_agent.cron.results import NEVER_RAN, ResultReporter
+from worker_agent.cron.task_launch import TaskLaunch
 from worker_agent.process.child import OutOfResources, RunProcess
 from worker_agent.process.exec_limited import NOT_STARTED_STATUS
 from worker_agent.process.finder import OrphanSweeper, RunFinder, kill_runs
@@ -67,7 +69,8 @@ class Run:
     dispatch: session_pb2.LaunchDispatch
     key: LaunchKey
     output: RunOutput
-    program: ProgramCheck
+    program: ProgramCheck | None
+    """None if the job submits a task."""
     start_at: Monotonic
     """When to start the process. Dispatches arrive slightly ahead of time."""
     stop: asyncio.Event = field(default_factory=asyncio.Event)
@@ -94,7 +97,7 @@ class Run:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(left_s):
                     await self.stop.wait()
-        if problem := await self.program.wait():
+        if self.program and (problem := await self.program.wait()):
             self.abandoned = self.abandoned or problem
 
     def stop_within(self, grace_s: float) -> None:
@@ -154,11 +157,12 @@ class Launcher:
         on_report: Callable[[session_pb2.LaunchReport], None],
         has_lease: Callable[[], bool] = lambda: True,
         lease_grace_s: float = 1.0,
+        tasks: AsyncTasksClient | None = None,
     ) -> None:
         """Create a launcher that calls `on_report` on the event loop.
 
         `lease_grace_s` limits graceful shutdown after the lease expires: all processes must be gone before the leader
-        considers the lease expired.
+        considers the lease expired. `tasks` is required for jobs that submit a task.
         """
         self._worker_id = worker_id
         self._directory = directory
@@ -166,6 +170,7 @@ class Launcher:
         self._clock = clock
         self._on_report = on_report
         self._has_lease = has_lease
+        self._task_client = tasks
         self._lease_grace_s = min(lease_grace_s, settings.stop_grace_s)
         self._journal: LaunchJournal | None = None
         self._commits: CommitQueue | None = None
@@ -261,7 +266,8 @@ class Launcher:
             self._require_results().refuse(report_of(key, decline=decline[0], reason=decline[1]))
             return
         start_at = Monotonic(self._clock.monotonic() + dispatch.start_in_ms / 1_000)
-        run = Run(dispatch, key, self.outputs.begin(key), self._programs.check(dispatch.spec), start_at)
+        program = None if dispatch.spec.task else self._programs.check(dispatch.spec)
+        run = Run(dispatch, key, self.outputs.begin(key), program, start_at)
         self._runs[key.token] = run
         self._tasks[key.token] = asyncio.create_task(self._run_and_release(run), name=f"launch {key.token}")
 
@@ -417,10 +423,11 @@ class Launcher:
             self._require_results().decline_unwritten(report, error)
             return
         await run.wait_until_due(self._clock)
-        process = run.process = await self._start_process(run, report)
-        if process is not None:
-            run.running = report_of(run.key, types_pb2.LAUNCH_STATE_RUNNING, started_unix_ms=report.started_unix_ms)
-            self._on_report(run.running)
+        if run.dispatch.spec.task:
+            await self._run_task(run, report)
+        elif process := await self._start_process(run, report):
+            run.process = process
+            self._report_running(run, report)
             try:
                 await self._supervise(run, process, report)
             except BaseException:
@@ -428,7 +435,7 @@ class Launcher:
                 raise
         if not run.abandoned and NO_LEASE < self._lease_until <= self._clock.monotonic():
             run.abandoned = "the session lease expired while the agent was stalled"
-        if process is None and run.abandoned and not run.discard_result:
+        if run.running is None and run.abandoned and not run.discard_result:
             await self._require_results().decline(report, run.abandoned)
             return
         if run.abandoned:
@@ -436,6 +443,41 @@ class Launcher:
             self._require_commits().mark_acked(run.token)
             return
         await self._require_results().finish(report)
+
+    def _may_start(self, run: Run, report: session_pb2.LaunchReport) -> bool:
+        """Return whether a due run may start. If not, the reason is in `report` or `run.abandoned`."""
+        if not self._has_lease():
+            run.abandoned, run.discard_result = run.abandoned or "the session lease expired before the start", True
+        if run.abandoned or run.cancelled:
+            report.state, report.reason = types_pb2.LAUNCH_STATE_CANCELLED, run.cancelled
+            return False
+        return True
+
+    def _report_running(self, run: Run, report: session_pb2.LaunchReport) -> None:
+        run.running = report_of(run.key, types_pb2.LAUNCH_STATE_RUNNING, started_unix_ms=report.started_unix_ms)
+        self._on_report(run.running)
+
+    async def _run_task(self, run: Run, report: session_pb2.LaunchReport) -> None:
+        """Submit the job's task, wait for its end, a timeout or a stop request, and record the outcome in `report`."""
+        assert self._task_client is not None, "pass `tasks` to the Launcher"
+        if not self._may_start(run, report):
+            return
+        report.started_unix_ms, timeout_s = self._clock.wall_ms(), run.dispatch.spec.timeout_s
+        self._report_running(run, report)
+        task = TaskLaunch(self._task_client, run.dispatch, run.output.feed)
+        stopped = asyncio.create_task(run.stop.wait())
+        try:
+            await asyncio.wait({task.outcome, stopped}, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+            if task.outcome.done():
+                report.state, report.reason = task.outcome.result()
+            elif run.cancelled or not run.abandoned:
+                await task.cancel(min(run.grace_s, self._settings.stop_grace_s))
+                report.state = types_pb2.LAUNCH_STATE_CANCELLED if run.cancelled else types_pb2.LAUNCH_STATE_TIMED_OUT
+                report.reason = run.cancelled or f"stopped after its timeout of {timeout_s:g} s"
+        finally:
+            stopped.cancel()
+            await task.close()
+        report.exit_status, report.output = int(report.state != types_pb2.LAUNCH_STATE_SUCCEEDED), run.output.tail
 
     async def _start_process(self, run: Run, report: session_pb2.LaunchReport) -> RunProcess | None:
         """Start the process, or return None with the reason in `report` or `run.abandoned`."""
@@ -446,13 +488,7 @@ class Launcher:
             async with self._starting:
                 # An uncontended lock does not yield, so without this all due runs would start in one loop iteration.
                 await asyncio.sleep(0)
-                if not self._has_lease():
-                    run.abandoned, run.discard_result = (
-                        run.abandoned or "the session lease expired before the start",
-                        True,
-                    )
-                if run.abandoned or run.cancelled:
-                    report.state, report.reason = types_pb2.LAUNCH_STATE_CANCELLED, run.cancelled
+                if not self._may_start(run, report):
                     return None
                 report.started_unix_ms = self._clock.wall_ms()
                 self.watchdog.begin(run.run_id)

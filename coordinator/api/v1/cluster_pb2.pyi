@@ -347,6 +347,7 @@ class GetStatusResponse(_message.Message):
     TIME_UNIX_MS_FIELD_NUMBER: _builtins.int
     LAUNCHES_IN_PROGRESS_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
+    POOLS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """The cluster id."""
     cluster_name: _builtins.str
@@ -375,6 +376,8 @@ class GetStatusResponse(_message.Message):
     """Launches that have not ended."""
     cluster_version: _builtins.int
     """Commands introduced up to this version are enabled. It rises once every master supports a higher one."""
+    pools: _builtins.int
+    """Number of task pools."""
     @_builtins.property
     def masters(self) -> _containers.RepeatedCompositeFieldContainer[Global___Master]:
         """The status of each master."""
@@ -412,10 +415,11 @@ class GetStatusResponse(_message.Message):
         time_unix_ms: _builtins.int = ...,
         launches_in_progress: _builtins.int = ...,
         cluster_version: _builtins.int = ...,
+        pools: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "cluster_version", b"cluster_version", "index", b"index", "jobs", b"jobs", "jobs_without_owner", b"jobs_without_owner", "launches_in_progress", b"launches_in_progress", "leader_id", b"leader_id", "masters", b"masters", "moves", b"moves", "nodes_by_state", b"nodes_by_state", "problems", b"problems", "settings", b"settings", "shards", b"shards", "shards_short_of_replicas", b"shards_short_of_replicas", "shards_unavailable", b"shards_unavailable", "term", b"term", "time_unix_ms", b"time_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "cluster_name", b"cluster_name", "cluster_version", b"cluster_version", "index", b"index", "jobs", b"jobs", "jobs_without_owner", b"jobs_without_owner", "launches_in_progress", b"launches_in_progress", "leader_id", b"leader_id", "masters", b"masters", "moves", b"moves", "nodes_by_state", b"nodes_by_state", "pools", b"pools", "problems", b"problems", "settings", b"settings", "shards", b"shards", "shards_short_of_replicas", b"shards_short_of_replicas", "shards_unavailable", b"shards_unavailable", "term", b"term", "time_unix_ms", b"time_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

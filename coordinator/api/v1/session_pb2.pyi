@@ -468,6 +468,8 @@ class NodeMetrics(_message.Message):
     HEALTH_CHECKS_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRES_UNIX_MS_FIELD_NUMBER: _builtins.int
     WRITE_MS_FIELD_NUMBER: _builtins.int
+    RUNNING_TASKS_FIELD_NUMBER: _builtins.int
+    ACCEPTS_TASKS_FIELD_NUMBER: _builtins.int
     cpu_percent: _builtins.float
     """Host CPU utilization since the previous sample, 0 to 100."""
     memory_percent: _builtins.float
@@ -496,6 +498,10 @@ class NodeMetrics(_message.Message):
     """When its certificate expires; 0 without TLS."""
     write_ms: _builtins.float
     """Recent mean latency of user writes, from acceptance to apply, in milliseconds; 0 if there were none."""
+    running_tasks: _builtins.int
+    """Task attempts running at the worker."""
+    accepts_tasks: _builtins.bool
+    """It runs an application and has not started to drain."""
     @_builtins.property
     def health_reasons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Why it is not healthy, the most severe first."""
@@ -523,10 +529,12 @@ class NodeMetrics(_message.Message):
         health_checks: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         certificate_expires_unix_ms: _builtins.int = ...,
         write_ms: _builtins.float = ...,
+        running_tasks: _builtins.int = ...,
+        accepts_tasks: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_expires_unix_ms", b"certificate_expires_unix_ms", "cpu_percent", b"cpu_percent", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "health", b"health", "health_checks", b"health_checks", "health_reasons", b"health_reasons", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "resident_memory_bytes", b"resident_memory_bytes", "running_launches", b"running_launches", "unwritable_shards", b"unwritable_shards", "write_ms", b"write_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_tasks", b"accepts_tasks", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "cpu_percent", b"cpu_percent", "disk_percent", b"disk_percent", "disk_read_bytes_per_s", b"disk_read_bytes_per_s", "disk_write_bytes_per_s", b"disk_write_bytes_per_s", "health", b"health", "health_checks", b"health_checks", "health_reasons", b"health_reasons", "memory_percent", b"memory_percent", "network_received_bytes_per_s", b"network_received_bytes_per_s", "network_sent_bytes_per_s", b"network_sent_bytes_per_s", "open_streams", b"open_streams", "resident_memory_bytes", b"resident_memory_bytes", "running_launches", b"running_launches", "running_tasks", b"running_tasks", "unwritable_shards", b"unwritable_shards", "write_ms", b"write_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

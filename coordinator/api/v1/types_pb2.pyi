@@ -354,6 +354,7 @@ class Node(_message.Message):
     REGISTERED_UNIX_MS_FIELD_NUMBER: _builtins.int
     CONFIGURED_WEIGHT_FIELD_NUMBER: _builtins.int
     MIN_IN_SYNC_FIELD_NUMBER: _builtins.int
+    IS_STATELESS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique name of the worker, for example "w1"."""
     zone: _builtins.str
@@ -382,6 +383,8 @@ class Node(_message.Message):
     """The last weight from the worker's configuration. A change to it overwrites `weight`."""
     min_in_sync: _builtins.int
     """The worker's `state.min_in_sync`: it acknowledges no write of a shard with fewer in-sync replicas."""
+    is_stateless: _builtins.bool
+    """It only runs tasks, and receives no shards or cron jobs."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """User-defined labels for placement constraints."""
@@ -404,10 +407,11 @@ class Node(_message.Message):
         registered_unix_ms: _builtins.int = ...,
         configured_weight: _builtins.float = ...,
         min_in_sync: _builtins.int = ...,
+        is_stateless: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["configured_weight", b"configured_weight", "drain_requested", b"drain_requested", "grpc_address", b"grpc_address", "http_address", b"http_address", "id", b"id", "incarnation", b"incarnation", "labels", b"labels", "min_in_sync", b"min_in_sync", "registered_unix_ms", b"registered_unix_ms", "state", b"state", "state_since_unix_ms", b"state_since_unix_ms", "suspect_since_unix_ms", b"suspect_since_unix_ms", "version", b"version", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configured_weight", b"configured_weight", "drain_requested", b"drain_requested", "grpc_address", b"grpc_address", "http_address", b"http_address", "id", b"id", "incarnation", b"incarnation", "is_stateless", b"is_stateless", "labels", b"labels", "min_in_sync", b"min_in_sync", "registered_unix_ms", b"registered_unix_ms", "state", b"state", "state_since_unix_ms", b"state_since_unix_ms", "suspect_since_unix_ms", b"suspect_since_unix_ms", "version", b"version", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -741,6 +745,9 @@ class CronJobSpec(_message.Message):
     OPEN_FILES_MAX_FIELD_NUMBER: _builtins.int
     SECRET_FILES_FIELD_NUMBER: _builtins.int
     SECRET_VARIABLES_FIELD_NUMBER: _builtins.int
+    TASK_FIELD_NUMBER: _builtins.int
+    TASK_ARGUMENTS_FIELD_NUMBER: _builtins.int
+    TASK_USER_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique name, for example "loop_01"."""
     schedule: _builtins.str
@@ -793,6 +800,12 @@ class CronJobSpec(_message.Message):
     """CPU time limit per process, in seconds; 0 means unlimited."""
     open_files_max: _builtins.int
     """Open file limit per process; 0 inherits the worker's limit."""
+    task: _builtins.str
+    """Task or pipeline to submit; exclusive with `command` and `python`."""
+    task_arguments: _builtins.str
+    """The task's arguments as a JSON object; empty for none."""
+    task_user: _builtins.str
+    """The user whose state the task sees."""
     @_builtins.property
     def command(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Program and arguments to run; exclusive with `python`."""
@@ -844,10 +857,13 @@ class CronJobSpec(_message.Message):
         open_files_max: _builtins.int = ...,
         secret_files: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         secret_variables: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        task: _builtins.str = ...,
+        task_arguments: _builtins.str = ...,
+        task_user: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts_max", b"attempts_max", "catch_up", b"catch_up", "catch_up_limit", b"catch_up_limit", "catch_up_window_s", b"catch_up_window_s", "command", b"command", "cpu_s_max", b"cpu_s_max", "description", b"description", "environment", b"environment", "id", b"id", "jitter_s", b"jitter_s", "memory_bytes_max", b"memory_bytes_max", "open_files_max", b"open_files_max", "overlap", b"overlap", "overlap_limit", b"overlap_limit", "priority_class", b"priority_class", "python", b"python", "required_labels", b"required_labels", "retry", b"retry", "retry_backoff_s", b"retry_backoff_s", "retry_backoff_s_max", b"retry_backoff_s_max", "schedule", b"schedule", "secret_files", b"secret_files", "secret_variables", b"secret_variables", "start_deadline_s", b"start_deadline_s", "time_zone", b"time_zone", "timeout_s", b"timeout_s", "user", b"user", "working_directory", b"working_directory"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts_max", b"attempts_max", "catch_up", b"catch_up", "catch_up_limit", b"catch_up_limit", "catch_up_window_s", b"catch_up_window_s", "command", b"command", "cpu_s_max", b"cpu_s_max", "description", b"description", "environment", b"environment", "id", b"id", "jitter_s", b"jitter_s", "memory_bytes_max", b"memory_bytes_max", "open_files_max", b"open_files_max", "overlap", b"overlap", "overlap_limit", b"overlap_limit", "priority_class", b"priority_class", "python", b"python", "required_labels", b"required_labels", "retry", b"retry", "retry_backoff_s", b"retry_backoff_s", "retry_backoff_s_max", b"retry_backoff_s_max", "schedule", b"schedule", "secret_files", b"secret_files", "secret_variables", b"secret_variables", "start_deadline_s", b"start_deadline_s", "task", b"task", "task_arguments", b"task_arguments", "task_user", b"task_user", "time_zone", b"time_zone", "timeout_s", b"timeout_s", "user", b"user", "working_directory", b"working_directory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

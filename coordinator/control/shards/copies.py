@@ -130,9 +130,9 @@ class CopyControl:
         running = sorted(name for name in responsive if name in nodes and nodes[name].is_serving)
         command = command_pb2.RecoverShard(shard_id=shard.id, expected_epoch=shard.epoch, node_id=node_id)
         if not node_id:
-            if not running:
-                raise precondition("no worker is running; start one first")
-            command.node_id = running[shard.id % len(running)]
+            if not (hosts := [name for name in running if not nodes[name].is_stateless]):
+                raise precondition("no worker is running that can hold shards; start one first")
+            command.node_id = hosts[shard.id % len(hosts)]
             return command
         if node_id not in running:
             raise precondition(f"worker {node_id!r} is not running; see `clusterctl nodes list`")

@@ -266,7 +266,7 @@ class MoveControl:
         if target is not None and target.drain_requested:
             return _abort(move, f"its target {move.target} is draining")
         source = self._state.nodes.get(move.source)
-        if move.kind is MoveKind.DRAIN and source is not None and source.state is NodeState.ACTIVE:
+        if move.kind is MoveKind.DRAIN and source and source.state is NodeState.ACTIVE and not source.is_stateless:
             return _abort(move, f"the drain of {move.source} was cancelled")
         if back := self._returned_replica(now, move, shard):
             self._preempted_at[shard.id, back] = now

@@ -150,7 +150,9 @@ def _run_facts(spec: types_pb2.CronJobSpec) -> list[tuple[str, str]]:
         ("open files", spec.open_files_max and str(spec.open_files_max)),
     ]
     return [
-        ("runs", shlex.join(spec.command) if spec.command else spec.python or NOTHING),
+        ("runs", shlex.join(spec.command) if spec.command else spec.python),
+        ("submits", f"{spec.task} {spec.task_arguments}".strip()),
+        ("task user", spec.task_user),
         ("environment", _pairs(spec.environment)),
         ("secret files", _pairs(spec.secret_files)),
         ("secret variables", _pairs(spec.secret_variables)),

@@ -22,7 +22,7 @@ from coordinator.cron.model import CronJobSpec
 from coordinator.cron.settings import JobList
 from coordinator.model.errors import ConfigError
 
-FORM = "write a list called `jobs`, each with `id`, `schedule`, and `command` or `python`"
+FORM = "write a list called `jobs`, each with `id`, `schedule`, and `command`, `python` or `task`"
 
 
 class _AmbiguousInput(ValueError):

@@ -26,8 +26,8 @@ def _check_spec(spec: CronJobSpec) -> None:
     check_name("job id", spec.id)
     if not spec.schedule:
         raise Refused(RefusalReason.INVALID, f"job {spec.id}: schedule is empty")
-    if bool(spec.command) == bool(spec.python):
-        raise Refused(RefusalReason.INVALID, f"job {spec.id}: exactly one of command and python must be given")
+    if bool(spec.command) + bool(spec.python) + bool(spec.task) != 1:
+        raise Refused(RefusalReason.INVALID, f"job {spec.id}: exactly one of command, python and task must be given")
     ranges = (
         ("priority_class", 0 <= spec.priority_class <= 6, "0 to 6"),
         ("timeout_s", spec.timeout_s > 0, "more than 0"),

@@ -289,6 +289,8 @@ def _node_problems(state: State, inputs: StatusInputs) -> list[str]:
             found.append(message)
     if not any(node.state in (NodeState.ACTIVE, NodeState.DRAINING) for node in state.nodes.values()):
         found.append("no worker is admitted; start some with `worker-agent --config cluster.toml --id w1`")
+    elif all(node.is_stateless for node in state.nodes.values()):
+        found.append("every worker is stateless, so none can hold user state or queues; start one without --stateless")
     return found
 
 

@@ -321,10 +321,10 @@ class TestJobFiles:
         assert jobs_of(to_plain(view)["job"], "job") == [EVERY_OPTION]
 
     def test_the_job_with_every_option_has_every_option(self) -> None:
-        """Shows that the tests here cannot miss a new option, but for `python`, which excludes `command`."""
+        """Shows that the tests here cannot miss a new option, except those that exclude `command`."""
         default = CronJobSpec(id="", schedule="")
         same = {name for name, value in dataclasses.asdict(default).items() if getattr(EVERY_OPTION, name) == value}
-        assert same == {"python"}
+        assert same == {"python", "task", "task_arguments", "task_user"}
 
     def test_every_option_round_trips_through_toml(self) -> None:
         """Shows that what is rendered for cluster.toml, whole or only what differs, is read as the same job."""

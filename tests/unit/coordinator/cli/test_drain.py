@@ -36,6 +36,7 @@ class PlayedCluster:
         self.counted: int | None = None
         """How many runs the worker says that it has, if not those."""
         self.looks = 0
+        self.tasks, self.accepts_tasks = 0, False
 
     def close(self) -> None:
         """Nothing to end."""
@@ -49,6 +50,7 @@ class PlayedCluster:
         node = types_pb2.Node(id="w1", state=types_pb2.NODE_STATE_DRAINING, drain_requested=True)
         view = cluster_pb2.NodeView(node=node, replicas=self.shards, connected=True)
         view.metrics.running_launches = len(self.running) if self.counted is None else self.counted
+        view.metrics.running_tasks, view.metrics.accepts_tasks = self.tasks, self.accepts_tasks
         return cluster_pb2.ListNodesResponse(nodes=[view])
 
     def list_jobs(self) -> cron_pb2.ListJobsResponse:
@@ -95,6 +97,23 @@ def test_a_worker_is_empty_once_its_runs_have_ended() -> None:
     assert waiting.left() == "w1: runs left: 1 more reported by the worker"
     cluster.counted = 0
     assert waiting.left() is None
+
+
+def test_a_drain_waits_for_tasks() -> None:
+    """An idle instance is not empty until it has noticed the drain, because it may still get a task."""
+    cluster, now_s = PlayedCluster(), [0.0]
+    monitor = DrainMonitor(cluster, "w1", now=lambda: now_s[0])  # type: ignore[arg-type]
+    cluster.accepts_tasks = True
+    assert monitor.left() == "w1: still accepting tasks"
+    now_s[0] += SETTLE_S
+    cluster.accepts_tasks = False
+    assert monitor.left() is not None
+    now_s[0] += SETTLE_S
+    cluster.tasks = 2
+    assert monitor.left() == "w1: tasks left: 2"
+    assert monitor.left_behind() == "tasks left: 2; if w1 is stopped now, its tasks are interrupted"
+    cluster.tasks = 0
+    assert monitor.left() is None
 
 
 def test_a_run_that_was_committed_ahead_is_waited_for() -> None:

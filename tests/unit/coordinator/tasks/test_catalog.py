@@ -1,0 +1,95 @@
+"""The replicated task catalog."""
+
+from typing import Any
+
+import pytest
+
+from coordinator.api.v1 import command_pb2
+from coordinator.api.v1.catalog_pb2 import AppInstance, RegisterApp, RegisterAppRequest
+from coordinator.cron.codec import job_spec_to_proto
+from coordinator.cron.model import CronJobSpec
+from coordinator.cron.status import problems
+from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
+from coordinator.tasks.catalog import REGISTRATION_BYTES_MAX, build_catalog
+from tests.support.machine_driver import MachineDriver
+
+CHAT = {"name": "chat", "pool": "gpt"}
+VOICE = {"name": "voice", "stages": [{"task": "chat"}]}
+
+
+def registration(partitions: int = 2, **definitions: Any) -> RegisterApp:
+    instance = AppInstance(id="w1", incarnation="1", app="agent:app", slots={"gpt": 10})
+    return RegisterApp(app=RegisterAppRequest(instance=instance, **definitions), partitions={"gpt": partitions})
+
+
+@pytest.fixture
+def driver() -> MachineDriver:
+    driver = MachineDriver()
+    driver.bootstrap()
+    driver.add_worker("w1", weight=2)
+    driver.accept(register_app=registration(tasks=[CHAT], pipelines=[VOICE]))
+    return driver
+
+
+def test_the_catalog_survives_a_snapshot(driver: MachineDriver) -> None:
+    """All four tables are saved."""
+    assert decode_snapshot(encode_snapshot(driver.state)) == driver.state
+
+
+def test_a_repeated_registration_changes_nothing(driver: MachineDriver) -> None:
+    """Not even a new partition count applies, because existing task ids depend on the old one."""
+    transition = driver.accept(register_app=registration(partitions=5, tasks=[CHAT]))
+    assert (transition.changes, transition.records) == ((), ())
+    assert dict(build_catalog(driver.state).partitions) == {"gpt": 2}
+
+
+def test_the_latest_definition_wins(driver: MachineDriver) -> None:
+    """A name can change its pool and its kind."""
+    driver.accept(register_app=registration(tasks=[CHAT | {"pool": "new"}, {"name": "voice", "pool": "gpt"}]))
+    catalog = build_catalog(driver.state)
+    assert {name: task.pool for name, task in catalog.tasks.items()} == {"chat": "new", "voice": "gpt"}
+    assert not catalog.pipelines
+
+
+def test_an_instance_follows_its_worker_and_definitions_outlive_it(driver: MachineDriver) -> None:
+    """Drain, restart and removal show in the catalog."""
+
+    def status() -> tuple[bool, bool, float]:
+        instance = build_catalog(driver.state).instances["w1"]
+        return instance.is_alive, instance.is_draining, instance.weight
+
+    assert status() == (True, False, 2)
+    driver.accept(drain_node=command_pb2.DrainNode(node_id="w1"))
+    assert status() == (True, True, 2)
+    driver.add_worker("w1", incarnation="2")
+    assert status() == (False, True, 1)
+    driver.accept(leave_node=command_pb2.LeaveNode(node_id="w1"))
+    driver.accept(remove_node=command_pb2.RemoveNode(node_id="w1"))
+    catalog = build_catalog(driver.state)
+    assert (list(catalog.instances), list(catalog.tasks)) == ([], ["chat"])
+
+
+@pytest.mark.parametrize(
+    ("definitions", "message"),
+    [
+        ({"tasks": [CHAT | {"name": "a b"}]}, "invalid name 'a b'"),
+        ({"tasks": [CHAT | {"pool": ""}]}, "invalid pool ''"),
+        ({"tasks": [CHAT, CHAT]}, "defined twice"),
+        ({"tasks": [CHAT | {"priority": 99}]}, "invalid priority"),
+        ({"tasks": [CHAT | {"timeout_s": float("nan")}]}, "invalid timeout_s"),
+        ({"tasks": [CHAT | {"description": "x" * REGISTRATION_BYTES_MAX}]}, "shorten"),
+        ({"pipelines": [{"name": "empty"}]}, "no stages"),
+        ({"pipelines": [{"name": "other", "stages": [{"task": "absent"}]}]}, "needs 'absent' to be a task"),
+    ],
+)
+def test_an_invalid_registration_is_refused(driver: MachineDriver, definitions: dict[str, Any], message: str) -> None:
+    """The catalog is unchanged, and the error names the cause."""
+    assert message in driver.refuse(register_app=registration(**definitions)).message
+
+
+def test_status_names_unknown_tasks_of_cron_jobs(driver: MachineDriver) -> None:
+    """A typo shows before the job's first launch."""
+    for name in ("chat", "voice", "chta"):
+        spec = job_spec_to_proto(CronJobSpec(name, "@daily", task=name))
+        driver.accept(apply_job=command_pb2.ApplyJob(spec=spec, source="api"))
+    assert "unknown tasks: chta;" in "\n".join(problems(driver.state, driver.time_ms))

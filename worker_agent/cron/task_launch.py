@@ -1,0 +1,85 @@
+"""Run a launch of a job that submits a task.
+
+The launch lasts as long as its task, so overlap policies, timeouts and the history work as they do for a process. The
+idempotency key is the job and the scheduled time. A worker that gives up the launch therefore leaves the task running,
+and the next attempt finds it. The task's deadline is the job's timeout, so it ends even if no worker is watching.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+
+from coordinator.api.v1 import session_pb2, task_pb2, types_pb2
+from coordinator.client.retry import may_retry
+from coordinator.model.errors import CoordinatorError
+from coordinator.model.options import parse_json_object
+from coordinator.tasks.client import AsyncTaskHandle, AsyncTasksClient
+from coordinator.tasks.model import state_name
+
+RETRY_S = 1.0
+_LAUNCH_STATES = {
+    task_pb2.TASK_STATE_SUCCEEDED: types_pb2.LAUNCH_STATE_SUCCEEDED,
+    task_pb2.TASK_STATE_CANCELLED: types_pb2.LAUNCH_STATE_CANCELLED,
+    task_pb2.TASK_STATE_EXPIRED: types_pb2.LAUNCH_STATE_TIMED_OUT,
+}
+
+
+class TaskLaunch:
+    """Submits a launch's task as soon as it is created, and watches it until `close`."""
+
+    def __init__(
+        self, tasks: AsyncTasksClient, dispatch: session_pb2.LaunchDispatch, write: Callable[[bytes], None]
+    ) -> None:
+        self._write = write
+        self._submission = asyncio.create_task(_submit(tasks, dispatch))
+        self.outcome = asyncio.create_task(self._watch())
+        """Resolves to the launch's final state and reason."""
+
+    async def cancel(self, grace_s: float) -> None:
+        """Cancel the task, and wait up to `grace_s` for it to stop."""
+        with suppress(TimeoutError, CoordinatorError):
+            async with asyncio.timeout(max(grace_s, RETRY_S)):
+                handle = await asyncio.shield(self._submission)
+                await handle.cancel()
+                await asyncio.wait([self.outcome])
+
+    async def close(self) -> None:
+        """Stop watching. The task is not affected."""
+        self._submission.cancel()
+        self.outcome.cancel()
+        await asyncio.gather(self._submission, self.outcome, return_exceptions=True)
+
+    async def _watch(self) -> tuple[types_pb2.LaunchState.ValueType, str]:
+        try:
+            handle = await self._submission
+            self._write(f"task {handle.id}\n".encode())
+            task = await handle.wait()
+        except CoordinatorError as error:
+            return types_pb2.LAUNCH_STATE_FAILED, str(error)
+        for text in filter(None, [*(attempt.log for attempt in task.attempts), task.error or task.result]):
+            self._write(f"{text.rstrip()}\n".encode())
+        state = _LAUNCH_STATES.get(task.state, types_pb2.LAUNCH_STATE_FAILED)
+        # Every role can read the reason, so the handler's error goes only to the output.
+        return state, "" if state == types_pb2.LAUNCH_STATE_SUCCEEDED else f"task {task.id} {state_name(task.state)}"
+
+
+async def _submit(tasks: AsyncTasksClient, dispatch: session_pb2.LaunchDispatch) -> AsyncTaskHandle:
+    spec, launch = dispatch.spec, dispatch.launch
+    while True:
+        try:
+            return await tasks.submit(
+                spec.task,
+                parse_json_object(spec.task_arguments or "{}"),
+                user=spec.task_user,
+                priority="P5",
+                deadline_s=spec.timeout_s,
+                timeout_s=spec.timeout_s,
+                attempts_max=1 if spec.retry == types_pb2.RETRY_POLICY_NEVER else 0,
+                idempotency_key=f"cron/{launch.job_id}/{launch.scheduled_at_unix_ms}",
+            )
+        except CoordinatorError as error:
+            if not may_retry(error):
+                raise
+        await asyncio.sleep(RETRY_S)
