@@ -5,9 +5,14 @@ from typing import Annotated, Literal
 
 from coordinator.model.options import DAY_S, Compare, Range, TableName, matches
 
+# Strict, because URL parsers take part of an unescaped password for the address, which errors show.
+_LOGIN = r"([\w.~%!$&'()*+,;=:-]*@)?"
+_HOST = r"[\w.-]+(:\d{1,5})?"
+_ADDRESS = rf"({_HOST}|\[[0-9A-Fa-f:]+\](:\d{{1,5}})?)"
 BACKEND_URL = matches(
-    r"embedded|(rediss?(\+cluster)?|amqps?)://\S+",
-    'is not a backend; use "embedded" or a redis://, redis+cluster:// or amqp:// URL',
+    rf"embedded|((redis|amqp)s?://{_LOGIN}{_ADDRESS}|rediss?\+cluster://{_LOGIN}({_ADDRESS}|{_HOST}(,{_HOST})+))"
+    r"([/?][^\s@#]*)?",
+    'is not a backend; use "embedded" or a redis://, redis+cluster:// or amqp:// URL with a percent-encoded password',
 )
 
 

@@ -8,7 +8,10 @@ from pathlib import Path
 import pytest
 
 from coordinator.dev.consul_agent import ConsulAgent
+from tests.support import brokers
+from tests.support.brokers import RABBITMQ, RabbitServer, RedisCluster, RedisServer
 from tests.support.programs import require_program
+from tools.benchmarks.redis_cluster import REDIS
 from tools.dev.debian_package import CONSUL
 
 
@@ -23,3 +26,36 @@ def agent(tmp_path: Path, consul_binary: Path) -> Iterator[ConsulAgent]:
     """A running agent of the test's own."""
     with ConsulAgent(tmp_path / "consul", binary=consul_binary) as running:
         yield running
+
+
+@pytest.fixture(scope="session")
+def redis_binary() -> Path:
+    """The Redis executable."""
+    return require_program(REDIS)
+
+
+@pytest.fixture(scope="session")
+def rabbitmq_binary() -> Path:
+    """The RabbitMQ start script."""
+    return require_program(RABBITMQ)
+
+
+@pytest.fixture
+def redis(redis_binary: Path, tmp_path: Path) -> Iterator[RedisServer]:
+    """A Redis server for one test."""
+    with brokers.running(RedisServer(redis_binary, tmp_path)) as server:
+        yield server
+
+
+@pytest.fixture(scope="session")
+def redis_cluster(redis_binary: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisCluster]:
+    """A shared Redis Cluster. A test that kills it must restart it."""
+    with brokers.running(RedisCluster(redis_binary, tmp_path_factory.mktemp("redis"))) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="session")
+def rabbitmq(rabbitmq_binary: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RabbitServer]:
+    """A shared RabbitMQ server. A test that kills it must restart it."""
+    with brokers.running(RabbitServer(rabbitmq_binary, tmp_path_factory.mktemp("rabbitmq"))) as server:
+        yield server

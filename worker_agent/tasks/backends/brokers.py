@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import importlib
+
 from coordinator.model.errors import BackendUnavailable
 from worker_agent.tasks.backends.interface import Backlog, RecordStore
 
@@ -16,11 +18,32 @@ def has_backlog(url: str, queue: str) -> bool:
     return url.startswith("amqp") or (url.startswith("redis") and queue == "critical")
 
 
+def load_client(url: str) -> None:
+    """Import a broker's client library. Raises BackendUnavailable if it is missing."""
+    extra, module = ("redis", "redis.asyncio") if url.startswith("redis") else ("rabbitmq", "aio_pika")
+    try:
+        importlib.import_module(module)
+    except ImportError as error:
+        raise BackendUnavailable(
+            f"cannot load the {extra} backend ({error}); run `pip install 'fleet-coordinator[{extra}]'` on every worker"
+        ) from None
+
+
 def make_store(url: str, cluster: str, partition: str) -> RecordStore:
     """Return an unopened store. Raises BackendUnavailable if the client library is missing."""
-    raise BackendUnavailable(f"unsupported backend {url.partition(':')[0]}")
+    load_client(url)
+    from worker_agent.tasks.backends.redis import RedisStore
+
+    return RedisStore(url, cluster, partition)
 
 
 def make_backlog(url: str, cluster: str, partition: str, queue: str) -> Backlog:
     """Return an unopened backlog. Raises BackendUnavailable if the client library is missing."""
-    raise BackendUnavailable(f"unsupported backend {url.partition(':')[0]}")
+    load_client(url)
+    if url.startswith("redis"):
+        from worker_agent.tasks.backends.redis import RedisBacklog
+
+        return RedisBacklog(url, cluster, partition, queue)
+    from worker_agent.tasks.backends.rabbitmq import RabbitBacklog
+
+    return RabbitBacklog(url, cluster, partition, queue)

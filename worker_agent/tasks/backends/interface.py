@@ -5,8 +5,8 @@ of runnable tasks. If a queue has a backlog, its tasks are claimed only after th
 
     backend     records     backlog
     embedded    shard rows  none
-    redis       Redis       a list per class, for the critical queue
-    rabbitmq    shard rows  a durable priority queue per class
+    redis       Redis       a list, for the critical queue
+    rabbitmq    shard rows  a durable priority queue
 
 Each object serves one partition over one connection, and never retries or reconnects. A method that fails, or gets no
 answer within `TIMEOUT_S`, raises BackendUnavailable with a message that has no password. The dispatcher then closes
@@ -41,7 +41,7 @@ class RecordStore(Protocol):
         """
 
     async def read(self, keys: Sequence[str]) -> list[bytes | None]:
-        """Return the value of each key, or None if it does not exist."""
+        """Return the value of each key, or None if it does not exist. May raise NotPrimary, like `commit`."""
 
     async def scan(self, prefix: str, after: str, limit: int) -> list[tuple[str, bytes]]:
         """Return up to `limit` rows whose keys have the prefix and are greater than `after`, in key order."""
@@ -58,7 +58,7 @@ class Backlog(Protocol):
     """
 
     async def open(self) -> None:
-        """Connect, declare the queues and start consuming."""
+        """Connect and become the only consumer of an empty queue. A deposed dispatcher gets no further ids."""
 
     async def publish(self, tasks: Sequence[tuple[str, Priority]]) -> None:
         """Append task ids and wait for the broker's confirmation."""
@@ -66,7 +66,7 @@ class Backlog(Protocol):
     async def receive(self) -> list[str]:
         """Wait without a time limit for deliveries. Runs concurrently with `publish` and `ack`.
 
-        Any limit on unacked deliveries is per class, so that prefetched tasks never delay a more urgent one.
+        Unacked deliveries are not limited, so prefetched tasks never delay a more urgent one.
 
         Raises:
             BackendUnavailable: The connection or the consumer was lost.

@@ -134,13 +134,14 @@ async def test_tells_the_run_which_launch_it_is(desk: Desk, monkeypatch: pytest.
     """The environment has the launch's identity and the job's own variables, and not the agent's secrets."""
     monkeypatch.setenv("CONSUL_HTTP_TOKEN", "secret")
     monkeypatch.setenv("CLUSTER__DISCOVERY__CONSUL__TOKEN", "secret")
+    monkeypatch.setenv("CLUSTER__TASKS__QUEUES__HIGH", "secret")
     names = "LAUNCH_JOB LAUNCH_SCHEDULED_AT LAUNCH_ATTEMPT LAUNCH_TOKEN LAUNCH_WORKER MINE CONSUL_HTTP_TOKEN"
-    names += " CLUSTER__DISCOVERY__CONSUL__TOKEN"
+    names += " CLUSTER__DISCOVERY__CONSUL__TOKEN CLUSTER__TASKS__QUEUES__HIGH"
     source = f"import os; print([os.environ.get(n) for n in '{names}'.split()])"
     order = script(source, at=1_767_268_800_500, environment={"MINE": "yes"})
     await desk.launcher.launch(order)
     result = await desk.final(order)
-    expected = ["tick", "2026-01-01T12:00:00.500Z", "1", "tick/1767268800500/1", "w1", "yes", None, None]
+    expected = ["tick", "2026-01-01T12:00:00.500Z", "1", "tick/1767268800500/1", "w1", "yes", None, None, None]
     assert result.output.decode().strip() == str(expected)
 
 
