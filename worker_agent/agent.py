@@ -54,6 +54,8 @@ from worker_agent.state.application import Handlers, OwnedShard, load_applicatio
 from worker_agent.state.interface import HostedShard
 from worker_agent.state.local import LocalState
 from worker_agent.state.service import StateService
+from worker_agent.tasks.dispatcher.host import Dispatchers
+from worker_agent.tasks.dispatcher.service import TaskService
 from worker_agent.telemetry.health import WorkerStatus, health_document, heartbeat_metrics, make_registry
 from worker_agent.telemetry.system import compute_metrics, read_counters
 
@@ -157,13 +159,17 @@ class WorkerAgent:
         stack.push_async_callback(self._server.stop)
         stack.push_async_callback(self._replication.close)
         stack.push_async_callback(self._shards.close)
+        self._dispatchers.start()
+        stack.push_async_callback(self._dispatchers.close)
         stack.push_async_callback(self._state.close)
         if self._settings.application:
             local = LocalState(node.id, self._state.core, self._shards)
             application = load_application(self._settings.application, local)
             self._handlers = Handlers(application, release_s_max=self._settings.stop_grace_s)
         stack.push_async_callback(self._release)
-        http = HttpServer(self._settings.http_address, self._health, make_registry(self._status))
+        registry = make_registry(self._status)
+        registry.register(self._dispatchers.metrics)
+        http = HttpServer(self._settings.http_address, self._health, registry)
         self.http_address = node.http_address = await self._advertised_address(await http.start())
         stack.push_async_callback(http.stop)
         await discovery.start()
@@ -231,7 +237,15 @@ class WorkerAgent:
         self._state = StateService(self._shards, state, node.id, credentials)
         self._launcher = self._make_launcher()
         launches = LaunchService(self._launcher, self._settings.id)
-        self._server = WorkerServer(self._settings.grpc_address, credentials, self._state, self._replication, launches)
+        self._dispatchers = Dispatchers(node.id, self._config, self._shards, self._cluster.task_router, self._clock)
+        self._server = WorkerServer(
+            self._settings.grpc_address,
+            credentials,
+            self._state,
+            self._replication,
+            launches,
+            TaskService(self._dispatchers),
+        )
         self._driver = SessionDriver(
             session=self._session,
             assignments=self._assignments,

@@ -15,12 +15,16 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
 from coordinator.api.v1 import (
+    dispatch_pb2,
+    dispatch_pb2_grpc,
     launch_pb2,
     launch_pb2_grpc,
     replication_pb2,
     replication_pb2_grpc,
     state_pb2,
     state_pb2_grpc,
+    task_pb2,
+    task_pb2_grpc,
 )
 from coordinator.client.channels import server_options
 from coordinator.model.errors import CoordinatorError
@@ -29,6 +33,7 @@ from coordinator.runtime.grpc_handlers import Continuation, generic_handlers_onl
 from coordinator.runtime.http import join_address, split_address
 from coordinator.security.credentials import Credentials, add_port
 from coordinator.security.interceptor import AuthorizationInterceptor
+from worker_agent.tasks.dispatcher.service import TaskService
 
 STOP_GRACE_S = 1.0
 """Grace period for in-flight calls at shutdown."""
@@ -44,6 +49,7 @@ class WorkerServer:
         state: state_pb2_grpc.StateServiceServicer,
         replication: replication_pb2_grpc.ReplicationServiceServicer,
         launches: launch_pb2_grpc.LaunchServiceServicer,
+        tasks: TaskService,
     ) -> None:
         self._address = address
         self._credentials = credentials
@@ -56,8 +62,16 @@ class WorkerServer:
         state_pb2_grpc.add_StateServiceServicer_to_server(state, registrar)
         replication_pb2_grpc.add_ReplicationServiceServicer_to_server(replication, registrar)
         launch_pb2_grpc.add_LaunchServiceServicer_to_server(launches, registrar)
+        task_pb2_grpc.add_TaskServiceServicer_to_server(tasks, registrar)
+        dispatch_pb2_grpc.add_DispatchServiceServicer_to_server(tasks, registrar)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
-        files = (state_pb2.DESCRIPTOR, replication_pb2.DESCRIPTOR, launch_pb2.DESCRIPTOR)
+        files = (
+            state_pb2.DESCRIPTOR,
+            replication_pb2.DESCRIPTOR,
+            launch_pb2.DESCRIPTOR,
+            task_pb2.DESCRIPTOR,
+            dispatch_pb2.DESCRIPTOR,
+        )
         services = [file.services_by_name.values() for file in files]
         names = [service.full_name for found in services for service in found]
         reflection.enable_server_reflection((*names, health.SERVICE_NAME, reflection.SERVICE_NAME), self._server)

@@ -1,0 +1,116 @@
+"""The embedded backend: rows under a system key, replicated like any user's state.
+
+A commit is one unconditional log record. The shard's epoch keeps a former primary from writing. The fence row covers
+the remaining case, in which the shard moved away and back and another writer was active in between. The shard is looked
+up for every call, so a store stays open across splits and merges.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import TypeVar
+
+from coordinator.api.v1 import replication_pb2
+from coordinator.model import key_hash
+from coordinator.model.errors import CorruptData, NotPrimary, TooFewReplicas
+from worker_agent.state.interface import Elsewhere, HostedShard, ShardHost
+from worker_agent.storage.interface import Reader
+
+T = TypeVar("T")
+FENCE_ROW = "~fence"
+
+
+def locate_primary(host: ShardHost, system_key: str) -> HostedShard:
+    """Return the shard of a system key if this worker is its primary. Raises NotPrimary."""
+    shard = host.locate(key_hash(system_key))
+    if isinstance(shard, Elsewhere) or not shard.is_primary:
+        message = f"the queue's shard has another primary: {shard.primary.node_id or 'unknown'}"
+        raise NotPrimary(message, shard.primary.node_id, shard.primary.address, shard.shard_id)
+    if shard.restoring_from:
+        raise NotPrimary(f"shard {shard.shard_id} is being restored from a backup; wait until it is loaded")
+    return shard
+
+
+class EmbeddedStore:
+    """A `RecordStore` on the local primary of a system key. It raises the shard's errors, not BackendUnavailable."""
+
+    def __init__(self, host: ShardHost, system_key: str, min_in_sync: int = 1) -> None:
+        self._host = host
+        self._key = system_key
+        self._min_in_sync = min_in_sync
+        self._fence = 0
+
+    async def stored_fence(self) -> int:
+        """Return the latest writer's fence, or 0."""
+        return self._read_fence(await self._readable_shard())
+
+    async def confirm(self) -> None:
+        """Raise NotPrimary unless this object is still the writer."""
+        self._check_fence(await self._readable_shard())
+
+    async def open(self, fence: int) -> None:
+        shard = await self._readable_shard()
+        if self._read_fence(shard) > fence:
+            raise NotPrimary("a newer dispatcher has opened the queue")
+        self._fence = fence
+        await self._write(shard, {FENCE_ROW: b"%d" % fence})
+
+    async def commit(self, rows: Mapping[str, bytes | None]) -> None:
+        shard = await self._readable_shard()
+        self._check_fence(shard)
+        await self._write(shard, rows)
+
+    async def read(self, keys: Sequence[str]) -> list[bytes | None]:
+        items = _read(await self._readable_shard(), lambda reader: reader.get(self._key, keys))
+        values = {item.key: item.value for item in items}
+        return [values.get(key) for key in keys]
+
+    async def scan(self, prefix: str, after: str, limit: int) -> list[tuple[str, bytes]]:
+        items = _read(await self._readable_shard(), lambda reader: reader.scan(self._key, after + "\0", prefix, limit))
+        return [(item.key, item.value) for item in items if item.key != FENCE_ROW]
+
+    async def close(self) -> None:
+        """Do nothing: the shard belongs to the worker."""
+
+    async def _readable_shard(self) -> HostedShard:
+        while not (shard := locate_primary(self._host, self._key)).is_serving:
+            await self._host.changed()
+        if not shard.may_read():
+            await shard.barrier()
+        return shard
+
+    def _read_fence(self, shard: HostedShard) -> int:
+        items = _read(shard, lambda reader: reader.get(self._key, [FENCE_ROW]))
+        return int(items[0].value) if items else 0
+
+    def _check_fence(self, shard: HostedShard) -> None:
+        if self._read_fence(shard) != self._fence:
+            raise NotPrimary("another dispatcher has opened the queue")
+
+    async def _write(self, shard: HostedShard, rows: Mapping[str, bytes | None]) -> None:
+        self._check_replicas(shard)
+        if shard.in_sync_count < 2:
+            # A record that cannot be applied to the last copy would stop the shard for all its users.
+            _read(shard, lambda reader: reader.check_readable(self._key, rows))
+        record = replication_pb2.Effects(user=self._key)
+        for key, value in rows.items():
+            record.effects.add(key=key, value=value)
+        await shard.submit(record.SerializeToString())
+        self._check_replicas(shard)
+
+    def _check_replicas(self, shard: HostedShard) -> None:
+        if shard.in_sync_count < self._min_in_sync:
+            raise TooFewReplicas(
+                f"the queue's shard {shard.shard_id} has {shard.in_sync_count} in-sync replicas, but "
+                f"state.min_in_sync is {self._min_in_sync}; wait until it is repaired"
+            )
+
+
+def _read(shard: HostedShard, query: Callable[[Reader], T]) -> T:
+    try:
+        if shard.reader is not None:
+            return query(shard.reader)
+    except CorruptData as error:
+        if not shard.report_corruption(error):
+            raise
+    raise NotPrimary(f"shard {shard.shard_id} stopped serving")

@@ -1,0 +1,489 @@
+"""Run one partition's `DispatchMachine` against its backends.
+
+A single loop takes everything that has arrived, applies it, commits once, and only then answers callers and executors.
+Memory is ahead of storage during a commit, so any storage error ends the dispatcher, and the next one recovers from
+storage exactly as after a failover. A store that cannot be opened takes only its own queues offline. When it returns,
+the dispatcher restarts to load it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import AsyncExitStack, contextmanager, suppress
+from copy import copy
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+from coordinator.api.v1 import catalog_pb2, task_pb2
+from coordinator.api.v1.dispatch_pb2 import DispatcherFrame, ExecutorFrame
+from coordinator.api.v1.task_pb2 import SubmitOutcome, Task, TaskSubmission
+from coordinator.balancing.pool import PoolBalancer
+from coordinator.config.settings import ClusterConfig
+from coordinator.model import Clock
+from coordinator.model.errors import BackendUnavailable, CoordinatorError, NotPrimary, OutcomeUnknown, Overloaded
+from coordinator.model.options import DAY_S
+from coordinator.runtime.backoff import Backoff
+from coordinator.runtime.grpc_errors import encode_error, log_internal_error
+from coordinator.tasks import model
+from worker_agent.tasks.backends import brokers
+from worker_agent.tasks.backends.interface import RecordStore
+from worker_agent.tasks.dispatcher import lifecycle
+from worker_agent.tasks.dispatcher.admission import admit
+from worker_agent.tasks.dispatcher.backlog import BacklogPump
+from worker_agent.tasks.dispatcher.machine import DispatchMachine
+from worker_agent.tasks.dispatcher.records import DONE, FINISHED_INDEX, FORWARDED_INDEX, OPEN, PAGE_ROWS, Records
+from worker_agent.tasks.dispatcher.table import Turn
+
+T = TypeVar("T")
+Listener = Callable[[Task | None], None]
+"""Called with a task's final record, or with None after new output or when the dispatcher stops."""
+
+PROBE_S = 0.5
+PING_S = 2.0
+SWEEP_S_MAX = 60.0
+INBOX_EVENTS_MAX = 10_000
+
+_log = logging.getLogger(__name__)
+
+
+class HomeStore(RecordStore, Protocol):
+    """The embedded store. It decides who the dispatcher is, even if every queue uses a broker."""
+
+    async def stored_fence(self) -> int: ...
+
+    async def confirm(self) -> None: ...
+
+
+class NextStage(Protocol):
+    """The part of the router that forwards pipeline items."""
+
+    async def submit(self, submission: TaskSubmission) -> SubmitOutcome: ...
+
+    async def cancel(self, task_id: str) -> Task: ...
+
+
+class _Event(NamedTuple):
+    apply: Callable[[], Any]
+    task_ids: Sequence[str] = ()
+    """The tasks whose records it needs."""
+    reply: asyncio.Future[Any] | None = None
+
+
+@dataclass(eq=False, slots=True)
+class Attachment:
+    """One executor stream. An error in the outbox ends it."""
+
+    instance_id: str
+    outbox: asyncio.Queue[DispatcherFrame | CoordinatorError] = field(default_factory=asyncio.Queue)
+
+
+class Dispatcher:
+    """One tenure of a partition's dispatcher. It starts when created; await `ready` before using it."""
+
+    machine: DispatchMachine
+    records: Records
+
+    def __init__(
+        self,
+        partition: str,
+        partitions: int,
+        config: ClusterConfig,
+        home: HomeStore,
+        next_stage: NextStage,
+        clock: Clock,
+        observe: Callable[[Turn], None] = lambda _: None,
+    ) -> None:
+        self.partition = partition
+        self.clock = clock
+        self.is_loaded = False
+        self.failure: CoordinatorError | None = None
+        """Why it stopped; None while it runs."""
+        self._partitions = partitions
+        self._config = config
+        self._home = home
+        self._next_stage = next_stage
+        self._observe = observe
+        self._inbox: deque[_Event] = deque()
+        self._applying: list[_Event] = []
+        self._turn_ms = 0
+        self._wake = asyncio.Event()
+        self._started = asyncio.Event()
+        self._attachments: dict[str, Attachment] = {}
+        """The current stream of each instance, as the machine knows it."""
+        self._streams: set[Attachment] = set()
+        self._listeners: dict[str, list[Listener]] = {}
+        self._pumps: dict[str, BacklogPump] = {}
+        self._resources = AsyncExitStack()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._spawn(self._run())
+
+    async def ready(self) -> None:
+        """Wait until the stored tasks are loaded. Raises `failure`."""
+        await self._started.wait()
+        self.check_running()
+
+    def check_running(self) -> None:
+        """Raise `failure` if the dispatcher has stopped."""
+        if self.failure is not None:
+            raise copy(self.failure)
+
+    def stop(self, cause: CoordinatorError) -> None:
+        """Fail all calls and streams, so that they are retried on the next dispatcher. Idempotent."""
+        if self.failure is not None:
+            return
+        _log.log(logging.INFO if self.is_loaded else logging.DEBUG, "dispatcher %s stopped: %s", self.partition, cause)
+        message = f"dispatcher {self.partition} stopped: {cause}"
+        self.failure = cause if isinstance(cause, NotPrimary) else NotPrimary(message)
+        self._started.set()
+        for event in self._applying:
+            _reply(event, OutcomeUnknown(message))
+        for event in self._inbox:
+            _reply(event, copy(self.failure))
+        for stream in self._streams:
+            stream.outbox.put_nowait(copy(self.failure))
+        for listener in {listener for listeners in self._listeners.values() for listener in listeners}:
+            listener(None)
+        for task in self._tasks:
+            task.cancel()
+
+    async def close(self) -> None:
+        """Stop and release the backend connections."""
+        self.stop(NotPrimary("the worker is shutting down"))
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._resources.aclose()
+
+    # Requests
+
+    async def submit(self, submissions: Sequence[TaskSubmission], catalog: catalog_pb2.Catalog) -> list[SubmitOutcome]:
+        """Validate and durably queue tasks. Return the outcome of each."""
+        if len(self._inbox) >= INBOX_EVENTS_MAX:
+            raise Overloaded(f"dispatcher {self.partition} has {len(self._inbox)} requests waiting; try again later")
+
+        def submit_one(submission: TaskSubmission) -> SubmitOutcome:
+            try:
+                task = admit(submission, self.partition, catalog, self._config.tasks, self._turn_ms)
+                return SubmitOutcome(id=task.id, is_duplicate=not self.machine.submit(task))
+            except CoordinatorError as error:
+                return SubmitOutcome(error=encode_error(error))
+
+        return await self._request(lambda: list(map(submit_one, submissions)), [each.id for each in submissions])
+
+    async def cancel(self, task_id: str) -> Task:
+        """Durably cancel a task. Raises TaskNotFound."""
+        return await self._request(lambda: copy(self.machine.cancel(task_id)), [task_id])
+
+    async def resolve_dead(self, task_ids: Sequence[str], drop: bool) -> int:
+        """Replay or drop dead letters, and return how many."""
+        count = 0
+        for start in range(0, len(task_ids), PAGE_ROWS):
+            page = task_ids[start : start + PAGE_ROWS]
+            count += await self._request(partial(self.machine.resolve_dead, page, drop), page)
+        return count
+
+    async def read(self, query: Awaitable[T]) -> T:
+        """Await a query on `records`. A storage error stops the dispatcher."""
+        try:
+            return await query
+        except CoordinatorError as error:
+            self.stop(error)
+            self.check_running()
+            raise
+
+    @contextmanager
+    def listen(self, task_ids: Sequence[str], listener: Listener) -> Iterator[None]:
+        """Notify `listener` of the tasks' progress within the block."""
+        self.check_running()
+        for task_id in task_ids:
+            self._listeners.setdefault(task_id, []).append(listener)
+        try:
+            yield
+        finally:
+            for task_id in task_ids:
+                self._listeners[task_id].remove(listener)
+                if not self._listeners[task_id]:
+                    del self._listeners[task_id]
+
+    def stats(self) -> task_pb2.PartitionStats:
+        """Return the partition's statistics."""
+        stats = self.machine.stats(self.clock.monotonic(), self.clock.wall_ms())
+        stats.index = model.split_partition(self.partition)[1]
+        for queue in model.QUEUES:
+            backend = self._config.tasks.queues.backend(queue)
+            stats.queues.add(name=queue, backend=backend, problem=self.machine.problems.get(queue, ""))
+        return stats
+
+    # Executors
+
+    def attach(self, first: ExecutorFrame) -> Attachment:
+        """Open an executor's stream with the frame that has its hello. The caller must `detach` it."""
+        self.check_running()
+        stream = Attachment(first.hello.instance_id)
+        self._streams.add(stream)
+
+        def apply() -> None:
+            self._end_stream(stream.instance_id, "the instance opened another stream")
+            self._attachments[stream.instance_id] = stream
+            self.machine.on_frame(stream.instance_id, first)
+
+        self._post(_Event(apply))
+        return stream
+
+    def receive(self, stream: Attachment, frame: ExecutorFrame) -> None:
+        """Queue a later frame of a stream."""
+
+        def apply() -> None:
+            if self._attachments.get(stream.instance_id) is stream:
+                self.machine.on_frame(stream.instance_id, frame)
+
+        frame.ClearField("hello")
+        self._post(_Event(apply))
+
+    def detach(self, stream: Attachment) -> None:
+        """Report that a stream has ended."""
+
+        def apply() -> None:
+            if self._attachments.get(stream.instance_id) is stream:
+                del self._attachments[stream.instance_id]
+                self.machine.on_disconnect(stream.instance_id)
+
+        self._streams.discard(stream)
+        self._post(_Event(apply))
+
+    def _end_stream(self, instance_id: str, reason: str) -> None:
+        if stream := self._attachments.pop(instance_id, None):
+            stream.outbox.put_nowait(OutcomeUnknown(reason))
+
+    # Startup
+
+    async def _load(self) -> None:
+        # The clock keeps fences growing when the shard is restored from a backup but a broker is not.
+        fence = max(await self._home.stored_fence() + 1, self.clock.wall_ms())
+        await self._home.open(fence)
+        urls = {queue: self._config.tasks.queues.url(queue) for queue in model.QUEUES}
+        opened = {url: await self._open_store(url, fence) for url in set(urls.values())}
+        offline = {queue: found for queue, url in urls.items() if isinstance(found := opened[url], str)}
+        online = {queue: found for queue, url in urls.items() if not isinstance(found := opened[url], str)}
+        brokered = [queue for queue in online if brokers.has_backlog(urls[queue], queue)]
+        rng = random.Random()
+        self.records = Records(online)
+        self.machine = DispatchMachine(
+            self._config.tasks,
+            model.split_partition(self.partition)[0],
+            PoolBalancer(rng),
+            rng,
+            partitions=self._partitions,
+            brokered_queues=brokered,
+            offline_queues=offline,
+        )
+        table = self.machine.table
+        async for task in self.records.unfinished():
+            self.machine.recover(task)
+        table.dead = await self.records.dead_letters()
+        for _ in range(0, len(table.entries), model.BATCH_TASKS_MAX):
+            table.place_recovered(self.clock.wall_ms(), model.BATCH_TASKS_MAX)
+            await asyncio.sleep(0)
+        table.turn.publishes.clear()  # Each pump publishes them when it connects.
+        for queue in brokered:
+            make = partial(brokers.make_backlog, urls[queue], self._config.name, self.partition, queue)
+            self._pumps[queue] = BacklogPump(queue, self.machine, make, partial(self._on_delivery, queue))
+            self._spawn(self._pumps[queue].run())
+        for pump in self._pumps.values():
+            await pump.has_tried.wait()
+
+    async def _open_store(self, url: str, fence: int) -> RecordStore | str:
+        """Return the open store for a backend URL, or why it is offline."""
+        if not brokers.has_store(url):
+            return self._home
+        try:
+            store = brokers.make_store(url, self._config.name, self.partition)
+            self._resources.push_async_callback(store.close)
+            await store.open(fence)
+        except BackendUnavailable as error:
+            _log.warning("dispatcher %s: %s", self.partition, error)
+            self._spawn(self._probe(url, fence))
+            return str(error)
+        return store
+
+    async def _probe(self, url: str, fence: int) -> None:
+        while self.failure is None:
+            await asyncio.sleep(PROBE_S)
+            with suppress(BackendUnavailable):
+                store = brokers.make_store(url, self._config.name, self.partition)
+                try:
+                    await store.open(fence)
+                finally:
+                    await store.close()
+                raise NotPrimary("restarting because a backend is available again")
+
+    # The loop
+
+    async def _run(self) -> None:
+        await self._load()
+        self.is_loaded = True
+        self._started.set()
+        _log.info("dispatcher %s started with %d unfinished tasks", self.partition, len(self.machine.table.entries))
+        loop, settings = asyncio.get_running_loop(), self._config.tasks
+        remote = [store for store in self.records.stores if store is not self._home]
+        sweep_s = min(PING_S if remote else SWEEP_S_MAX, settings.result_ttl_s / 2, settings.dead_letter_ttl_s / 2)
+        sweep_at_s = self.clock.monotonic() + sweep_s
+        while True:
+            self._wake.clear()
+            await self._turn()
+            if self.clock.monotonic() >= sweep_at_s:
+                for store in remote:  # Notice an outage or data loss even while idle.
+                    await store.commit({"ping": None})
+                sweep_at_s = self.clock.monotonic() + (0 if await self._sweep() else sweep_s)
+            delay_s = min(self.machine.wake_at_s, sweep_at_s) - self.clock.monotonic()
+            if self._inbox or delay_s <= 0:
+                await asyncio.sleep(0)
+                continue
+            timer = loop.call_later(max(delay_s, 0.001), self._wake.set)
+            try:
+                await self._wake.wait()
+            finally:
+                timer.cancel()
+
+    async def _turn(self) -> None:
+        machine = self.machine
+        # Read the clock first: every heartbeat that has arrived by now is applied before leases are checked.
+        self._turn_ms = self.clock.wall_ms()
+        machine.begin(self.clock.monotonic(), self._turn_ms)
+        events = self._select_events()
+        await self._supply([task_id for event in events for task_id in event.task_ids])
+        self._applying = [self._inbox.popleft() for _ in events]
+        replies = [_apply(event) for event in events]
+        while missing := machine.advance():
+            await self._supply([entry.id for entry in missing])
+        turn = machine.table.take_turn()
+        if turn.changed or turn.removed_dead:
+            await self.records.commit(turn, self._turn_ms)
+        elif events:  # A deposed dispatcher must not renew leases. A commit would have been fenced.
+            await self._home.confirm()
+        self._perform(turn)
+        for event, reply in zip(events, replies, strict=True):
+            _reply(event, reply)
+        self._applying = []
+
+    def _select_events(self) -> list[_Event]:
+        """Move this turn's events to the front of the inbox: all executor frames, and a bounded number of requests."""
+        selected: list[_Event] = []
+        deferred: list[_Event] = []
+        tasks = 0
+        for event in self._inbox:
+            (deferred if event.task_ids and tasks >= model.BATCH_TASKS_MAX else selected).append(event)
+            tasks += len(event.task_ids)
+        if deferred:
+            self._inbox = deque(selected + deferred)
+        return selected
+
+    async def _supply(self, task_ids: Sequence[str]) -> None:
+        entries = self.machine.table.entries
+        evicted = [each for each in task_ids if each in entries and entries[each].record is None]
+        keys = [OPEN + each for each in evicted] + [DONE + each for each in task_ids if each not in entries]
+        found = await self.records.read(keys)
+        if any(each not in found for each in evicted):
+            raise BackendUnavailable("the backend has lost task records")
+        self.machine.supply(found.values())
+
+    def _perform(self, turn: Turn) -> None:
+        for instance_id in turn.disconnects:
+            self._end_stream(instance_id, "the instance's lease expired")
+        for instance_id, frame in turn.frames.items():
+            if stream := self._attachments.get(instance_id):
+                for part in _split_frame(frame):
+                    stream.outbox.put_nowait(part)
+        for task_id in turn.emitted:
+            for listener in self._listeners.get(task_id, ()):
+                listener(None)
+        for task_id, task in turn.changed.items():
+            if task_id in self._listeners and task.state in model.FINAL_STATES:
+                for listener in self._listeners[task_id]:
+                    listener(task)
+        for queue, task_id in turn.acks:
+            self._pumps[queue].ack(task_id)
+        for entry in turn.publishes:
+            self._pumps[entry.queue].publish(entry)
+        for task in turn.forwards:
+            self._spawn(self._forward(task))
+        self._observe(turn)
+
+    async def _sweep(self) -> bool:
+        """Delete a batch of expired records. Return whether more may be due."""
+        settings, now_ms = self._config.tasks, self.clock.wall_ms()
+        dead_ms = now_ms - round(settings.dead_letter_ttl_s * 1000)
+        result_ms = now_ms - round(settings.result_ttl_s * 1000)
+        dead = [each for each, letter in self.machine.table.dead.items() if letter.finished_ms <= dead_ms][:PAGE_ROWS]
+        if dead:
+            self._post(_Event(partial(self.machine.resolve_dead, dead, drop=True), dead))
+        has_finished = await self.records.delete_expired(FINISHED_INDEX, result_ms)
+        has_forwarded = await self.records.delete_expired(FORWARDED_INDEX, result_ms - DAY_S * 1000)
+        return bool(dead) or has_finished or has_forwarded
+
+    async def _forward(self, task: Task) -> None:
+        """Submit a pipeline item to its next stage until the machine has recorded an outcome."""
+        backoff = Backoff(0.02, 0.25)
+        while True:
+            try:
+                accepted = await self._next_stage.submit(lifecycle.next_stage(task, self.clock.wall_ms()))
+                if is_cancelled := task.cancel_requested:
+                    await self._next_stage.cancel(accepted.id)
+                report = partial(self.machine.on_forwarded, task.id, accepted.id, is_cancelled)
+            except CoordinatorError as error:
+                report = partial(self.machine.on_forward_failed, task.id, error)
+            if await self._request(report):
+                return
+            await asyncio.sleep(backoff.next_s())
+
+    def _on_delivery(self, queue: str, task_ids: list[str]) -> None:
+        self._post(_Event(partial(self.machine.table.deliver, queue, task_ids)))
+
+    def _post(self, event: _Event) -> None:
+        if self.failure is None:
+            self._inbox.append(event)
+            self._wake.set()
+
+    async def _request(self, apply: Callable[[], T], task_ids: Sequence[str] = ()) -> T:
+        self.check_running()
+        reply: asyncio.Future[T | CoordinatorError] = asyncio.get_running_loop().create_future()
+        self._post(_Event(apply, task_ids, reply))
+        if isinstance(outcome := await reply, CoordinatorError):
+            raise outcome
+        return outcome
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_done)
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            where = f"dispatcher {self.partition}"
+            self.stop(error if isinstance(error, CoordinatorError) else log_internal_error(error, where))
+
+
+def _apply(event: _Event) -> Any:
+    try:
+        return event.apply()
+    except CoordinatorError as error:
+        return error
+
+
+def _reply(event: _Event, outcome: object) -> None:
+    if event.reply is not None and not event.reply.done():
+        event.reply.set_result(outcome)
+
+
+def _split_frame(frame: DispatcherFrame) -> list[DispatcherFrame]:
+    """Move the assignments of an oversized frame into further frames."""
+    if frame.ByteSize() <= model.BATCH_BYTES:
+        return [frame]
+    groups = model.batches(frame.assignments, lambda assignment: assignment.ByteSize())
+    parts = [DispatcherFrame(assignments=group) for group in groups]
+    frame.ClearField("assignments")
+    return [frame, *parts]

@@ -1,0 +1,127 @@
+"""Run a dispatcher for each partition whose system key is in a shard that this worker is primary of.
+
+A dispatcher starts on its first request, or at the next periodic check, so that tasks expire and pipeline items move on
+even in a pool without instances. It stops as soon as the shard has another primary.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+
+from coordinator.api.v1 import catalog_pb2, task_pb2
+from coordinator.config.settings import ClusterConfig
+from coordinator.model import Clock
+from coordinator.model.errors import CoordinatorError, NotPrimary, TaskNotFound
+from coordinator.tasks import model
+from coordinator.tasks.router import TaskRouter
+from worker_agent.state.interface import ShardHost
+from worker_agent.tasks.backends.embedded import EmbeddedStore, locate_primary
+from worker_agent.tasks.dispatcher.driver import Dispatcher
+from worker_agent.tasks.dispatcher.metrics import TaskMetrics
+
+CHECK_INTERVAL_S = 5.0
+
+
+def _partitions(catalog: catalog_pb2.Catalog) -> list[str]:
+    return [name for pool, count in catalog.partitions.items() for name in model.pool_partitions(pool, count)]
+
+
+class Dispatchers:
+    """The dispatchers on one worker."""
+
+    def __init__(
+        self, worker_id: str, config: ClusterConfig, shards: ShardHost, router: TaskRouter, clock: Clock
+    ) -> None:
+        self.worker_id = worker_id
+        self.router = router
+        self.metrics = TaskMetrics(self.stats)
+        self._config = config
+        self._shards = shards
+        self._clock = clock
+        self._running: dict[str, Dispatcher] = {}
+        self._loops: list[asyncio.Task[None]] = []
+        self._closing: set[asyncio.Task[None]] = set()
+
+    def start(self) -> None:
+        """Start following the shards and the catalog."""
+        self._loops = [asyncio.create_task(self._follow_shards()), asyncio.create_task(self._follow_catalog())]
+
+    async def close(self) -> None:
+        """Stop all dispatchers."""
+        loops, self._loops = self._loops, []
+        for loop in loops:
+            loop.cancel()
+        for partition in list(self._running):
+            self._retire(partition)
+        await asyncio.gather(*loops, *self._closing, return_exceptions=True)
+
+    async def get(self, partition: str) -> Dispatcher:
+        """Return a partition's dispatcher once it is ready. Raises NotPrimary, or TaskNotFound for an unknown pool."""
+        if partition not in self._running:
+            locate_primary(self._shards, model.partition_key(partition))
+            catalog = await self.router.catalog.get(lambda catalog: partition in _partitions(catalog))
+            if partition not in _partitions(catalog):
+                raise TaskNotFound(f"unknown pool partition {partition!r}; check the task id")
+        dispatcher = self._ensure(partition)
+        await dispatcher.ready()
+        return dispatcher
+
+    def stats(self) -> list[task_pb2.PartitionStats]:
+        """Return the statistics of the partitions dispatched here."""
+        return [each.stats() for each in self._running.values() if each.is_loaded and each.failure is None]
+
+    @property
+    def problem(self) -> str:
+        """A backend outage that affects a dispatcher here, or ""."""
+        queues = (queue for partition in self.stats() for queue in partition.queues)
+        return next((f"queue {queue.name} is unavailable: {queue.problem}" for queue in queues if queue.problem), "")
+
+    @property
+    def waiting(self) -> int:
+        """The number of tasks here that only need a slot."""
+        return sum(row.ready for partition in self.stats() for row in partition.classes)
+
+    def _ensure(self, partition: str) -> Dispatcher:
+        if partition in self._running and self._running[partition].failure is not None:
+            self._retire(partition)
+        if partition not in self._running:
+            key, (pool, _) = model.partition_key(partition), model.split_partition(partition)
+            locate_primary(self._shards, key)
+            if not self._loops:
+                raise NotPrimary(f"worker {self.worker_id} is starting or shutting down")
+            self._running[partition] = Dispatcher(
+                partition,
+                self.router.catalog.current.partitions.get(pool, 1),
+                self._config,
+                EmbeddedStore(self._shards, key, self._config.state.min_in_sync),
+                self.router,
+                self._clock,
+                partial(self.metrics.observe, pool),
+            )
+        return self._running[partition]
+
+    def _retire(self, partition: str) -> None:
+        closing = asyncio.create_task(self._running.pop(partition).close())
+        self._closing.add(closing)
+        closing.add_done_callback(self._closing.discard)
+
+    async def _follow_shards(self) -> None:
+        while True:
+            await self._shards.changed()
+            for partition, dispatcher in list(self._running.items()):
+                try:
+                    locate_primary(self._shards, model.partition_key(partition))
+                except NotPrimary as error:
+                    dispatcher.stop(error)
+                    self._retire(partition)
+
+    async def _follow_catalog(self) -> None:
+        while True:
+            await asyncio.sleep(CHECK_INTERVAL_S)
+            with suppress(CoordinatorError):
+                await self.router.catalog.refresh()
+            for partition in _partitions(self.router.catalog.current):
+                with suppress(NotPrimary):
+                    self._ensure(partition)

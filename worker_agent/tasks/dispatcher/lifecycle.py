@@ -1,0 +1,138 @@
+"""The lifecycle of one task record. Pure. Every state change is checked against `TRANSITIONS`."""
+
+from __future__ import annotations
+
+import json
+import random
+
+from coordinator.api.v1 import dispatch_pb2, task_pb2
+from coordinator.api.v1.task_pb2 import Task
+from coordinator.runtime.backoff import backoff_s
+from coordinator.tasks.model import CLASSES, ERROR_CHARS_MAX, LOG_CHARS_MAX, state_name
+from coordinator.tasks.settings import TaskSettings
+
+WAITING = task_pb2.TASK_STATE_WAITING
+RUNNING = task_pb2.TASK_STATE_RUNNING
+SUCCEEDED = task_pb2.TASK_STATE_SUCCEEDED
+FAILED = task_pb2.TASK_STATE_FAILED
+CANCELLED = task_pb2.TASK_STATE_CANCELLED
+EXPIRED = task_pb2.TASK_STATE_EXPIRED
+FORWARDING = task_pb2.TASK_STATE_FORWARDING
+FORWARDED = task_pb2.TASK_STATE_FORWARDED
+
+TRANSITIONS = {
+    WAITING: {RUNNING, CANCELLED, EXPIRED},
+    RUNNING: {WAITING, SUCCEEDED, FORWARDING, FAILED, CANCELLED, EXPIRED},
+    FORWARDING: {FORWARDED, FAILED, CANCELLED, EXPIRED},
+    FAILED: {WAITING},  # An operator replays a dead letter.
+}
+RETRIED_OUTCOMES = {task_pb2.ATTEMPT_OUTCOME_FAILED, task_pb2.ATTEMPT_OUTCOME_TIMED_OUT, task_pb2.ATTEMPT_OUTCOME_LOST}
+ATTEMPTS_KEPT = 10
+CANCEL_REASON = "a caller cancelled it"
+
+
+def _move(task: Task, state: task_pb2.TaskState.ValueType) -> None:
+    if state not in TRANSITIONS.get(task.state, ()):
+        raise AssertionError(f"task {task.id}: invalid transition from {state_name(task.state)} to {state_name(state)}")
+    task.state = state
+
+
+def finish(task: Task, state: task_pb2.TaskState.ValueType, now_ms: int, error: str = "") -> None:
+    """Move a task to a final state."""
+    _move(task, state)
+    task.finished_unix_ms, task.error = now_ms, error[:ERROR_CHARS_MAX]
+    if state != FAILED:  # A replay reuses the checkpoints.
+        task.ClearField("steps")
+    if state != SUCCEEDED:
+        task.result = ""
+    if state == FORWARDED:
+        task.arguments = ""
+
+
+def start_attempt(task: Task, instance_id: str, incarnation: str, now_ms: int) -> dispatch_pb2.TaskAssignment:
+    """Claim a waiting task for an instance and return the assignment."""
+    _move(task, RUNNING)
+    number = 1
+    if task.attempts:
+        number += task.attempts[-1].number
+        del task.attempts[: 1 - ATTEMPTS_KEPT]
+        task.ClearField("output")
+    task.attempts.add(number=number, instance_id=instance_id, incarnation=incarnation, started_unix_ms=now_ms)
+    return dispatch_pb2.TaskAssignment(
+        task_id=task.id,
+        attempt=number,
+        name=task.name,
+        user=task.user,
+        arguments=task.arguments,
+        priority=task.priority,
+        timeout_s=min(task.timeout_s, _time_left_s(task, now_ms)) if task.has_deadline else task.timeout_s,
+        steps=task.steps or None,
+        trace_context=task.trace_context or None,
+        submitted_unix_ms=task.submitted_unix_ms,
+    )
+
+
+def end_attempt(
+    task: Task, result: dispatch_pb2.AttemptResult, now_ms: int, settings: TaskSettings, rng: random.Random
+) -> None:
+    """Record the end of the running attempt, and finish, forward or requeue the task."""
+    attempt = task.attempts[-1]
+    attempt.finished_unix_ms, attempt.outcome = now_ms, result.outcome
+    attempt.error, attempt.log = result.error[:ERROR_CHARS_MAX], result.log[-LOG_CHARS_MAX:]
+    if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED:
+        task.result = result.result
+        if not task.HasField("pipeline") or task.pipeline.stage + 1 == len(task.pipeline.definition.stages):
+            finish(task, SUCCEEDED, now_ms)  # Even after a cancellation: its state changes are committed.
+        elif task.cancel_requested:
+            finish(task, CANCELLED, now_ms, CANCEL_REASON)
+        else:
+            _move(task, FORWARDING)
+        return
+    is_failure = result.outcome != task_pb2.ATTEMPT_OUTCOME_RELEASED
+    task.failures += is_failure
+    if task.cancel_requested:
+        finish(task, CANCELLED, now_ms, CANCEL_REASON)
+    elif task.has_deadline and now_ms >= task.expires_unix_ms:
+        finish(task, EXPIRED, now_ms, "the deadline passed while it was running")
+    elif result.outcome == task_pb2.ATTEMPT_OUTCOME_REJECTED or task.failures >= task.attempts_max:
+        finish(task, FAILED, now_ms, attempt.error)
+    else:
+        _move(task, WAITING)
+        delay_s = backoff_s(task.failures, settings.backoff_s * rng.uniform(1, 1.25), settings.backoff_s_max)
+        if result.retry_after_s > 0:
+            delay_s = min(result.retry_after_s, CLASSES[task.priority].ttl_s)
+        elif not is_failure:
+            delay_s = 0
+        task.due_unix_ms = now_ms + round(delay_s * 1000)
+        if not task.has_deadline:  # The time to live limits waiting, so a long attempt does not forfeit its retry.
+            task.expires_unix_ms += max(0, now_ms - attempt.started_unix_ms)
+
+
+def replay(task: Task, now_ms: int) -> None:
+    """Requeue a dead letter with a new attempt budget and time to live."""
+    _move(task, WAITING)
+    task.failures = task.finished_unix_ms = 0
+    task.has_deadline = task.cancel_requested = False
+    task.error = ""
+    task.due_unix_ms, task.expires_unix_ms = now_ms, now_ms + round(CLASSES[task.priority].ttl_s * 1000)
+
+
+def next_stage(task: Task, now_ms: int) -> task_pb2.TaskSubmission:
+    """Return the idempotent submission that continues a forwarding pipeline item."""
+    position = task_pb2.PipelinePosition(definition=task.pipeline.definition, stage=task.pipeline.stage + 1)
+    stage, result = position.definition.stages[position.stage], task.result or "null"
+    return task_pb2.TaskSubmission(
+        name=stage.task,
+        arguments=f"{{{json.dumps(stage.parameter)}:{result}}}" if stage.parameter else result,
+        user=task.user,
+        priority=task.priority,
+        deadline_s=_time_left_s(task, now_ms) if task.has_deadline else 0,
+        idempotency_key=f"{task.id}/{task.submitted_unix_ms}",
+        trace_context=task.trace_context,
+        parent_id=task.id,
+        pipeline=position,
+    )
+
+
+def _time_left_s(task: Task, now_ms: int) -> float:
+    return max(1, task.expires_unix_ms - now_ms) / 1000

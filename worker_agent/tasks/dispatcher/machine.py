@@ -1,0 +1,514 @@
+"""The decisions of one partition's dispatcher: admission limits, claims, leases and results. Pure.
+
+Invariants:
+- A task has at most one current attempt. A report about any other attempt changes nothing.
+- A task is claimed only for a free slot, so no instance holds work that a more urgent task would have to wait behind.
+- An attempt is given up only when its instance no longer holds it, or has been silent for a lease plus a margin. A new
+  dispatcher counts that from its own start.
+
+One turn is `begin`, any events, `advance` until it needs no more records, and `table.take_turn`. The caller commits the
+turn before it starts the next one. If a commit fails, it discards the machine and recovers a new one from storage.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+
+from coordinator.api.v1 import dispatch_pb2, task_pb2
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P0 as P0
+from coordinator.api.v1.catalog_pb2 import TASK_PRIORITY_P6 as BACKGROUND
+from coordinator.api.v1.task_pb2 import Task
+from coordinator.balancing.pool import PoolBalancer, Request
+from coordinator.model.errors import BackendUnavailable, CoordinatorError, InvalidRequest, QueueFull, TaskNotFound
+from coordinator.tasks.model import CLASSES, DEFAULT_STAGE_BUFFER, Priority
+from coordinator.tasks.settings import TaskSettings
+from worker_agent.tasks.dispatcher import lifecycle
+from worker_agent.tasks.dispatcher.queues import WAITING_PHASES, Entry, Lane, Phase
+from worker_agent.tasks.dispatcher.table import TaskTable
+
+LEASE_MARGIN = 1.25
+RECHECK_S = 0.5
+"""How soon to try again when a slot is free but unusable, for example on an ejected instance."""
+READ_AHEAD = 32
+CLAIMS_PER_TURN = 500
+FORWARDS_MAX = 100
+"""Unconfirmed handoffs at which a pipeline stage stops claiming."""
+DELIVERY_WAIT_MS = 500
+"""How long slots are kept for an urgent task that is passing through the broker."""
+BACKGROUND_BURST_S = 0.1
+
+Report = dispatch_pb2.AttemptRef | dispatch_pb2.StepCheckpoint | dispatch_pb2.EmittedOutput | dispatch_pb2.AttemptResult
+
+
+@dataclass(slots=True)
+class Instance:
+    """An instance that is connected or still holds attempts."""
+
+    id: str
+    incarnation: str = ""
+    is_connected: bool = False
+    task_names: frozenset[str] = frozenset()
+    status: dispatch_pb2.InstanceStatus = field(default_factory=dispatch_pb2.InstanceStatus)
+    running: dict[str, Entry] = field(default_factory=dict)
+    unknown: set[str] = field(default_factory=set)
+    """Tasks that it runs and whose records may be in an offline store."""
+    heard_at_s: float = math.inf
+    """When its lease was last renewed. Infinite until a recovered machine's first turn."""
+
+    @property
+    def has_free_slot(self) -> bool:
+        """Whether it can take another task."""
+        is_open = self.is_connected and not self.status.is_draining
+        return is_open and len(self.running) + len(self.unknown) < self.status.slots
+
+
+class DispatchMachine:
+    """Assigns the tasks of one partition to instances."""
+
+    def __init__(
+        self,
+        settings: TaskSettings,
+        pool: str,
+        balancer: PoolBalancer,
+        rng: random.Random,
+        *,
+        partitions: int = 1,
+        brokered_queues: Collection[str] = (),
+        offline_queues: Mapping[str, str] | None = None,
+    ) -> None:
+        """Create an empty machine. `offline_queues` maps each queue whose records are unreadable to the reason."""
+        self.pool = settings.pool(pool)
+        self.table = TaskTable(brokered_queues, is_partial=bool(offline_queues))
+        self.instances: dict[str, Instance] = {}
+        self.problems = dict(offline_queues or {})
+        """Why a queue refuses submissions, by queue."""
+        self.wake_at_s = math.inf
+        """When the next turn is due if no event arrives."""
+        self._settings = settings
+        self._balancer = balancer
+        self._rng = rng
+        self._totals = {priority: task_pb2.ClassStats(priority=priority) for priority in CLASSES}
+        self._finished: dict[str, Task] = {}
+        """Finished records that were read for this turn."""
+        self._expired: list[Entry] = []
+        self._refusals: defaultdict[str, dict[str, str]] = defaultdict(dict)
+        """Why the next stage refused an item, by stage and task id."""
+        self._background_interval_s = partitions / self.pool.background_per_s
+        self._background_at_s = -math.inf
+        self._now_s, self._now_ms, self._claims = 0.0, 0, 0
+
+    def recover(self, task: Task) -> None:
+        """Add a stored unfinished task. See `TaskTable.recover`."""
+        if task.id in self.table.entries:  # Submitted to a second store while the first was offline.
+            return
+        entry = self.table.recover(task)
+        if task.state == lifecycle.RUNNING:
+            holder = task.attempts[-1].instance_id
+            self.instances.setdefault(holder, Instance(holder)).running[entry.id] = entry
+
+    def begin(self, now_s: float, now_ms: int) -> None:
+        """Start a turn at the given monotonic and wall time."""
+        self._now_s, self._now_ms, self._claims = now_s, now_ms, 0
+        self._finished = {}
+
+    def supply(self, records: Iterable[Task]) -> None:
+        """Provide stored records: those that this turn's requests name, and those that `advance` asks for."""
+        for task in records:
+            if (entry := self.table.entries.get(task.id)) is None:
+                self._finished[task.id] = task
+            elif entry.record is None:
+                entry.record = task
+
+    # Requests
+
+    def submit(self, task: Task) -> bool:
+        """Queue a task, or return False if it already exists. Raises QueueFull or BackendUnavailable."""
+        table, entry = self.table, Entry(task)
+        if entry.id in table.entries or entry.id in table.turn.changed or entry.id in self._finished:
+            return False
+        if entry.queue in self.problems:
+            raise BackendUnavailable(f"queue {entry.queue} is unavailable: {self.problems[entry.queue]}")
+        if table.queue_sizes[entry.queue] >= self.pool.waiting_max:
+            raise QueueFull(
+                f"queue {entry.queue} of pool {self.pool.name} is full ({self.pool.waiting_max} tasks); "
+                "try again later or add instances"
+            )
+        if entry.stage:
+            buffer = task.pipeline.definition.stages[task.pipeline.stage].buffer or DEFAULT_STAGE_BUFFER
+            if sum(table.stage_counts[entry.stage, phase] for phase in WAITING_PHASES) >= buffer:
+                raise QueueFull(f"the buffer of pipeline stage {entry.name} is full ({buffer} items); try again later")
+        table.add(entry, self._now_ms)
+        self._totals[entry.priority].submitted_total += 1
+        return True
+
+    def cancel(self, task_id: str) -> Task:
+        """Cancel a waiting task, or ask for an active one to stop. Raises the error of `not_found`."""
+        if (entry := self.table.entries.get(task_id)) is None:
+            if task := self.table.turn.changed.get(task_id) or self._finished.get(task_id):
+                return task
+            raise self.not_found(task_id)
+        task = entry.task
+        if entry.phase in WAITING_PHASES:
+            self._finish(entry, lifecycle.CANCELLED, lifecycle.CANCEL_REASON)
+        else:
+            task.cancel_requested = True
+            self.table.turn.changed[task_id] = task
+            if entry.phase is Phase.RUNNING:
+                self._send_cancel(task)
+        return task
+
+    def resolve_dead(self, task_ids: Iterable[str], drop: bool) -> int:
+        """Replay or drop those of the tasks that were dead letters when the turn began. Return how many."""
+        count = 0
+        for task_id in task_ids:
+            if task_id in self.table.dead and (task := self._finished.pop(task_id, None)):
+                count += 1
+                self.table.remove_dead(task_id)
+                if not drop:
+                    lifecycle.replay(task, self._now_ms)
+                    self.table.add(Entry(task), self._now_ms)
+        return count
+
+    def not_found(self, task_id: str) -> CoordinatorError:
+        """Return the error for a task that has no readable record."""
+        if self.table.is_partial:
+            return BackendUnavailable(f"cannot look up task {task_id}: {next(iter(self.problems.values()))}")
+        return TaskNotFound(f"task {task_id} not found; results are kept for {self._settings.result_ttl_s:g} s")
+
+    # Pipelines
+
+    def on_forwarded(self, task_id: str, next_id: str, was_cancelled: bool) -> bool:
+        """Record that the next stage has an item. Return False if a cancellation must be passed on first."""
+        entry = self.table.entries[task_id]
+        if entry.task.cancel_requested and not was_cancelled:
+            return False
+        entry.task.next_task_id = next_id
+        self._finish(entry, lifecycle.FORWARDED)
+        return True
+
+    def on_forward_failed(self, task_id: str, error: CoordinatorError) -> bool:
+        """Record that the next stage did not accept an item. Return whether the item has finished as a result."""
+        entry = self.table.entries[task_id]
+        # Duplicates are detected before limits, so QueueFull proves that no earlier try has been accepted.
+        is_absent = isinstance(error, QueueFull)
+        if isinstance(error, InvalidRequest):
+            self._finish(entry, lifecycle.FAILED, f"the next stage rejected the result: {error}")
+        elif is_absent and entry.task.cancel_requested:
+            self._finish(entry, lifecycle.CANCELLED, lifecycle.CANCEL_REASON)
+        elif is_absent and entry.task.has_deadline and entry.expires_ms <= self._now_ms:
+            self._finish(entry, lifecycle.EXPIRED, f"the deadline passed: {error}")
+        else:
+            self._refusals[entry.stage][task_id] = str(error)
+        return entry.phase is None
+
+    # Executors
+
+    def on_frame(self, instance_id: str, frame: dispatch_pb2.ExecutorFrame) -> None:
+        """Apply a frame from an instance's current stream."""
+        if frame.HasField("hello"):
+            self._on_hello(frame.hello)
+        instance, turn = self.instances[instance_id], self.table.turn
+        instance.heard_at_s = self._now_s
+        if frame.HasField("status"):
+            instance.status = frame.status
+            self._balancer.update(instance_id, frame.status, self._now_s)
+        if frame.heartbeat_s:
+            turn.frames[instance_id].heartbeat_s = frame.heartbeat_s
+        for step in frame.steps:
+            if entry := self._check_attempt(instance, step):
+                entry.task.steps[step.name] = step.value
+                turn.changed[entry.id] = entry.task
+                turn.frames[instance_id].step_acks.add(task_id=entry.id, attempt=step.attempt, name=step.name)
+        for output in frame.output:
+            if entry := self._check_attempt(instance, output):
+                self._append_output(entry, output)
+        for result in frame.results:
+            if entry := self._check_attempt(instance, result):
+                self._end_attempt(instance, entry, result)
+                turn.frames[instance_id].result_acks.add(task_id=entry.id, attempt=result.attempt)
+            instance.unknown.discard(result.task_id)
+
+    def on_disconnect(self, instance_id: str) -> None:
+        """Stop assigning to an instance. It keeps its attempts until its lease ends."""
+        self.instances[instance_id].is_connected = False
+        self._balancer.remove(instance_id)
+
+    def _on_hello(self, hello: dispatch_pb2.ExecutorHello) -> None:
+        instance = self.instances.setdefault(hello.instance_id, Instance(hello.instance_id))
+        instance.incarnation, instance.task_names = hello.incarnation, frozenset(hello.task_names)
+        instance.unknown.clear()
+        self.table.turn.frames[instance.id].lease_s = self._settings.lease_s
+        held = {ref.task_id for ref in hello.held if self._check_attempt(instance, ref)}
+        for entry in list(instance.running.values()):
+            if entry.id in held:
+                if entry.task.cancel_requested:
+                    self._send_cancel(entry.task)
+            elif entry.task.attempts[-1].incarnation == hello.incarnation:
+                self._give_up(instance, entry, task_pb2.ATTEMPT_OUTCOME_RELEASED, "did not receive the assignment")
+            else:
+                self._give_up(instance, entry, task_pb2.ATTEMPT_OUTCOME_LOST, "restarted")
+        instance.is_connected = True
+
+    def _check_attempt(self, instance: Instance, report: Report) -> Entry | None:
+        """Return the task if a report is about its current attempt. Otherwise revoke the attempt."""
+        entry = instance.running.get(report.task_id)
+        if entry is not None and entry.task.attempts[-1].number == report.attempt:
+            return entry
+        if self.table.is_partial and report.task_id not in self.table.entries:
+            instance.unknown.add(report.task_id)  # The executor reports it again once the store is back.
+        else:
+            self.table.turn.frames[instance.id].revoked.add(task_id=report.task_id, attempt=report.attempt)
+        return None
+
+    def _send_cancel(self, task: Task) -> None:
+        attempt = task.attempts[-1]
+        self.table.turn.frames[attempt.instance_id].cancels.add(task_id=task.id, attempt=attempt.number)
+
+    def _append_output(self, entry: Entry, emitted: dispatch_pb2.EmittedOutput) -> None:
+        output, stage = entry.task.output, entry.task.pipeline.stage
+        if not output:
+            entry.output_bytes = 0
+            self._observe("first_output", entry)
+        elif emitted.index <= output[-1].index:
+            return
+        added = output.add(stage=stage, attempt=emitted.attempt, index=emitted.index, value=emitted.value)
+        entry.output_bytes += added.ByteSize()
+        while entry.output_bytes > self._settings.payload_bytes_max and len(output) > 1:
+            entry.output_bytes -= output.pop(0).ByteSize()
+        if emitted.index % 256 == 0 and output[0].index > 1:
+            # A protobuf message frees memory only as a whole, so an endless stream needs a fresh copy now and then.
+            entry.record = self.table.turn.changed[entry.id] = Task.FromString(entry.task.SerializeToString())
+        self.table.turn.emitted.add(entry.id)
+
+    def _give_up(self, instance: Instance, entry: Entry, outcome: task_pb2.AttemptOutcome.ValueType, why: str) -> None:
+        result = dispatch_pb2.AttemptResult(outcome=outcome, error=f"instance {instance.id} {why}")
+        self._end_attempt(instance, entry, result)
+
+    def _end_attempt(self, instance: Instance, entry: Entry, result: dispatch_pb2.AttemptResult) -> None:
+        del instance.running[entry.id]
+        succeeded = result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED
+        if succeeded or result.outcome in lifecycle.RETRIED_OUTCOMES:
+            duration_ms = max(0, self._now_ms - entry.task.attempts[-1].started_unix_ms)
+            totals = self._totals[entry.priority]
+            totals.service_s_total += duration_ms / 1000
+            if succeeded:
+                totals.succeeded_total += 1
+                self._observe("completion", entry)
+            else:
+                totals.failed_total += 1
+            if instance.is_connected:
+                self._balancer.record(instance.id, duration_ms, succeeded, self._now_s)
+        lifecycle.end_attempt(entry.task, result, self._now_ms, self._settings, self._rng)
+        self.table.update(entry, self._now_ms)
+
+    def _finish(self, entry: Entry, state: task_pb2.TaskState.ValueType, error: str = "") -> None:
+        self._refusals[entry.stage].pop(entry.id, None)
+        lifecycle.finish(entry.task, state, self._now_ms, error)
+        self.table.update(entry, self._now_ms)
+
+    def _observe(self, milestone: str, entry: Entry) -> int:
+        elapsed_ms = max(0, self._now_ms - entry.due_ms)
+        self.table.turn.latencies.append((milestone, entry.priority, elapsed_ms))
+        return elapsed_ms
+
+    # Time and claims
+
+    def advance(self) -> list[Entry]:
+        """Expire leases and tasks, and fill free slots. Return tasks whose records are needed to continue."""
+        self.wake_at_s = math.inf
+        lease_s = self._settings.lease_s * LEASE_MARGIN
+        self._expire_leases(lease_s)
+        self._expired = self._expired or self.table.fire_timers(self._now_ms)
+        if missing := [entry for entry in self._expired if entry.record is None]:
+            return missing
+        while self._expired:
+            self._expire(self._expired.pop())
+        missing = self._fill_slots()
+        self._wake(self._now_s + (self.table.next_timer_ms - self._now_ms) / 1000)
+        for instance in self.instances.values():
+            if instance.running:
+                self._wake(instance.heard_at_s + lease_s)
+        return missing
+
+    def _wake(self, at_s: float) -> None:
+        self.wake_at_s = min(self.wake_at_s, at_s)
+
+    def _expire_leases(self, lease_s: float) -> None:
+        for instance in list(self.instances.values()):
+            instance.heard_at_s = min(instance.heard_at_s, self._now_s)
+            if instance.running and instance.heard_at_s + lease_s <= self._now_s:
+                for entry in list(instance.running.values()):
+                    self._give_up(instance, entry, task_pb2.ATTEMPT_OUTCOME_LOST, "did not renew its lease")
+                if instance.is_connected:
+                    self.on_disconnect(instance.id)
+                    self.table.turn.disconnects.append(instance.id)
+            if not instance.running and not instance.is_connected:
+                del self.instances[instance.id]
+
+    def _expire(self, entry: Entry) -> None:
+        limit = "deadline" if entry.task.has_deadline else "time to live"
+        reason = self.waiting_reason(entry, self._now_s, self._now_ms)
+        self._finish(entry, lifecycle.EXPIRED, f"the {limit} passed while it was waiting: {reason}")
+
+    def _fill_slots(self) -> list[Entry]:
+        ready = self.table.ready
+        free = {instance.id: instance for instance in self.instances.values() if instance.has_free_slot}
+        skipped: set[Lane] = set()
+        while free and (lanes := [lane for lane in ready.lanes.values() if lane not in skipped]):
+            if self._claims == CLAIMS_PER_TURN:
+                self._wake(self._now_s)
+                break
+            lane = min(lanes, key=Lane.rank)
+            entry = lane.head
+            if self._hold_reason(entry, self._now_s) or self._yields_to_delivery(lane):
+                skipped.add(lane)
+            elif entry.record is None:
+                return [each for each in lane.upcoming(READ_AHEAD) if each.record is None]
+            elif entry.expires_ms <= self._now_ms:
+                self._claims += 1
+                self._expire(entry)
+            elif instance := self._pick(entry, free):
+                ready.record_claim(lane, self._now_ms)
+                self._claim(entry, instance)
+                if not instance.has_free_slot:
+                    del free[instance.id]
+            else:
+                skipped.add(lane)
+        for lane in skipped:
+            if lane.priority == BACKGROUND and self._background_at_s > self._now_s:
+                self._wake(self._background_at_s)
+                continue
+            self._wake(self._now_s + RECHECK_S)
+            if self.table.class_counts[lane.priority, Phase.PUBLISHED]:
+                self.table.ack_early(lane.priority)
+        return []
+
+    def _yields_to_delivery(self, lane: Lane) -> bool:
+        """Return whether a more urgent task is about to arrive from the broker."""
+        return any(
+            priority < lane.rank()[0]
+            and self.table.class_counts[priority, Phase.PUBLISHED]
+            and not self.table.class_counts[priority, Phase.READY]
+            and 0 <= self._now_ms - published_ms < DELIVERY_WAIT_MS
+            for priority, published_ms in self.table.published_at_ms.items()
+        )
+
+    def _back_pressure(self, stage: str) -> str:
+        if refusals := self._refusals.get(stage):
+            return f"back pressure: {next(iter(refusals.values()))}"
+        is_slow = self.table.stage_counts[stage, Phase.FORWARDING] >= FORWARDS_MAX
+        return "back pressure: the next stage has not confirmed earlier items" if is_slow else ""
+
+    def _hold_reason(self, entry: Entry, now_s: float) -> str:
+        """Return why a ready task may not take a free slot, or ""."""
+        if entry.stage and (reason := self._back_pressure(entry.stage)):
+            return reason
+        if entry.priority == BACKGROUND and self._background_at_s > now_s:
+            return f"the background queue is limited to {self.pool.background_per_s:g} tasks per second"
+        if self.pool.reserved_slots and entry.priority != P0:
+            usable = [each for each in self.instances.values() if not self._excluded_reason(each, now_s)]
+            running = sum(task.priority != P0 for each in usable for task in each.running.values())
+            if running >= max(1, sum(each.status.slots for each in usable) - self.pool.reserved_slots):
+                return "the remaining slots are reserved for P0"
+        return ""
+
+    def _pick(self, entry: Entry, free: Mapping[str, Instance]) -> Instance | None:
+        attempts = entry.task.attempts
+        avoid = attempts[-1].instance_id if attempts and attempts[-1].outcome in lifecycle.RETRIED_OUTCOMES else ""
+        request = Request(key=entry.user or entry.id, priority=entry.priority - P0, avoid=avoid)
+        algorithm = self.pool.balancer or CLASSES[entry.priority].balancer
+        for is_dedicated in (True, False) if entry.priority == P0 else (False,):
+            candidates = {
+                each.id: len(each.running)
+                for each in free.values()
+                if entry.name in each.task_names and each.status.is_dedicated == is_dedicated
+            }
+            if candidates and (chosen := self._balancer.pick(algorithm, candidates, request, self._now_s)):
+                return free[chosen]
+        return None
+
+    def _claim(self, entry: Entry, instance: Instance) -> None:
+        self._claims += 1
+        if not instance.running:
+            instance.heard_at_s = self._now_s
+        instance.running[entry.id] = entry
+        assignment = lifecycle.start_attempt(entry.task, instance.id, instance.incarnation, self._now_ms)
+        self.table.update(entry, self._now_ms)
+        self.table.turn.frames[instance.id].assignments.append(assignment)
+        if entry.priority == BACKGROUND:
+            earliest_s = self._now_s - BACKGROUND_BURST_S
+            self._background_at_s = max(self._background_at_s, earliest_s) + self._background_interval_s
+        if assignment.attempt == 1:
+            totals, waited_s = self._totals[entry.priority], self._observe("start", entry) / 1000
+            totals.started_total += 1
+            totals.started_in_sla_total += waited_s <= CLASSES[entry.priority].sla_s
+            totals.wait_s_total += waited_s
+
+    # Inspection
+
+    def _excluded_reason(self, instance: Instance, now_s: float) -> str:
+        if not instance.is_connected:
+            return "disconnected"
+        return "draining" if instance.status.is_draining else self._balancer.excluded_reason(instance.id, now_s)
+
+    def waiting_reason(self, entry: Entry, now_s: float, now_ms: int) -> str:
+        """Explain why a task is not making progress, or return "" if it is."""
+        match entry.phase:
+            case Phase.RUNNING:
+                holder = self.instances[entry.task.attempts[-1].instance_id]
+                return "" if holder.is_connected else f"instance {holder.id} is disconnected; its lease has not ended"
+            case Phase.FORWARDING:
+                return self._back_pressure(entry.stage)
+            case Phase.DELAYED:
+                return f"the next attempt is due in {max(0, entry.due_ms - now_ms) / 1000:.1f} s"
+            case Phase.SERIAL if self.table.is_partial:
+                return "an unavailable queue may hold an earlier task of the same user"
+            case Phase.SERIAL:
+                return f"task {self.table.line_head(entry).id} of the same user must finish first"
+            case Phase.PUBLISHED if entry.queue in self.problems:
+                return f"queue {entry.queue} is unavailable: {self.problems[entry.queue]}"
+            case _:
+                return self._hold_reason(entry, now_s) or self._capacity_reason(entry, now_s)
+
+    def _capacity_reason(self, entry: Entry, now_s: float) -> str:
+        reasons = {
+            each.id: self._excluded_reason(each, now_s)
+            or ("dedicated to P0" if each.status.is_dedicated and entry.priority != P0 else "")
+            for each in self.instances.values()
+            if entry.name in each.task_names
+        }
+        if not reasons:
+            return f"no instance in pool {self.pool.name} offers {entry.name}; start a worker with --app"
+        if all(reasons.values()):
+            return "no instance can take it: " + "; ".join(f"{name}: {why}" for name, why in list(reasons.items())[:5])
+        queued = sum(self._count(each, Phase.READY, Phase.PUBLISHED) for each in CLASSES if each <= entry.priority)
+        return f"no free slot in pool {self.pool.name}; other tasks queued at this priority or higher: {queued - 1}"
+
+    def _count(self, priority: Priority, *phases: Phase) -> int:
+        return sum(self.table.class_counts[priority, phase] for phase in phases)
+
+    def stats(self, now_s: float, now_ms: int) -> task_pb2.PartitionStats:
+        """Return the statistics of the classes and instances."""
+        stats = task_pb2.PartitionStats(pool=self.pool.name, balancer=self.pool.balancer, classes=self._totals.values())
+        dead = Counter(letter.priority for letter in self.table.dead.values())
+        for row in stats.classes:
+            row.ready = self._count(row.priority, Phase.READY, Phase.PUBLISHED)
+            row.delayed = self._count(row.priority, Phase.DELAYED)
+            row.blocked = self._count(row.priority, Phase.SERIAL, Phase.FORWARDING)
+            row.running = self._count(row.priority, Phase.RUNNING)
+            row.dead = dead[row.priority]
+        for lane in self.table.ready.lanes.values():
+            row = stats.classes[lane.priority - P0]
+            if self._back_pressure(lane.stage):
+                row.ready -= lane.size
+                row.blocked += lane.size
+            else:
+                row.oldest_ready_s = max(row.oldest_ready_s, (now_ms - lane.head.due_ms) / 1000)
+        for name, each in sorted(self.instances.items()):
+            reason = self._excluded_reason(each, now_s)
+            stats.instances.add(id=name, slots=each.status.slots, running=len(each.running), excluded_reason=reason)
+        return stats

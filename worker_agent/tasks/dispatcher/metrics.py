@@ -1,0 +1,80 @@
+"""Prometheus metrics of the dispatchers on this worker, by pool and class."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import cache
+
+from prometheus_client import Counter, Histogram
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from coordinator.api.v1.task_pb2 import PartitionStats
+from coordinator.tasks.model import CLASSES, FINAL_STATES, state_name
+from worker_agent.tasks.dispatcher.table import Turn
+from worker_agent.telemetry.health import PREFIX
+
+BUCKETS_S = sorted({0.005, 0.02, 0.05, 0.1, 1, 10, 3600, *(each.sla_s for each in CLASSES.values())})
+_CLASS_METRICS = (
+    ("tasks_ready", "ready", "Waiting tasks that only need a slot."),
+    ("tasks_delayed", "delayed", "Waiting tasks that are not due."),
+    ("tasks_blocked", "blocked", "Tasks held by serial order or back pressure."),
+    ("tasks_running", "running", "Running tasks."),
+    ("tasks_dead", "dead", "Dead letters."),
+    ("task_oldest_ready_seconds", "oldest_ready_s", "How long the next ready task has been due."),
+    ("tasks_submitted_total", "submitted_total", "Accepted tasks."),
+    ("tasks_started_total", "started_total", "First attempts."),
+    ("tasks_started_in_sla_total", "started_in_sla_total", "First attempts claimed within the SLA."),
+    ("task_attempts_failed_total", "failed_total", "Attempts that failed, timed out or were lost."),
+    ("task_service_seconds_total", "service_s_total", "Time spent in attempts."),
+)
+
+
+class TaskMetrics(Collector):
+    """Exports nothing on a worker that hosts no dispatcher."""
+
+    def __init__(self, stats: Callable[[], Iterable[PartitionStats]]) -> None:
+        self._stats = stats
+        self._latency = Histogram(
+            PREFIX + "task_latency_seconds",
+            "Time from when an attempt was due to its start, first output or completion.",
+            ("pool", "class", "milestone"),
+            buckets=BUCKETS_S,
+            registry=None,
+        )
+        self._finished = Counter(
+            PREFIX + "tasks_finished", "Finished tasks.", ("pool", "class", "state"), registry=None
+        )
+        # Resolving labels costs more than recording a sample.
+        self._latency_child = cache(self._latency.labels)
+        self._finished_child = cache(lambda pool, name, state: self._finished.labels(pool, name, state_name(state)))
+
+    def observe(self, pool: str, turn: Turn) -> None:
+        """Record a committed turn."""
+        for milestone, priority, elapsed_ms in turn.latencies:
+            self._latency_child(pool, CLASSES[priority].name, milestone).observe(elapsed_ms / 1000)
+        for task in turn.changed.values():
+            if task.state in FINAL_STATES:
+                self._finished_child(pool, CLASSES[task.priority].name, task.state).inc()
+
+    def collect(self) -> Iterator[Metric]:
+        if not (partitions := list(self._stats())):
+            return
+        yield from self._latency.collect()
+        yield from self._finished.collect()
+        labels = ("pool", "partition")
+        for name, attribute, description in _CLASS_METRICS:
+            kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
+            family = kind(PREFIX + name, description, labels=(*labels, "class"))
+            for each in partitions:
+                for row in each.classes:
+                    family.add_metric((each.pool, str(each.index), CLASSES[row.priority].name), getattr(row, attribute))
+            yield family
+        slots = GaugeMetricFamily(PREFIX + "task_slots", "Slots on routable instances.", labels=labels)
+        up = GaugeMetricFamily(PREFIX + "task_queue_up", "1 if the queue's backend works.", labels=(*labels, "queue"))
+        for each in partitions:
+            values = each.pool, str(each.index)
+            slots.add_metric(values, sum(instance.slots for instance in each.instances if not instance.excluded_reason))
+            for queue in each.queues:
+                up.add_metric((*values, queue.name), int(not queue.problem))
+        yield from (slots, up)

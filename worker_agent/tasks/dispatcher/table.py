@@ -1,0 +1,249 @@
+"""The tasks of one partition: which exist, and which of them are ready to run. Pure.
+
+    submitted -> DELAYED -> SERIAL -> PUBLISHED -> READY -> RUNNING -> FORWARDING -> finished
+
+A task skips the phases that do not apply to it. A serial task joins its user's line when it is first due, and stays at
+the head through its retries. Finished tasks leave memory, except for the ids of dead letters.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from coordinator.api.v1.dispatch_pb2 import DispatcherFrame
+from coordinator.api.v1.task_pb2 import Task
+from coordinator.tasks.model import FINAL_STATES, Priority
+from worker_agent.tasks.dispatcher import lifecycle
+from worker_agent.tasks.dispatcher.queues import FAIR_QUEUE, WAITING_PHASES, Entry, Phase, ReadyQueues
+
+CACHED_TASKS_MAX = 2_000
+CACHED_RECORD_BYTES_MAX = 8 << 10
+"""A waiting task keeps its record in memory only within both limits: 16 MiB in all."""
+TIMERS_PER_TURN = 200
+
+
+class DeadLetter(NamedTuple):
+    """The index entry of a failed task."""
+
+    finished_ms: int
+    priority: Priority
+
+
+@dataclass(slots=True)
+class Turn:
+    """The output of one turn. `changed` and `removed_dead` must be durable before anything else takes effect."""
+
+    changed: dict[str, Task] = field(default_factory=dict)
+    removed_dead: dict[str, DeadLetter] = field(default_factory=dict)
+    frames: defaultdict[str, DispatcherFrame] = field(default_factory=lambda: defaultdict(DispatcherFrame))
+    """By instance id."""
+    disconnects: list[str] = field(default_factory=list)
+    """Instances whose lease has expired."""
+    forwards: list[Task] = field(default_factory=list)
+    publishes: list[Entry] = field(default_factory=list)
+    acks: list[tuple[str, str]] = field(default_factory=list)
+    """The queue and task id of broker messages."""
+    emitted: set[str] = field(default_factory=set)
+    """Tasks with new output."""
+    latencies: list[tuple[str, Priority, int]] = field(default_factory=list)
+    """Milestone, class and milliseconds."""
+
+
+class TaskTable:
+    """Keeps the indexes consistent with the task records, and collects the changes in `turn`."""
+
+    def __init__(self, brokered_queues: Collection[str], is_partial: bool) -> None:
+        self.is_partial = is_partial
+        """A record store is offline, so tasks may exist that the table does not know."""
+        self.entries: dict[str, Entry] = {}
+        self.dead: dict[str, DeadLetter] = {}
+        self.ready = ReadyQueues()
+        self.class_counts: Counter[tuple[Priority, Phase | None]] = Counter()
+        self.stage_counts: Counter[tuple[str, Phase | None]] = Counter()
+        self.queue_sizes: Counter[str] = Counter()
+        self.published_at_ms: dict[Priority, int] = {}
+        self.turn = Turn()
+        self._brokered_queues = brokered_queues
+        self._unacked: set[Entry] = set()
+        self._lines: dict[tuple[str, str], OrderedDict[Entry, None]] = {}
+        """Serial tasks by user and stage. With a shared line, back pressure between stages could deadlock."""
+        self._timers: list[tuple[int, int, str]] = []
+        """A heap of (time, sequence, task id). Obsolete items are skipped."""
+        self._recovered: list[tuple[bool, bool, int, str, bool]] = []
+        self._sequence = 0
+
+    # Recovery
+
+    def recover(self, task: Task) -> Entry:
+        """Add a stored unfinished task. Call `place_recovered` after the last one."""
+        entry = self.entries[task.id] = Entry(task)
+        self.queue_sizes[entry.queue] += 1
+        self._sequence = max(self._sequence, entry.sequence)
+        is_waiting = task.state == lifecycle.WAITING
+        has_delay = task.due_unix_ms > task.submitted_unix_ms
+        # Tasks that have started return to the head of their lines.
+        heapq.heappush(self._recovered, (is_waiting, not task.failures, entry.sequence, entry.id, has_delay))
+        entry.output_bytes = sum(output.ByteSize() for output in task.output)
+        if not task.attempts:
+            entry.record = None
+        return entry
+
+    def place_recovered(self, now_ms: int, count: int) -> None:
+        """Queue up to `count` recovered tasks in their original order."""
+        for _ in range(min(count, len(self._recovered))):
+            is_waiting, _, _, task_id, has_delay = heapq.heappop(self._recovered)
+            entry = self.entries[task_id]
+            if not has_delay:  # The previous dispatcher's clock may have been ahead.
+                entry.due_ms = min(entry.due_ms, now_ms)
+            if entry.is_serial and entry.record is not None:
+                self._join_line(entry)
+            if is_waiting:
+                entry.record = None
+                self._enqueue(entry, now_ms)
+            else:
+                self._activate(entry)
+
+    # Changes
+
+    def add(self, entry: Entry, now_ms: int) -> None:
+        """Add a waiting task behind all others."""
+        # The clock keeps the order across a store that is offline, whose sequences are unknown.
+        self._sequence = entry.sequence = entry.task.sequence = max(self._sequence + 1, now_ms * 1000)
+        self.entries[entry.id] = entry
+        self.queue_sizes[entry.queue] += 1
+        self.update(entry, now_ms)
+
+    def update(self, entry: Entry, now_ms: int) -> None:
+        """Store and reindex a task whose state has changed."""
+        task = self.turn.changed[entry.id] = entry.task
+        if task.state == lifecycle.WAITING:
+            entry.due_ms, entry.expires_ms = task.due_unix_ms, task.expires_unix_ms
+            self._enqueue(entry, now_ms)
+        elif task.state in FINAL_STATES:
+            self._remove(entry, now_ms)
+        else:
+            self._activate(entry)
+
+    def remove_dead(self, task_id: str) -> None:
+        """Delete a dead letter."""
+        self.turn.removed_dead[task_id] = self.dead.pop(task_id)
+
+    def deliver(self, queue: str, task_ids: Iterable[str]) -> None:
+        """Make tasks ready that the broker has delivered."""
+        for task_id in task_ids:
+            entry = self.entries.get(task_id)
+            if entry is not None and entry.phase is Phase.PUBLISHED and entry.queue == queue:
+                self._set_phase(entry, Phase.READY)
+                # Users can only take turns if the dispatcher sees past the broker's prefetch window.
+                if queue != FAIR_QUEUE:
+                    self._unacked.add(entry)
+            if entry not in self._unacked:
+                self.turn.acks.append((queue, task_id))
+
+    def ack_early(self, priority: Priority) -> None:
+        """Ack a class's delivered tasks, so that the broker delivers those behind them. Their records remain."""
+        for entry in [entry for entry in self._unacked if entry.priority == priority]:
+            self._ack(entry)
+
+    def fire_timers(self, now_ms: int) -> list[Entry]:
+        """Release tasks that are due, and return waiting tasks that have expired. The caller must finish those."""
+        expired: dict[Entry, None] = {}
+        for _ in range(TIMERS_PER_TURN):
+            if self.next_timer_ms > now_ms:
+                break
+            entry = self.entries.get(heapq.heappop(self._timers)[2])
+            if entry is None or entry.phase not in WAITING_PHASES:
+                continue
+            if entry.expires_ms <= now_ms:
+                expired[entry] = None
+            elif entry.phase is Phase.DELAYED and entry.due_ms <= now_ms:
+                self._release(entry, now_ms)
+        return list(expired)
+
+    @property
+    def next_timer_ms(self) -> float:
+        """When `fire_timers` may next have work."""
+        return self._timers[0][0] if self._timers else math.inf
+
+    def line_head(self, entry: Entry) -> Entry:
+        """Return the first task in a serial task's line."""
+        return next(iter(self._lines[entry.user, entry.stage]))
+
+    def take_turn(self) -> Turn:
+        """Return the output collected so far and start a new turn."""
+        turn, self.turn = self.turn, Turn()
+        is_crowded = len(self.entries) > CACHED_TASKS_MAX
+        for task_id, task in turn.changed.items():
+            if task.state == lifecycle.WAITING and (is_crowded or task.ByteSize() > CACHED_RECORD_BYTES_MAX):
+                self.entries[task_id].record = None
+        if len(self._timers) > 4 * len(self.entries) + 1000 or not self.entries:
+            live = ((timer, self.entries.get(timer[2])) for timer in set(self._timers))
+            self._timers = [timer for timer, entry in live if entry and timer[0] in (entry.due_ms, entry.expires_ms)]
+            heapq.heapify(self._timers)
+        return turn
+
+    def _enqueue(self, entry: Entry, now_ms: int) -> None:
+        heapq.heappush(self._timers, (entry.expires_ms, entry.sequence, entry.id))
+        if entry.due_ms > now_ms:
+            heapq.heappush(self._timers, (entry.due_ms, entry.sequence, entry.id))
+            self._set_phase(entry, Phase.DELAYED)
+        else:
+            self._release(entry, now_ms)
+
+    def _join_line(self, entry: Entry) -> None:
+        self._lines.setdefault((entry.user, entry.stage), OrderedDict())[entry] = None
+
+    def _release(self, entry: Entry, now_ms: int) -> None:
+        if entry.is_serial:
+            self._join_line(entry)
+        if entry.is_serial and (self.is_partial or self.line_head(entry) is not entry):
+            self._set_phase(entry, Phase.SERIAL)
+        elif entry.queue in self._brokered_queues:
+            self._set_phase(entry, Phase.PUBLISHED)
+            self.published_at_ms[entry.priority] = now_ms
+            self.turn.publishes.append(entry)
+        else:
+            self._set_phase(entry, Phase.READY)
+
+    def _activate(self, entry: Entry) -> None:
+        if entry.task.state == lifecycle.RUNNING:
+            self._set_phase(entry, Phase.RUNNING)
+        else:
+            self._set_phase(entry, Phase.FORWARDING)
+            self.turn.forwards.append(entry.task)
+
+    def _remove(self, entry: Entry, now_ms: int) -> None:
+        self._set_phase(entry, None)
+        del self.entries[entry.id]
+        self.queue_sizes[entry.queue] -= 1
+        if entry.task.state == lifecycle.FAILED:
+            self.dead[entry.id] = DeadLetter(now_ms, entry.priority)
+        if entry.is_serial and (line := self._lines.get((entry.user, entry.stage))):
+            line.pop(entry, None)
+            if not line:
+                del self._lines[entry.user, entry.stage]
+            elif (head := self.line_head(entry)).phase is Phase.SERIAL:
+                self._release(head, now_ms)
+
+    def _set_phase(self, entry: Entry, phase: Phase | None) -> None:
+        if entry.phase is Phase.READY:
+            self.ready.remove(entry)
+            if entry in self._unacked:
+                self._ack(entry)
+        self.class_counts[entry.priority, entry.phase] -= 1
+        self.class_counts[entry.priority, phase] += 1
+        if entry.stage:
+            self.stage_counts[entry.stage, entry.phase] -= 1
+            self.stage_counts[entry.stage, phase] += 1
+        entry.phase = phase
+        if phase is Phase.READY:
+            self.ready.add(entry)
+
+    def _ack(self, entry: Entry) -> None:
+        self._unacked.remove(entry)
+        self.turn.acks.append((entry.queue, entry.id))
