@@ -22,7 +22,6 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.api.v1.dispatch_pb2 import DispatcherFrame, ExecutorFrame
 from coordinator.api.v1.task_pb2 import SubmitOutcome, Task, TaskSubmission
-from coordinator.balancing.pool import PoolBalancer
 from coordinator.config.settings import ClusterConfig
 from coordinator.model import Clock
 from coordinator.model.errors import BackendUnavailable, CoordinatorError, NotPrimary, OutcomeUnknown, Overloaded
@@ -274,7 +273,6 @@ class Dispatcher:
         self.machine = DispatchMachine(
             self._config.tasks,
             model.split_partition(self.partition)[0],
-            PoolBalancer(rng),
             rng,
             partitions=self._partitions,
             brokered_queues=brokered,

@@ -73,7 +73,6 @@ class DispatchMachine:
         self,
         settings: TaskSettings,
         pool: str,
-        balancer: PoolBalancer,
         rng: random.Random,
         *,
         partitions: int = 1,
@@ -89,7 +88,7 @@ class DispatchMachine:
         self.wake_at_s = math.inf
         """When the next turn is due if no event arrives."""
         self._settings = settings
-        self._balancer = balancer
+        self._balancer = PoolBalancer(rng, self.pool)
         self._rng = rng
         self._totals = {priority: task_pb2.ClassStats(priority=priority) for priority in CLASSES}
         self._finished: dict[str, Task] = {}

@@ -117,7 +117,7 @@ class TaskService(task_pb2_grpc.TaskServiceServicer, dispatch_pb2_grpc.DispatchS
         first = await anext(frames, None)
         if first is None or not first.hello.instance_id or not first.HasField("status"):
             raise InvalidRequest("the first frame must have a hello and a status")
-        if (caller := caller_of(context)) and caller.name != first.hello.instance_id:
+        if (caller := caller_of(context)) and caller.id != first.hello.instance_id:
             raise Forbidden(f"{caller.uri} may not attach as instance {first.hello.instance_id!r}")
         dispatcher = await self._dispatchers.get(first.hello.partition)
         stream = dispatcher.attach(first)
