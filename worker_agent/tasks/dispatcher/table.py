@@ -168,7 +168,7 @@ class TaskTable:
     @property
     def next_timer_ms(self) -> float:
         """When `fire_timers` may next have work."""
-        return self._timers[0][0] if self._timers else math.inf
+        return self._timers[0][0] if self._timers and self.entries else math.inf
 
     def line_head(self, entry: Entry) -> Entry:
         """Return the first task in a serial task's line."""

@@ -1,0 +1,259 @@
+"""The dispatcher's decisions, in virtual time."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import pytest
+
+from coordinator.api.v1.dispatch_pb2 import ExecutorFrame
+from coordinator.model import errors
+from coordinator.model.keys import SYSTEM_PREFIX
+from coordinator.tasks.model import CLASSES, parse_priority
+from tests.support.dispatch_machine import MachineDriver
+from tests.support.dispatcher import hello, result_frame
+from worker_agent.tasks.dispatcher.lifecycle import CANCELLED, EXPIRED, FAILED, RUNNING, SUCCEEDED, WAITING
+
+
+@pytest.fixture
+def pool() -> MachineDriver:
+    return MachineDriver()
+
+
+@pytest.mark.parametrize(
+    ("name", "queue", "sla_s", "ttl_s", "balancer"),
+    [
+        ("P0", "critical", 0.2, 300, "least_response_time"),
+        ("P1", "critical", 0.5, 300, "least_response_time"),
+        ("P2", "high", 2, 3600, "dynamic_weighted"),
+        ("P3", "high", 5, 3600, "round_robin"),
+        ("P4", "normal", 30, 3600, "priority_queue"),
+        ("P5", "normal", 60, 86_400, "random_with_retry"),
+        ("P6", "background", 300, 86_400, "power_of_two"),
+    ],
+)
+def test_class_defaults(pool: MachineDriver, name: str, queue: str, sla_s: float, ttl_s: int, balancer: str) -> None:
+    """Each class expires at its time to live and counts starts against its SLA."""
+    priority = parse_priority(name)
+    assert CLASSES[priority] == (name, queue, sla_s, ttl_s, balancer)
+    task = pool.submit(priority=name)
+    pool.wait(ttl_s - 1)
+    assert pool.stored[task].state == WAITING
+    pool.wait(1)
+    assert pool.stored[task].state == EXPIRED
+    assert "no instance in pool default offers work" in pool.stored[task].error
+    for _ in range(2):
+        pool.submit(priority=name)
+        pool.wait(sla_s * 0.6)
+    pool.attach(slots=2)
+    row = pool.machine.stats(0, 0).classes[priority - 1]
+    assert (row.started_total, row.started_in_sla_total) == (2, 1)
+
+
+def test_a_delayed_task_is_not_held_before_it_is_due(pool: MachineDriver) -> None:
+    """A delay of five leases with three instances gives one run."""
+    for name in ("w1", "w2", "w3"):
+        pool.attach(name)
+    task = pool.submit(delay_s=5 * pool.settings.lease_s)
+    assert pool.machine.wake_at_s == pool.clock.monotonic() + 50
+    assert "due in 50.0 s" in pool.reason(task)
+    for _ in range(5):
+        assert not pool.assigned
+        pool.wait(pool.settings.lease_s)
+    assert pool.finish() == task
+    assert (pool.assigned, pool.machine.wake_at_s) == ([], math.inf)
+
+
+def test_heartbeats_keep_a_long_attempt_alive(pool: MachineDriver) -> None:
+    """Ten leases of work beside an idle instance are one attempt."""
+    pool.attach("w1")
+    task = pool.submit()
+    pool.attach("w2")
+    for beat in range(1, 41):
+        pool.wait(pool.settings.lease_s / 4)
+        pool.send("w1", ExecutorFrame(heartbeat_s=beat))
+        assert pool.last.frames["w1"].heartbeat_s == beat
+    pool.finish()
+    assert (pool.stored[task].state, len(pool.stored[task].attempts)) == (SUCCEEDED, 1)
+
+
+@pytest.mark.parametrize("failover", [False, True])
+def test_a_dead_instances_task_is_retried_after_its_lease(pool: MachineDriver, failover: bool) -> None:
+    """The task stays visible, keeps its checkpoints, and ignores the old attempt's late result."""
+    pool.attach("w1")
+    task, frame = pool.submit(), ExecutorFrame()
+    first = pool.assigned.pop()
+    frame.steps.add(task_id=task, attempt=1, name="ask", value="7")
+    pool.send("w1", frame)
+    pool.turn(lambda: pool.machine.on_disconnect("w1"))
+    if failover:
+        pool.wait(9)
+        pool.restart()
+    pool.attach("w2")
+    pool.wait(pool.settings.lease_s)
+    assert (pool.stored[task].state, pool.assigned) == (RUNNING, [])
+    assert "w1 is disconnected" in pool.reason(task)
+    pool.wait(3)
+    pool.wait(2)
+    assert (pool.holder(task), dict(pool.assigned[0].steps)) == ("w2", {"ask": "7"})
+    pool.attach("w1")
+    pool.send("w1", result_frame(first))
+    assert pool.last.frames["w1"].revoked
+    assert pool.stored[task].state == RUNNING
+
+
+def test_a_new_dispatcher_adopts_attempts_and_resends_lost_claims(pool: MachineDriver) -> None:
+    """A claim that never arrived does not use up the only attempt."""
+    pool.attach(slots=2)
+    held, lost = pool.submit(attempts_max=1), pool.submit(attempts_max=1)
+    pool.assigned.pop()
+    pool.restart()
+    frame = hello("w1", 2)
+    frame.hello.held.add(task_id=held, attempt=1)
+    pool.send("w1", frame)
+    assert [(each.task_id, each.attempt) for each in pool.assigned] == [(held, 1), (lost, 2)]
+
+
+def test_an_urgent_task_gets_the_next_slot(pool: MachineDriver) -> None:
+    """It passes 3,000 low tasks, even overdue ones."""
+    for _ in range(3000):
+        pool.submit(priority="P5")
+    pool.wait(600)
+    pool.attach()
+    urgent = pool.submit(priority="P1")
+    pool.finish()
+    assert pool.finish() == urgent
+
+
+def test_a_slot_is_kept_for_an_urgent_task_in_the_broker(pool: MachineDriver) -> None:
+    """A prefetched task waits for the urgent delivery, and a message is acked with its claim."""
+    pool.restart(brokered_queues=["high"])
+    low, urgent = pool.submit(priority="P3"), pool.submit(priority="P2")
+    pool.turn(lambda: pool.machine.table.deliver("high", [low]))
+    assert not pool.last.acks
+    pool.attach()
+    pool.turn(lambda: pool.machine.table.deliver("high", [urgent]))
+    assert pool.last.acks == [("high", urgent)]
+    assert [pool.finish(), pool.finish()] == [urgent, low]
+
+
+@pytest.mark.parametrize(("flood", "positions"), [("P1", [9, 19]), ("P0", [30, 31])])
+def test_ageing_gives_a_starved_class_a_share(pool: MachineDriver, flood: str, positions: list[int]) -> None:
+    """An overdue class gets every tenth claim, but never at the expense of P0."""
+    starved = [pool.submit(priority="P4") for _ in range(2)]
+    pool.wait(31)
+    for _ in range(30):
+        pool.submit(priority=flood)
+    pool.attach()
+    order = [pool.finish() for _ in range(32)]
+    assert [order.index(task) for task in starved] == positions
+
+
+def test_users_take_turns_in_the_normal_queue(pool: MachineDriver) -> None:
+    """One user's backlog does not delay the others."""
+    for user in "aaaabbc":
+        pool.submit(priority="P4", user=user)
+    pool.attach()
+    assert "".join(pool.stored[pool.finish()].user for _ in range(7)) == "abcabaa"
+
+
+def test_the_background_queue_is_rate_limited() -> None:
+    """Free slots do not raise the rate."""
+    pool = MachineDriver(background_per_s=2)
+    pool.attach(slots=100)
+    tasks = [pool.submit(priority="P6") for _ in range(20)]
+    for _ in range(30):
+        pool.wait(0.1)
+    assert len(pool.assigned) == 7
+    assert "limited to 2 tasks per second" in pool.reason(tasks[-1])
+
+
+def test_reserved_slots_and_dedicated_instances_are_for_p0() -> None:
+    """P0 uses the dedicated instance first, then the reserved slot."""
+    pool = MachineDriver(reserved_slots=2)
+    pool.attach("shared", 3)
+    pool.attach("voice", 1, is_dedicated=True)
+    tasks = [pool.submit(priority="P1") for _ in range(3)]
+    assert "reserved for P0" in pool.reason(tasks[2])
+    assert [pool.holder(pool.submit(priority="P0")) for _ in range(2)] == ["voice", "shared"]
+
+
+def test_three_runs_with_exponential_backoff_then_a_dead_letter(pool: MachineDriver) -> None:
+    """Every attempt keeps its error."""
+    pool.attach()
+    task = pool.submit()
+    for delay_s in (1, 2):
+        pool.finish("FAILED", error=f"error {delay_s}")
+        pool.wait(delay_s * 0.99)
+        assert not pool.assigned
+        pool.wait(delay_s * 0.27)
+    pool.finish("LOST", error="segfault")
+    assert pool.stored[task].state == FAILED
+    assert [attempt.error for attempt in pool.stored[task].attempts] == ["error 1", "error 2", "segfault"]
+
+
+def test_serial_order_survives_retries_and_a_slower_clock(pool: MachineDriver) -> None:
+    """A retry keeps the head of the line, and a delayed task does not block it."""
+    pool.attach(slots=5)
+    pool.submit("chat", user="ann", delay_s=1000)
+    tasks = [pool.submit("chat", user="ann") for _ in range(4)]
+    pool.finish("FAILED")
+    pool.clock.step_wall(-3)
+    pool.restart()
+    pool.attach(slots=5)
+    assert tasks[0] in pool.reason(tasks[1])
+    pool.wait(5)
+    assert [(len(pool.assigned), pool.finish()) for _ in tasks] == [(1, task) for task in tasks]
+
+
+def test_cancellation_and_deadlines(pool: MachineDriver) -> None:
+    """A waiting task ends at once, and a running one when its instance reports."""
+    pool.attach()
+    running, waiting, hurried = pool.submit(), pool.submit(), pool.submit(deadline_s=4)
+    assert pool.turn(lambda: pool.machine.cancel(waiting), waiting).state == CANCELLED
+    assert pool.turn(lambda: pool.machine.cancel(running)).state == RUNNING
+    assert pool.last.frames["w1"].cancels[0].task_id == running
+    pool.wait(1)
+    pool.finish("CANCELLED")
+    assert pool.assigned[0].timeout_s == 3
+    pool.wait(3)
+    pool.finish("TIMED_OUT")
+    assert [pool.stored[task].state for task in (running, hurried)] == [CANCELLED, EXPIRED]
+
+
+def test_a_task_that_cannot_run_blocks_no_other(pool: MachineDriver) -> None:
+    """It also says why it waits."""
+    pool.attach("old", names=("work",))
+    pool.attach("new", is_draining=True)
+    stuck, other = pool.submit("second"), pool.submit("work")
+    assert pool.finish() == other
+    assert pool.reason(stuck) == "no instance can take it: new: draining"
+
+
+@pytest.mark.parametrize(
+    ("fields", "kind", "message"),
+    [
+        ({"name": "nope"}, errors.UnknownTask, "known tasks: chat"),
+        ({"arguments": '{"n": "x"}'}, errors.InvalidArguments, "n: .*integer"),
+        ({"arguments": '{"m": 1}'}, errors.InvalidArguments, "'m'"),
+        ({"arguments": '{"n": NaN}'}, errors.InvalidArguments, "NaN"),
+        ({"arguments": '{"\\ud800": "\\ud800"}'}, errors.InvalidArguments, "invalid arguments"),
+        ({"arguments": "[]"}, errors.InvalidArguments, "JSON object"),
+        ({"arguments": "[" * 100_000}, errors.InvalidArguments, "invalid arguments"),
+        ({"arguments": " " * 600_000}, errors.PayloadTooLarge, "600000 bytes"),
+        ({"delay_s": math.nan}, errors.InvalidRequest, "delay_s is nan"),
+        ({"delay_s": 2, "deadline_s": 1}, errors.InvalidRequest, "more than delay_s"),
+        ({"name": "chat"}, errors.InvalidRequest, "with a user"),
+        ({"user": SYSTEM_PREFIX}, errors.InvalidRequest, "reserved"),
+        ({"priority": "P6"}, errors.QueueFull, "queue background"),
+    ],
+)
+def test_bad_submissions_get_typed_errors(fields: dict[str, Any], kind: type[Exception], message: str) -> None:
+    """Nothing is stored, and a full queue does not affect the others."""
+    pool = MachineDriver(waiting_max=1)
+    pool.submit(priority="P6")
+    with pytest.raises(kind, match=message):
+        pool.submit(**fields)
+    pool.submit()
+    assert len(pool.stored) == 2

@@ -1,0 +1,153 @@
+"""The dispatcher with its embedded store: durability, fencing, retention, queries and pipelines."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from coordinator.api.v1 import state_pb2
+from coordinator.api.v1.dispatch_pb2 import ExecutorFrame
+from coordinator.api.v1.task_pb2 import ListTasksRequest, TaskOutput
+from coordinator.config.settings import StateSettings
+from coordinator.model import HASH_SPACE
+from coordinator.model.clock import ManualClock
+from coordinator.model.errors import BackendUnavailable, InvalidRequest, OutcomeUnknown, TaskNotFound
+from coordinator.tasks.model import marker_key, partition_key
+from coordinator.tasks.settings import QueueSettings, TaskSettings
+from tests.support.dispatcher import CATALOG, PARTITION, LocalPool, submission
+from worker_agent.state import bulk, writes
+from worker_agent.tasks.backends.embedded import EmbeddedStore
+from worker_agent.tasks.dispatcher import queries
+from worker_agent.tasks.dispatcher.lifecycle import CANCELLED, FAILED, SUCCEEDED, WAITING
+
+pytestmark = pytest.mark.timeout(20)
+
+
+@pytest.fixture
+async def pool() -> AsyncIterator[LocalPool]:
+    async with LocalPool() as pool:
+        yield pool
+
+
+async def listed(pool: LocalPool, **filters: Any) -> list[str]:
+    response = await queries.list_tasks(await pool.dispatcher(), ListTasksRequest(**filters))
+    assert "secret" not in str(response)
+    return [task.id for task in response.tasks]
+
+
+async def test_an_idempotency_key_lives_exactly_as_long_as_its_task() -> None:
+    """It returns the kept result after an outage, and runs again once the record is gone."""
+    clock = ManualClock()
+    async with LocalPool(clock=clock) as pool:
+        executor, request = pool.executor(), submission(idempotency_key="k")
+        await pool.submit(request)
+        executor.finish(await executor.take(), result="1")
+        await pool.wait(request.id)
+        dead = await pool.submit(submission())
+        executor.finish(await executor.take(), "REJECTED")
+        await pool.wait(dead.id)
+        await pool.restart()
+        assert (await pool.submit(request)).is_duplicate
+        assert (await pool.wait(request.id)).result == "1"
+        clock.advance(pool.config.tasks.dead_letter_ttl_s)
+        while await pool.store().scan("", "", 1):
+            await (await pool.dispatcher()).submit([], CATALOG)
+        with pytest.raises(TaskNotFound):
+            await pool.wait(request.id)
+        assert not (await pool.submit(request)).is_duplicate
+        assert (await executor.take()).task_id == request.id
+
+
+async def test_a_deposed_dispatcher_cannot_write(pool: LocalPool) -> None:
+    """The fence stops it even though the shard accepts writes."""
+    old, request = await pool.dispatcher(), submission()
+    await pool.dispatcher(take_over=True)
+    with pytest.raises(OutcomeUnknown):
+        await old.submit([request], CATALOG)
+    with pytest.raises(TaskNotFound):
+        await pool.get(request.id)
+
+
+async def test_dead_letters_are_listed_replayed_and_dropped(pool: LocalPool) -> None:
+    """They survive a restart, and lists contain no payloads."""
+    executor = pool.executor()
+    first, second = [(await pool.submit(submission(user=user, attempts_max=1))).id for user in ("ann", "bob")]
+    for _ in range(2):
+        executor.finish(await executor.take(), "FAILED", error="secret", log="secret")
+    await pool.wait(second)
+    await pool.restart()
+    assert await listed(pool, states=[FAILED]) == [second, first]
+    assert await listed(pool, user="ann") == [first]
+    dispatcher = await pool.dispatcher()
+    assert await dispatcher.resolve_dead([first, first], drop=False) == 1
+    assert await dispatcher.resolve_dead([first, second], drop=True) == 1
+    executor.finish(await executor.take(), result='"secret"')
+    assert [attempt.number for attempt in (await pool.wait(first)).attempts] == [1, 2]
+    await pool.restart()
+    assert await listed(pool) == await listed(pool, states=[SUCCEEDED]) == [first]
+
+
+async def test_output_is_streamed_once_and_can_be_resumed(pool: LocalPool) -> None:
+    """Resent output is ignored, and a late reader gets the stored output."""
+    executor, task = pool.executor(), await pool.submit(submission())
+    assignment, frame = await executor.take(), ExecutorFrame()
+    stream = queries.stream_task(await pool.dispatcher(), task.id, TaskOutput())
+    for index in (1, 2):
+        frame.output.add(task_id=task.id, attempt=1, index=index, value=str(index))
+        executor.send(frame)
+        assert [each.index for each in (await anext(stream)).output] == [index]
+    executor.finish(assignment)
+    assert [(list(each.output), each.task.state) async for each in stream] == [([], SUCCEEDED)]
+    late = queries.stream_task(await pool.dispatcher(), task.id, TaskOutput(attempt=1, index=1))
+    assert [output.value async for each in late for output in each.output] == ["2"]
+
+
+async def test_a_full_stage_stops_the_stage_before_it(pool: LocalPool) -> None:
+    """Items wait upstream, can be cancelled there, and continue once after a restart."""
+    first = pool.executor("w1", names=("work",))
+    items = [(await pool.submit(submission("line"))).id for _ in range(4)]
+    for number in range(3):
+        first.finish(await first.take(), result=str(number))
+    while "buffer of pipeline stage second is full" not in (await pool.get(items[2])).waiting_reason:
+        await (await pool.dispatcher()).submit([], CATALOG)
+    first.finish(await first.take(), result="3")
+    held = await pool.get((await pool.submit(submission("line"))).id)
+    assert (held.state, held.waiting_reason[:13]) == (WAITING, "back pressure")
+    await pool.cancel(items[3])
+    assert (await pool.wait(items[3])).state == CANCELLED
+    await pool.restart()
+    second = pool.executor("w2", names=("second",))
+    for number in range(3):
+        assignment = await second.take()
+        assert assignment.arguments == f'{{"n":{number}}}'
+        assert (await pool.wait(items[number])).next_task_id == assignment.task_id
+        second.finish(assignment)
+    first.finish(await first.take(), result='"not a number"')
+    assert "the next stage rejected the result" in (await pool.wait(held.id)).error
+
+
+async def test_an_offline_store_affects_only_its_queue() -> None:
+    """Its submissions are refused, and the other queues run."""
+    async with LocalPool(TaskSettings(queues=QueueSettings(critical="redis://127.0.0.1:1"))) as pool:
+        with pytest.raises(BackendUnavailable, match="queue critical is unavailable"):
+            await pool.submit(submission(priority="P0"))
+        task = await pool.submit(submission())
+        assert (await pool.executor().take()).task_id == task.id
+
+
+async def test_reserved_keys_are_hidden_but_backed_up(pool: LocalPool) -> None:
+    """The State API reaches neither queues nor completion markers; an export has both."""
+    await pool.submit(submission())
+    marker, rows, user = marker_key("id", 1), pool.shard.rows, EmbeddedStore(pool.host, "ann")
+    await user.commit({"history": b"", marker: b""})
+    page = writes.scan(state_pb2.ScanRequest(user="ann", limit=1), rows)
+    assert ([item.key for item in page.items], page.next_key) == (["history"], "")
+    with pytest.raises(InvalidRequest, match="reserved"):
+        writes.check_read(state_pb2.ReadRequest(user="ann", keys=[marker]))
+    with pytest.raises(InvalidRequest, match="reserved"):
+        writes.check_write(state_pb2.WriteRequest(user=partition_key(PARTITION), include_hidden=True), StateSettings())
+    assert bulk.list_users(state_pb2.ListUsersRequest(), rows, HASH_SPACE).users == ["ann"]
+    exported = {page.user: len(page.items) for batch in bulk.export_users(rows, 0, HASH_SPACE) for page in batch.users}
+    assert exported == {"ann": 2, partition_key(PARTITION): 2}
