@@ -1,1 +1,19 @@
-"""The worker agent. Start at worker_agent/README.md."""
+"""The worker agent and its SDK. Agent authors start at sdk/README.md, operators at README.md."""
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+__all__ = ["App", "BlockingContext", "Context", "PermanentError", "RetryAfter"]
+
+if TYPE_CHECKING:
+    from worker_agent.sdk.app import App
+    from worker_agent.sdk.context import BlockingContext, Context
+    from worker_agent.sdk.errors import PermanentError, RetryAfter
+else:
+
+    def __getattr__(name):
+        # Every Python cron run imports this package, so the SDK is loaded only on first use.
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        modules = (import_module(f"worker_agent.sdk.{module}") for module in ("errors", "context", "app"))
+        return next(getattr(module, name) for module in modules if hasattr(module, name))

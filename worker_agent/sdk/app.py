@@ -1,0 +1,170 @@
+"""Declare an application: its tasks, pipelines, pools, hooks and health checks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple, TypedDict, TypeVar, Unpack, overload
+
+from coordinator.api.v1.catalog_pb2 import PipelineDefinition, TaskDefinition
+from coordinator.model.options import DAY_S, check_id
+from coordinator.tasks import model
+from worker_agent.sdk.handler import Handler
+
+F = TypeVar("F", bound=Callable[..., Any])
+Hook = Callable[[], Any]
+
+
+class TaskOptions(TypedDict, total=False):
+    """The options of `App.task` and `App.batch`."""
+
+    name: str
+    """The name that callers submit. Default: the function's name."""
+    pool: str
+    """The pool that runs it. Default: "default"."""
+    priority: str
+    """From "P0" (most urgent) to "P6". Default: "P2"."""
+    serial: bool
+    """Run each user's serial tasks in this pool one at a time, in submission order."""
+    attempts_max: int
+    """Total number of runs. Default: `tasks.attempts_max`."""
+    timeout_s: float
+    """Time limit of one attempt. Default: `tasks.timeout_s`."""
+
+
+class Pool(NamedTuple):
+    """A pool's capacity on one instance. See `App.pool`."""
+
+    slots: int = 0
+    processes: int = 0
+
+
+class App:
+    """The tasks that `worker-agent --app module:app` runs. Its decorators return the function unchanged."""
+
+    def __init__(self) -> None:
+        self.handlers: dict[str, Handler] = {}
+        self.pipelines: dict[str, PipelineDefinition] = {}
+        self.startup_hooks: list[Hook] = []
+        self.shutdown_hooks: list[Hook] = []
+        self.health_checks: dict[str, Hook] = {}
+        self._pools: dict[str, Pool] = {}
+
+    @overload
+    def task(self, function: F, /, **options: Unpack[TaskOptions]) -> F: ...
+    @overload
+    def task(self, /, **options: Unpack[TaskOptions]) -> Callable[[F], F]: ...
+    def task(self, function: Any = None, /, **options: Unpack[TaskOptions]) -> Any:
+        """Register an async or plain function as a task, with `@app.task` or `@app.task(...)`."""
+        return (lambda function: self._add(function, options)) if function is None else self._add(function, options)
+
+    def batch(self, *, size: int, wait_s: float = 0.05, **options: Unpack[TaskOptions]) -> Callable[[F], F]:
+        """Register a function that handles up to `size` tasks per call, waiting up to `wait_s` to collect them.
+
+        Each parameter is a list with one item per task. Return a list of the same length; an exception in it fails
+        only that task.
+        """
+        _check_range("size", size, 1, 10_000)
+        _check_range("wait_s", wait_s, 0.0, DAY_S)
+        return lambda function: self._add(function, options, size, wait_s)
+
+    def pipeline(
+        self,
+        name: str,
+        *stages: Callable[..., Any] | str,
+        buffer: int = model.DEFAULT_STAGE_BUFFER,
+        priority: str = "",
+        description: str = "",
+    ) -> None:
+        """Chain tasks of this app. Callers submit `name` with the first stage's arguments and get the last result.
+
+        A stage receives the previous result as its argument. If it has several required arguments, that result must be
+        an object that holds them. A stage pauses while `buffer` items wait for the next one.
+        """
+        self._check_new(name)
+        _check_range("the number of stages", len(stages), 1, 100)
+        _check_range("buffer", buffer, 1, 10_000_000)
+        pipeline = PipelineDefinition(name=name, priority=model.parse_priority(priority), description=description)
+        for stage in stages:
+            handler = next((each for key, each in self.handlers.items() if stage in (key, each.function)), None)
+            if handler is None:
+                raise ValueError(f"pipeline {name!r}: {stage!r} is not a task of this app; declare it with @app.task")
+            inputs = handler.required or handler.parameters[:1]
+            if pipeline.stages and not inputs:
+                raise TypeError(f"pipeline {name!r}: {handler.definition.name} needs a parameter for its input")
+            parameter = inputs[0] if pipeline.stages and len(inputs) == 1 else ""
+            pipeline.stages.add(task=handler.definition.name, parameter=parameter, buffer=buffer)
+        self.pipelines[name] = pipeline
+
+    def pool(self, name: str, *, slots: int = 0, processes: int = 0) -> None:
+        """Change a pool's capacity on each instance. Pools work without this call.
+
+        Args:
+            slots: Concurrent tasks. Default: 10, or enough for two batches per process.
+            processes: Handler processes for this pool alone. By default, all pools share one process.
+        """
+        _check_name("pool", name)
+        _check_range("slots", slots, 0, 100_000)
+        _check_range("processes", processes, 0, 256)
+        self._pools[name] = Pool(slots, processes)
+
+    def on_startup(self, function: F) -> F:
+        """Run a function in each handler process before it takes tasks."""
+        self.startup_hooks.append(function)
+        return function
+
+    def on_shutdown(self, function: F) -> F:
+        """Run a function in each handler process when it stops gracefully. Hooks run in reverse order."""
+        self.shutdown_hooks.append(function)
+        return function
+
+    def health_check(self, function: F) -> F:
+        """Register a dependency check under the function's name. It fails by raising or by returning False."""
+        self.health_checks[function.__name__] = function
+        return function
+
+    def pools(self) -> dict[str, Pool]:
+        """Return the capacity of each pool. Raises ValueError if a configured pool has no task."""
+        pools: dict[str, Pool] = {}
+        for handler in sorted(self.handlers.values(), key=lambda handler: handler.batch_size):
+            slots, processes = self._pools.get(handler.definition.pool, Pool())
+            default = max(model.DEFAULT_SLOTS, processes, 2 * handler.batch_size * max(processes, 1))
+            pools[handler.definition.pool] = Pool(slots or default, processes)
+        if unused := self._pools.keys() - pools.keys():
+            raise ValueError(f"no task uses pool {min(unused)!r}; check the name in app.pool()")
+        return pools
+
+    def _add(self, function: F, options: TaskOptions, batch_size: int = 0, batch_wait_s: float = 0) -> F:
+        if not callable(function):
+            raise TypeError(f"{function!r} is not a function; pass options by keyword, as in @app.task(name=...)")
+        if unknown := options.keys() - TaskOptions.__annotations__.keys():
+            raise TypeError(f"unknown task option {min(unknown)!r}; use {', '.join(TaskOptions.__annotations__)}")
+        _check_range("attempts_max", options.get("attempts_max", 1), 1, 1_000)
+        _check_range("timeout_s", options.get("timeout_s", 1), 0.01, 30 * DAY_S)
+        definition = TaskDefinition(
+            name=options.get("name") or function.__name__,
+            pool=options.get("pool", model.DEFAULT_POOL),
+            priority=model.parse_priority(str(options.get("priority", ""))) or model.DEFAULT_PRIORITY,
+            serial=options.get("serial", False),
+            attempts_max=options.get("attempts_max", 0),
+            timeout_s=options.get("timeout_s", 0),
+        )
+        self._check_new(definition.name)
+        _check_name("pool", definition.pool)
+        self.handlers[definition.name] = Handler(function, definition, batch_size, batch_wait_s)
+        return function
+
+    def _check_new(self, name: str) -> None:
+        _check_name("task", name)
+        if name in self.handlers or name in self.pipelines:
+            raise ValueError(f"a task or pipeline named {name!r} already exists; choose another name")
+
+
+def _check_name(kind: str, name: str) -> None:
+    if advice := check_id(name):
+        raise ValueError(f"invalid {kind} name {name!r}: {advice}")
+
+
+def _check_range(name: str, value: float, low: float, high: float) -> None:
+    if not isinstance(value, int | type(low)) or not low <= value <= high:
+        kind = "an integer" if isinstance(low, int) else "a number"
+        raise ValueError(f"{name} must be {kind} from {low} to {high}, got {value!r}")

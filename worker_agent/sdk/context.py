@@ -1,0 +1,251 @@
+"""The `ctx` argument of a handler: the user's state, checkpointed steps, output and child tasks."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import logging
+import sys
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from contextvars import ContextVar
+from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar, overload
+
+from coordinator.model.errors import InvalidRequest
+from coordinator.model.keys import SYSTEM_PREFIX, check_key
+from coordinator.tasks.model import STEPS_BYTES_MAX, parse_priority
+from worker_agent.sdk.invoke import invoke
+from worker_agent.sdk.payloads import encode
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_current_step: ContextVar[str] = ContextVar("step", default="")
+
+
+class Invocation(NamedTuple):
+    """One attempt of a task, as sent to a handler process."""
+
+    task_id: str
+    attempt: int
+    name: str
+    user: str
+    arguments: str
+    idempotency_key: str
+    steps: dict[str, str]
+    trace_context: dict[str, str]
+
+
+class Limits(NamedTuple):
+    """Size limits from the cluster's configuration."""
+
+    payload_bytes_max: int
+    value_bytes_max: int
+
+
+class Runtime(Protocol):
+    """The effects of one attempt, provided by the executor or by a test. Values are JSON text."""
+
+    async def read_state(self, key: str) -> str | None:
+        """Return the committed value of one of the user's keys."""
+
+    async def save_step(self, name: str, value: str) -> None:
+        """Store a step's result durably."""
+
+    async def emit(self, value: str) -> None:
+        """Stream a value to the caller."""
+
+    async def submit(self, fields: dict[str, Any]) -> str:
+        """Submit a child task, given the fields of a TaskSubmission, and return its id."""
+
+    async def result(self, task_id: str) -> Any:
+        """Wait for a task and return its decoded result."""
+
+
+class State:
+    """The user's replicated state, as JSON values. Changes commit together, exactly once, if the task succeeds."""
+
+    def __init__(self, user: str, runtime: Runtime, value_bytes_max: int) -> None:
+        self._user = user
+        self._runtime = runtime
+        self._value_bytes_max = value_bytes_max
+        self.writes: dict[str, str | None] = {}
+        """Uncommitted values as JSON; None deletes the key."""
+
+    async def get(self, key: str, default: Any = None) -> Any:
+        """Return a copy of a value, including this task's own changes, or `default` if the key does not exist."""
+        self._check(key)
+        text = self.writes[key] if key in self.writes else await self._runtime.read_state(key)
+        try:
+            return default if text is None else json.loads(text)
+        except ValueError as error:
+            raise InvalidRequest(f"state key {key!r} does not hold JSON ({error}); overwrite or delete it") from None
+
+    async def put(self, key: str, value: Any) -> None:
+        """Set a value. If this task read the key and another writer changes it first, the task runs again."""
+        self._write(key, encode(value, f"the value of state key {key!r}", self._value_bytes_max))
+
+    async def delete(self, key: str) -> None:
+        """Delete a key. A missing key is not an error."""
+        self._write(key, None)
+
+    def _write(self, key: str, text: str | None) -> None:
+        self._check(key)
+        if step := _current_step.get():
+            raise InvalidRequest(f"step {step!r} changes ctx.state, but a retry would skip it; write after the step")
+        self.writes[key] = text
+
+    def _check(self, key: str) -> None:
+        if not self._user:
+            raise InvalidRequest("ctx.state needs a user; submit the task with one")
+        check_key(key)
+        if key.startswith(SYSTEM_PREFIX):
+            raise InvalidRequest(f"state key {key!r} is reserved; use one that does not start with {SYSTEM_PREFIX!r}")
+
+
+class _TaskInfo:
+    log = logging.getLogger("task")
+    """A logger. Everything that a handler logs or prints is stored with its attempt."""
+
+    def __init__(self, invocation: Invocation) -> None:
+        self._invocation = invocation
+        self.task_id = invocation.task_id
+        self.user = invocation.user
+        """Empty if the task was submitted without a user."""
+        self.attempt = invocation.attempt
+        """Starts at 1."""
+        self.idempotency_key = invocation.idempotency_key
+        """The same in every attempt of this task. Pass it to external services so that they can drop duplicates."""
+
+
+class Context(_TaskInfo):
+    """The first argument of an async handler."""
+
+    def __init__(self, invocation: Invocation, runtime: Runtime, limits: Limits) -> None:
+        super().__init__(invocation)
+        self.state = State(invocation.user, runtime, limits.value_bytes_max)
+        self._runtime = runtime
+        self._payload_bytes_max = limits.payload_bytes_max
+        self._occurrences: dict[str, int] = {}
+        self._steps_bytes = sum(len((name + value).encode()) for name, value in invocation.steps.items())
+
+    @overload
+    async def step(self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    @overload
+    async def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def step(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call an async or plain function and store its result. Later attempts get the result without the call.
+
+        The result is decoded from JSON in every attempt, so a model comes back as a dict. Steps that share a name are
+        matched in call order.
+        """
+        check_key(name, "step name")
+        name = self._unique(name)
+        if (text := self._invocation.steps.get(name)) is None:
+            token = _current_step.set(name)
+            try:
+                value = await invoke(function, *args, **kwargs)
+            finally:
+                _current_step.reset(token)
+            self._steps_bytes += len(name.encode())
+            text = encode(value, f"the result of step {name!r}", max(0, STEPS_BYTES_MAX - self._steps_bytes))
+            self._steps_bytes += len(text.encode())
+            await self._runtime.save_step(name, text)
+        return json.loads(text)
+
+    async def emit(self, value: Any) -> None:
+        """Stream a value to the caller. A new attempt starts its output again."""
+        await self._runtime.emit(encode(value, "the emitted value", self._payload_bytes_max))
+
+    async def submit(
+        self,
+        name: str,
+        arguments: Mapping[str, Any] | None = None,
+        *,
+        user: str | None = None,
+        priority: str = "",
+        delay_s: float = 0,
+        deadline_s: float = 0,
+        timeout_s: float = 0,
+    ) -> str:
+        """Submit a child task or pipeline, by default for the same user, and return its id.
+
+        A later attempt that submits the same name, user and arguments gets the same child.
+        """
+        user = self.user if user is None else user
+        text = encode(dict(arguments or {}), f"the arguments of {name!r}", self._payload_bytes_max)
+        identity = self._unique(_digest(json.dumps([name, user, json.loads(text)], sort_keys=True)))
+        trace_context = dict(self._invocation.trace_context)
+        if "opentelemetry.trace" in sys.modules:
+            from opentelemetry import propagate
+
+            propagate.inject(trace_context)
+        return await self._runtime.submit(
+            {
+                "name": str(name),
+                "arguments": text,
+                "user": user,
+                "priority": parse_priority(priority),
+                "delay_s": float(delay_s),
+                "deadline_s": float(deadline_s),
+                "timeout_s": float(timeout_s),
+                "idempotency_key": _digest(f"{self.idempotency_key}/{identity}"),
+                "parent_id": self.task_id,
+                "trace_context": trace_context,
+            }
+        )
+
+    async def result(self, task_id: str) -> Any:
+        """Wait for a task's result without occupying a slot. Raises TaskFailed, TaskCancelled or TaskExpired."""
+        return await self._runtime.result(str(task_id))
+
+    async def call(self, name: str, arguments: Mapping[str, Any] | None = None, **options: Any) -> Any:
+        """Submit a child task and wait for its result. Takes the options of `submit`."""
+        return await self.result(await self.submit(name, arguments, **options))
+
+    def _unique(self, name: str) -> str:
+        """Number the uses of a name within the current step, so that skipping a step does not renumber the rest."""
+        name = name.replace("#", "##")
+        path = f"{step}/{name}" if (step := _current_step.get()) else name
+        count = self._occurrences[path] = self._occurrences.get(path, 0) + 1
+        return f"{path}#{count}"
+
+
+def _digest(text: str) -> str:
+    return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
+
+
+def _blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:
+    def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return asyncio.run_coroutine_threadsafe(method(self._target, *args, **kwargs), self._loop).result()
+
+    call.__doc__ = method.__doc__
+    return call
+
+
+class BlockingState:
+    """The blocking form of `State`."""
+
+    def __init__(self, state: State) -> None:
+        self._target = state
+        self._loop = asyncio.get_running_loop()
+
+    get = _blocking(State.get)
+    put = _blocking(State.put)
+    delete = _blocking(State.delete)
+
+
+class BlockingContext(_TaskInfo):
+    """The first argument of a plain handler: `Context` without `await`."""
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context._invocation)
+        self._target = context
+        self._loop = asyncio.get_running_loop()
+        self.state = BlockingState(context.state)
+
+    step: Callable[..., Any] = _blocking(Context.step)
+    emit = _blocking(Context.emit)
+    submit = _blocking(Context.submit)
+    result = _blocking(Context.result)
+    call = _blocking(Context.call)

@@ -1,0 +1,87 @@
+"""Derive a task's argument validation and JSON schemas from its function's type hints."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import json
+from collections.abc import Callable, Sequence
+from typing import Any, get_args, get_origin, get_type_hints
+
+import pydantic
+from pydantic.fields import FieldInfo
+
+from coordinator.api.v1.catalog_pb2 import TaskDefinition
+from coordinator.model.errors import InvalidArguments
+from worker_agent.sdk.context import BlockingContext, Context
+
+_CONFIG = pydantic.ConfigDict(extra="forbid", val_json_bytes="base64", ser_json_bytes="base64")
+
+
+class Handler:
+    """A function registered as a task. In a batch handler, each parameter and the result have one item per task."""
+
+    def __init__(
+        self, function: Callable[..., Any], definition: TaskDefinition, batch_size: int = 0, batch_wait_s: float = 0
+    ) -> None:
+        """Inspect the function and complete `definition`. Raises TypeError if it cannot be a handler."""
+        self.function = function
+        self.definition = definition
+        self.batch_size = batch_size
+        """0 unless this is a batch handler."""
+        self.batch_wait_s = batch_wait_s
+        original = inspect.unwrap(function)
+        self._is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(original)
+        if inspect.isgeneratorfunction(original) or inspect.isasyncgenfunction(original):
+            raise TypeError(f"task {definition.name!r} is a generator; stream values with ctx.emit instead")
+        hints = get_type_hints(function, include_extras=True)
+        if batch_size:
+            hints = {name: self._item_type(name, hint) for name, hint in hints.items()}
+        self._context_parameter = ""
+        self.parameters: list[str] = []
+        """Names of the task's arguments."""
+        self.required: list[str] = []
+        """Those without a default."""
+        fields: dict[str, Any] = {}
+        for name, parameter in inspect.signature(function).parameters.items():
+            if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
+                raise TypeError(f"task {definition.name!r} cannot take {parameter}; use named parameters")
+            if name == "ctx" or hints.get(name) in (Context, BlockingContext):
+                self._context_parameter = name
+                continue
+            if isinstance(parameter.default, FieldInfo):
+                raise TypeError(f"task {definition.name!r}: declare {name} as Annotated[TYPE, Field(...)]")
+            self.parameters.append(name)
+            default: Any = parameter.default
+            if default is parameter.empty:
+                self.required.append(name)
+                default = ...
+            # The alias allows names that pydantic reserves, such as "schema" and "json".
+            fields[f"argument_{name}"] = (hints.get(name, Any), pydantic.Field(default, alias=name))
+        try:
+            self._model = pydantic.create_model(definition.name, __config__=_CONFIG, **fields)
+            definition.arguments_schema = json.dumps(self._model.model_json_schema())
+        except pydantic.PydanticUserError as error:
+            reason = error.message.partition(". ")[0]
+            raise TypeError(f"task {definition.name!r} has a parameter with no JSON form: {reason}") from None
+        with contextlib.suppress(pydantic.PydanticUserError):  # The result's schema is only documentation.
+            result = pydantic.TypeAdapter(hints.get("return", Any))
+            definition.result_schema = json.dumps(result.json_schema(mode="serialization"))
+        definition.description = inspect.getdoc(function) or ""
+
+    def bind(self, context: Context, arguments: str) -> dict[str, Any]:
+        """Convert a task's JSON arguments to keyword arguments. Raises InvalidArguments."""
+        try:
+            values = self._model.model_validate_json(arguments or "{}")
+        except pydantic.ValidationError as error:
+            problems = (f"{'.'.join(map(str, each['loc'])) or 'arguments'}: {each['msg']}" for each in error.errors())
+            raise InvalidArguments(f"invalid arguments for {self.definition.name}: {'; '.join(problems)}") from None
+        bound = {name: getattr(values, f"argument_{name}") for name in self.parameters}
+        if self._context_parameter:
+            bound[self._context_parameter] = context if self._is_async else BlockingContext(context)
+        return bound
+
+    def _item_type(self, name: str, hint: Any) -> Any:
+        if (get_origin(hint) or hint) not in (list, Sequence):
+            raise TypeError(f"batch task {self.definition.name!r}: annotate {name} as a list with one item per task")
+        return next(iter(get_args(hint)), Any)

@@ -1,0 +1,46 @@
+"""Import an app, and say where its code failed."""
+
+from __future__ import annotations
+
+import importlib
+import sysconfig
+import traceback
+from operator import attrgetter
+from pathlib import Path
+
+import coordinator
+from coordinator.model.errors import ConfigError
+from worker_agent.sdk.app import App
+from worker_agent.sdk.runner import describe_error
+
+_SDK = Path(__file__).parent
+_FRAMEWORK = ("<", str(_SDK), str(_SDK.parent / "tasks"), str(Path(coordinator.__file__).parent))
+
+
+def load_app(target: str) -> App:
+    """Import "module:attribute". Raises ConfigError, which names the file and line if the app's code failed."""
+    module, _, attribute = target.partition(":")
+    try:
+        app = attrgetter(attribute)(importlib.import_module(module))
+        if not isinstance(app, App):
+            raise TypeError(f"{attribute} is a {type(app).__name__}; name an instance of worker_agent.App")
+        if not app.pools():
+            raise ValueError("the app has no tasks; declare one with @app.task")
+    except (Exception, SystemExit) as error:
+        reason = locate_error(error)
+        if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
+            reason = f"no module named {module!r}; install it, set PYTHONPATH, or start the worker in its directory"
+        raise ConfigError([f"cannot load app {target}: {reason}"]) from None
+    return app
+
+
+def locate_error(error: BaseException) -> str:
+    """Describe an exception with its innermost file and line, preferring the app's own code to installed packages."""
+    if isinstance(error, SyntaxError) and error.filename and not error.filename.startswith("<"):
+        return f"{error.filename}:{error.lineno}: {type(error).__name__}: {error.msg}"
+    frames = [frame for frame in traceback.extract_tb(error.__traceback__) if not frame.filename.startswith(_FRAMEWORK)]
+    installed = [frame for frame in frames if "-packages" in frame.filename]
+    stdlib = sysconfig.get_path("stdlib")
+    own = [frame for frame in frames if frame not in installed and not frame.filename.startswith(stdlib)]
+    location = "".join(f"{frame.filename}:{frame.lineno}: " for frame in own[-1:] or installed[:1])
+    return location + describe_error(error)

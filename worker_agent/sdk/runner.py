@@ -1,0 +1,87 @@
+"""Run an app's handlers, hooks and health checks. Handler processes and `AppTester` share this code."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, contextmanager, nullcontext
+
+from worker_agent.sdk.app import App
+from worker_agent.sdk.batching import Batcher
+from worker_agent.sdk.context import Context, Invocation, Limits, Runtime
+from worker_agent.sdk.invoke import invoke
+from worker_agent.sdk.payloads import encode
+
+
+def describe_error(error: BaseException) -> str:
+    """Return an exception's type and message on one line."""
+    return " ".join(f"{type(error).__name__}: {error}".split()).removesuffix(":")
+
+
+class Runner:
+    """Runs one app on the current event loop."""
+
+    def __init__(self, app: App, limits: Limits) -> None:
+        self._app = app
+        self._limits = limits
+        self._batchers = {name: Batcher(handler) for name, handler in app.handlers.items() if handler.batch_size}
+        self._checks: dict[str, asyncio.Task[str]] = {}
+
+    async def start(self) -> None:
+        """Run the startup hooks."""
+        for hook in self._app.startup_hooks:
+            await invoke(hook)
+
+    async def close(self) -> None:
+        """Run all shutdown hooks, even if one fails."""
+        async with AsyncExitStack() as stack:
+            for hook in self._app.shutdown_hooks:
+                stack.push_async_callback(invoke, hook)
+
+    async def run(self, invocation: Invocation, runtime: Runtime) -> tuple[str, dict[str, str | None]]:
+        """Run one attempt. Return its JSON result and uncommitted state changes, or raise the handler's exception."""
+        handler = self._app.handlers[invocation.name]
+        context = Context(invocation, runtime, self._limits)
+        with _span(invocation) if "opentelemetry.trace" in sys.modules else nullcontext():
+            arguments = handler.bind(context, invocation.arguments)
+            if handler.batch_size:
+                result = await self._batchers[invocation.name].run(arguments)
+            else:
+                result = await invoke(handler.function, **arguments)
+            return encode(result, "the result", self._limits.payload_bytes_max), context.state.writes
+
+    async def check_dependencies(self, timeout_s: float) -> dict[str, str]:
+        """Run the health checks concurrently. Return each one's error, or "" if it passed."""
+        for name in self._app.health_checks:
+            # Do not start another thread for a check that is still stuck.
+            if name not in self._checks or self._checks[name].done():
+                self._checks[name] = asyncio.create_task(self._check(name, timeout_s))
+        if checks := dict(self._checks):
+            await asyncio.wait(checks.values(), timeout=timeout_s)
+        late = f"no answer within {timeout_s:g} s"
+        return {name: check.result() if check.done() else late for name, check in checks.items()}
+
+    async def _check(self, name: str, timeout_s: float) -> str:
+        try:
+            async with asyncio.timeout(timeout_s):
+                return "the check returned False" if await invoke(self._app.health_checks[name]) is False else ""
+        except Exception as error:
+            return describe_error(error)
+
+
+@contextmanager
+def _span(invocation: Invocation) -> Iterator[None]:
+    """Continue the caller's OpenTelemetry trace and baggage in a new span."""
+    from opentelemetry import context, propagate, trace
+
+    token = context.attach(propagate.extract(invocation.trace_context))
+    try:
+        with trace.get_tracer("worker_agent").start_as_current_span(
+            invocation.name,
+            kind=trace.SpanKind.CONSUMER,
+            attributes={"task.id": invocation.task_id, "task.attempt": invocation.attempt},
+        ):
+            yield
+    finally:
+        context.detach(token)

@@ -1,0 +1,118 @@
+"""Test handlers in memory, without a cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import json
+import secrets
+from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Self
+
+from coordinator.config.settings import StateSettings
+from coordinator.model.errors import InvalidRequest, TaskFailed, UnknownTask
+from coordinator.tasks.settings import TaskSettings
+from worker_agent.sdk.app import App
+from worker_agent.sdk.context import Invocation, Limits
+from worker_agent.sdk.payloads import encode
+from worker_agent.sdk.runner import Runner, describe_error
+
+_LIMITS = Limits(TaskSettings().payload_bytes_max, StateSettings().value_bytes_max)
+
+
+class AppTester:
+    """Runs tasks with the same validation, encoding, steps and batching as a worker. `async with` runs the hooks.
+
+    There are no queues, so priorities, delays, timeouts, serial order and write conflicts do not apply. A child task
+    runs when its parent asks for the result.
+    """
+
+    def __init__(self, app: App) -> None:
+        self._app = app
+        self._runner = Runner(app, _LIMITS)
+        self._attempts: dict[str, Invocation] = {}
+        self._child_runs: dict[str, asyncio.Task[Any]] = {}
+        self.state: defaultdict[str, dict[str, Any]] = defaultdict(dict)
+        """Committed values by user and key. Tests may change them."""
+        self.output: list[Any] = []
+        """All emitted values."""
+        self.children: dict[str, tuple[str, dict[str, Any], str]] = {}
+        """The name, arguments and user of each submitted child task, by id."""
+
+    async def __aenter__(self) -> Self:
+        await self._runner.start()
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        await self._runner.close()
+
+    async def run(
+        self, name: str, arguments: Mapping[str, Any] | None = None, *, user: str = "", task_id: str = ""
+    ) -> Any:
+        """Run one attempt of a task or pipeline. Return its result, or raise the handler's exception.
+
+        Repeat a `task_id` to test a retry, which reuses completed steps and children.
+        """
+        task_id = task_id or secrets.token_hex(12)
+        if pipeline := self._app.pipelines.get(name):
+            value: Any = arguments
+            for index, stage in enumerate(pipeline.stages):
+                arguments = {stage.parameter: value} if stage.parameter else value
+                value = await self.run(stage.task, arguments, user=user, task_id=f"{task_id}.{index}")
+            return value
+        if name not in self._app.handlers:
+            raise UnknownTask(f"unknown task {name!r}; the app has {', '.join(self._app.handlers)}")
+        if self._app.handlers[name].definition.serial and not user:
+            raise InvalidRequest(f"task {name!r} is serial; submit it with a user")
+        text = encode(arguments or {}, "the arguments", _LIMITS.payload_bytes_max)
+        previous = self._attempts.get(task_id)
+        attempt, steps = (previous.attempt + 1, previous.steps) if previous else (1, {})
+        invocation = self._attempts[task_id] = Invocation(task_id, attempt, name, user, text, task_id, steps, {})
+        result, writes = await self._runner.run(invocation, _MemoryRuntime(self, invocation))
+        for key, written in writes.items():
+            if written is None:
+                self.state[user].pop(key, None)
+            else:
+                self.state[user][key] = json.loads(written)
+        return json.loads(result)
+
+    async def result(self, task_id: str) -> Any:
+        """Run a child task unless it has run, and return its result. Raises TaskFailed."""
+        name, arguments, user = self.children[task_id]
+        if task_id not in self._child_runs:
+            run = self.run(name, arguments, user=user, task_id=task_id)
+            self._child_runs[task_id] = asyncio.create_task(run, context=contextvars.Context())
+        try:
+            return await self._child_runs[task_id]
+        except Exception as error:
+            raise TaskFailed(f"task {task_id} ({name}) failed: {describe_error(error)}") from error
+
+    async def check_dependencies(self, timeout_s: float = 30) -> dict[str, str]:
+        """Run the health checks. Return each one's error, or "" if it passed."""
+        return await self._runner.check_dependencies(timeout_s)
+
+
+@dataclass
+class _MemoryRuntime:
+    tester: AppTester
+    invocation: Invocation
+
+    async def read_state(self, key: str) -> str | None:
+        state = self.tester.state[self.invocation.user]
+        return json.dumps(state[key]) if key in state else None
+
+    async def save_step(self, name: str, value: str) -> None:
+        self.invocation.steps[name] = value
+
+    async def emit(self, value: str) -> None:
+        self.tester.output.append(json.loads(value))
+
+    async def submit(self, fields: dict[str, Any]) -> str:
+        task_id: str = fields["idempotency_key"]
+        self.tester.children[task_id] = (fields["name"], json.loads(fields["arguments"]), fields["user"])
+        return task_id
+
+    async def result(self, task_id: str) -> Any:
+        return await self.tester.result(task_id)

@@ -1,0 +1,227 @@
+"""One attempt of a task: look for an earlier completion, run the handler, commit its state, and report the result."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from coordinator.api.v1 import task_pb2
+from coordinator.api.v1.dispatch_pb2 import AttemptResult, EmittedOutput, StepCheckpoint, TaskAssignment
+from coordinator.api.v1.state_pb2 import Item
+from coordinator.model.errors import CoordinatorError, Expired, InvalidRequest, TaskCancelled, VersionConflict
+from coordinator.tasks import model
+from coordinator.tasks.router import TaskRouter, task_result
+from worker_agent.sdk.context import Invocation
+from worker_agent.tasks.executor.channel import ChannelClosed
+from worker_agent.tasks.executor.state import TaskState
+from worker_agent.tasks.executor.supervisor import Supervisor
+
+if TYPE_CHECKING:
+    from worker_agent.tasks.executor.stream import DispatcherStream
+
+Outcome = task_pb2.AttemptOutcome.ValueType
+Report = StepCheckpoint | EmittedOutput | AttemptResult
+
+RELEASE_DELAY_S = 1.0
+"""Delay before a task is tried again after this instance could not start it."""
+
+_log = logging.getLogger(__name__)
+
+
+class Services(NamedTuple):
+    """What all attempts of an instance share."""
+
+    supervisor: Supervisor
+    state: TaskState
+    router: TaskRouter
+    output_bytes_max: int
+
+
+class Attempt:
+    """Runs an assignment, and implements the SDK's `Runtime` for its handler."""
+
+    def __init__(self, assignment: TaskAssignment, stream: DispatcherStream, services: Services) -> None:
+        self._assignment = assignment
+        self._stream = stream
+        self._services = services
+        self._marker = model.marker_key(assignment.task_id, assignment.submitted_unix_ms)
+        self._has_marker = False
+        self._stopped: AttemptResult | None = None
+        self._is_interruptible = False
+        self._result: AttemptResult | None = None
+        self._reads: dict[str, Item] = {}
+        self._unacked_steps: dict[str, tuple[StepCheckpoint, asyncio.Event]] = {}
+        self._output: deque[EmittedOutput] = deque()
+        self._output_bytes = 0
+        self._calls: set[asyncio.Task[Any]] = set()
+        self._serial_children: set[str] = set()
+        self.key = (assignment.task_id, assignment.attempt)
+        self.awaited_children = 0
+        self.log = ""
+        self.task = asyncio.create_task(self._run())
+
+    def stop(self, outcome: Outcome, reason: str) -> None:
+        """Stop the handler and report this outcome. A commit in progress continues and decides the outcome itself."""
+        if self._stopped is None:
+            self._stopped = AttemptResult(outcome=outcome, error=reason)
+            if self._is_interruptible:
+                self.task.cancel()
+            self._cancel_calls()
+
+    def unconfirmed(self) -> Iterator[Report]:
+        """Yield what must be sent again on a new stream."""
+        yield from (step for step, _ in self._unacked_steps.values())
+        yield from self._output
+        if self._result is not None:
+            yield self._result
+
+    def on_step_ack(self, name: str) -> None:
+        """Let the handler continue after a step."""
+        if step := self._unacked_steps.pop(name, None):
+            step[1].set()
+
+    def on_result_ack(self) -> None:
+        """Schedule the deletion of the completion marker, if there is one."""
+        if self._has_marker:
+            self._services.state.release_marker(self._assignment.user, self._marker)
+
+    async def _run(self) -> None:
+        try:
+            result = self._stopped or await self._execute()
+        except asyncio.CancelledError:
+            if self._stopped is None:
+                raise
+            result = self._stopped
+        except Expired as error:
+            result = AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_LOST, error=str(error))
+        except VersionConflict as error:
+            reason = f"another writer changed state key {error.key!r}"
+            result = AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_RELEASED, error=reason)
+        except InvalidRequest as error:
+            result = AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_REJECTED, error=str(error))
+        except Exception as error:
+            if not isinstance(error, CoordinatorError):
+                _log.exception("task %s: internal error", self._assignment.task_id)
+            result = AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_FAILED, error=f"{type(error).__name__}: {error}")
+        self._is_interruptible = False
+        self._cancel_calls()
+        result.task_id, result.attempt = self.key
+        result.log = self.log
+        self._result = result
+        self._stream.send(result)
+
+    async def _execute(self) -> AttemptResult:
+        assignment, (supervisor, state, *_) = self._assignment, self._services
+        self._is_interruptible = True
+        try:
+            if assignment.attempt > 1 and assignment.user:
+                marker = await state.read(assignment.user, self._marker)
+                if marker.version:
+                    self._has_marker = True
+                    return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, result=marker.value.decode())
+            process = await (supervisor.pick_isolated() if assignment.isolate else supervisor.pick(self._stream.pool))
+        except CoordinatorError as error:
+            outcome = task_pb2.ATTEMPT_OUTCOME_RELEASED
+            return AttemptResult(outcome=outcome, error=str(error), retry_after_s=RELEASE_DELAY_S)
+        timer = asyncio.get_running_loop().call_later(assignment.timeout_s, self._time_out)
+        try:
+            fields, writes = await process.run(self, self._invocation())
+        except ChannelClosed:
+            self._is_interruptible = False
+            await asyncio.wait([process.ended])
+            self.log = process.output
+            return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_CRASHED, error=process.exit_reason)
+        finally:
+            timer.cancel()
+        self._is_interruptible = False
+        result = AttemptResult(**fields)
+        self.log = result.log
+        if writes:
+            result.result = await state.commit(
+                assignment.user, self._marker, result.result, writes, self._reads, lambda: self._stream.holds(self)
+            )
+            self._has_marker = True
+        return result
+
+    def _invocation(self) -> Invocation:
+        assignment = self._assignment
+        return Invocation(
+            *self.key,
+            assignment.name,
+            assignment.user,
+            assignment.arguments,
+            f"{assignment.task_id}.{assignment.submitted_unix_ms}",
+            dict(assignment.steps) if assignment.steps else {},
+            dict(assignment.trace_context) if assignment.trace_context else {},
+        )
+
+    def _time_out(self) -> None:
+        self.stop(task_pb2.ATTEMPT_OUTCOME_TIMED_OUT, f"timed out after {self._assignment.timeout_s:g} s")
+
+    def _cancel_calls(self) -> None:
+        for call in self._calls:
+            call.cancel()
+
+    # Calls from the handler. See `Runtime` for their meaning.
+
+    async def serve(self, method: str, *arguments: Any) -> Any:
+        """Run a `Runtime` method in the current task, which is cancelled if the attempt ends first."""
+        if self._stopped is not None:
+            raise TaskCancelled(self._stopped.error)
+        call = asyncio.current_task()
+        assert call is not None
+        self._calls.add(call)
+        try:
+            return await getattr(self, f"_serve_{method}")(*arguments)
+        finally:
+            self._calls.remove(call)
+
+    async def _serve_read_state(self, key: str) -> str | None:
+        if key not in self._reads:
+            # Concurrent reads must all return the version that the commit checks.
+            self._reads.setdefault(key, await self._services.state.read(self._assignment.user, key))
+        item = self._reads[key]
+        return item.value.decode(errors="surrogateescape") if item.version else None
+
+    async def _serve_save_step(self, name: str, value: str) -> None:
+        step = StepCheckpoint(task_id=self.key[0], attempt=self.key[1], name=name, value=value)
+        acked = asyncio.Event()
+        self._unacked_steps[name] = step, acked
+        self._stream.send(step)
+        await acked.wait()
+
+    async def _serve_emit(self, value: str) -> None:
+        index = self._output[-1].index + 1 if self._output else 1
+        output = EmittedOutput(task_id=self.key[0], attempt=self.key[1], index=index, value=value)
+        self._output.append(output)
+        self._output_bytes += output.ByteSize()
+        while self._output_bytes > self._services.output_bytes_max and len(self._output) > 1:
+            self._output_bytes -= self._output.popleft().ByteSize()
+        self._stream.send(output)
+        await self._stream.flushed.wait()
+
+    async def _serve_submit(self, fields: dict[str, Any]) -> str:
+        router, submission = self._services.router, task_pb2.TaskSubmission(**fields)
+        task_id = (await router.submit(submission)).id
+        parent, child = (
+            model.find_definition(router.catalog.current, name) for name in (self._assignment.name, submission.name)
+        )
+        if parent.serial and child.serial and parent.pool == child.pool and submission.user == self._assignment.user:
+            self._serial_children.add(task_id)
+        return task_id
+
+    async def _serve_result(self, task_id: str) -> Any:
+        if task_id in self._serial_children:
+            raise InvalidRequest(
+                f"serial task {task_id} cannot start until this one ends; do not wait for it, or use another pool"
+            )
+        self.awaited_children += 1
+        self._stream.send_status()
+        try:
+            return task_result(await self._services.router.wait(task_id))
+        finally:
+            self.awaited_children -= 1
+            self._stream.send_status()

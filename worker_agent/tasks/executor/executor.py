@@ -1,0 +1,217 @@
+"""The executor registers a worker's app and runs the attempts that dispatchers assign to it.
+
+    dispatcher <--stream.py--> attempt.py <--process.py, channel.py--> handler_main.py --> the app
+                                   |              supervisor.py          (child process)
+                                state.py --> the user's shard
+
+Invariant: the worker never imports or runs application code, so a handler cannot delay replication or heartbeats.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable
+from functools import partial
+
+from coordinator.api.v1 import catalog_pb2, dispatch_pb2, session_pb2, task_pb2
+from coordinator.client import AsyncClusterClient
+from coordinator.config.settings import ClusterConfig, WorkerSettings
+from coordinator.model import Clock
+from coordinator.model.errors import ConfigError, CoordinatorError
+from coordinator.runtime.backoff import Backoff
+from coordinator.tasks import model
+from worker_agent.sdk.context import Limits
+from worker_agent.tasks.executor.attempt import Services
+from worker_agent.tasks.executor.channel import ChannelClosed
+from worker_agent.tasks.executor.process import CANCEL_GRACE_S
+from worker_agent.tasks.executor.state import TaskState
+from worker_agent.tasks.executor.stream import DispatcherStream
+from worker_agent.tasks.executor.supervisor import Supervisor
+
+POLL_S = 1.0
+ACK_TIMEOUT_S = 1.0
+"""How long shutdown waits for the dispatchers to take back interrupted tasks."""
+DEPENDENCY_TIMEOUT_S = 25.0
+"""Below the deep health check's 30 s, so that a slow dependency is reported by name."""
+
+_log = logging.getLogger(__name__)
+
+
+class Executor:
+    """Runs `settings.app`. Call `load`, `start`, `drain` and `close`, in that order."""
+
+    def __init__(
+        self,
+        config: ClusterConfig,
+        settings: WorkerSettings,
+        cluster: AsyncClusterClient,
+        clock: Clock,
+        metrics: Callable[[], session_pb2.NodeMetrics],
+    ) -> None:
+        self._settings = settings
+        self._lease_s = config.tasks.lease_s
+        self._cluster = cluster
+        self._catalog = cluster.task_router.catalog
+        self._clock = clock
+        self._metrics = metrics
+        limits = Limits(config.tasks.payload_bytes_max, config.state.value_bytes_max)
+        self._supervisor = Supervisor(settings, limits, self._send_status)
+        self._state = TaskState(cluster, config.tasks, clock)
+        self._services = Services(self._supervisor, self._state, cluster.task_router, limits.payload_bytes_max)
+        self._registration = catalog_pb2.RegisterAppRequest()
+        self._registration_problem = "the app is not registered yet"
+        self._instance = catalog_pb2.AppInstance(weight=settings.weight)
+        """This instance's entry in the catalog."""
+        self._streams: list[DispatcherStream] = []
+        self._background: list[asyncio.Task[None]] = []
+        self._health = ("healthy", "")
+        self._is_stopping = False
+
+    async def load(self) -> None:
+        """Import the app in a child process, and begin its startup hooks. Raises ConfigError."""
+        self._registration, pools = await self._supervisor.load()
+        if unknown := set(self._settings.pools) - pools.keys():
+            raise ConfigError([f"app {self._settings.app} has no pool {min(unknown)!r}; use {', '.join(pools)}"])
+        pools = {name: pools[name] for name in self._settings.pools or pools}
+        self._registration.instance.slots.update({name: slots for name, (slots, _) in pools.items()})
+        self._supervisor.start({name: processes for name, (_, processes) in pools.items()})
+
+    def start(self, incarnation: str, gateway_address: str = "", gateway_tls: bool = False) -> None:
+        """Register the app and attach to its dispatchers, in the background."""
+        instance = self._registration.instance
+        instance.id, instance.incarnation, instance.app = self._settings.id, incarnation, self._settings.app
+        instance.gateway_address, instance.gateway_tls = gateway_address, gateway_tls
+        self._background = [asyncio.create_task(self._follow_catalog()), asyncio.create_task(self._clean_up())]
+
+    async def drain(self) -> None:
+        """Take no more tasks, and give running ones `stop_grace_s`. Return the rest without using up an attempt."""
+        self._is_stopping = True
+        self._send_status()
+        await self._wait_idle(self._settings.stop_grace_s)
+        for stream in self._streams:
+            stream.stop_attempts(task_pb2.ATTEMPT_OUTCOME_RELEASED, "the worker is shutting down")
+        await self._wait_idle(CANCEL_GRACE_S + ACK_TIMEOUT_S)
+
+    async def close(self) -> None:
+        """Disconnect, run the shutdown hooks and end the handler processes."""
+        for task in self._background:
+            task.cancel()
+        await asyncio.gather(*self._background, return_exceptions=True)
+        await asyncio.gather(*(stream.close() for stream in self._streams))
+        await self._supervisor.close()
+
+    @property
+    def running(self) -> int:
+        """The number of attempts whose results are not durable yet."""
+        return sum(len(stream.held) for stream in self._streams)
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether the worker is being drained or stopped."""
+        return self._is_stopping or self._instance.is_draining
+
+    @property
+    def problem(self) -> str:
+        """Why some of the app's tasks cannot run here; empty if all can."""
+        # A dispatcher's failover detaches every instance briefly. That is not a fault of this one.
+        cutoff_s = self._clock.monotonic() - self._lease_s
+        detached = (
+            stream.problem
+            for stream in self._streams
+            if stream.detached_since_s is not None and stream.detached_since_s < cutoff_s
+        )
+        return self._supervisor.problem or self._registration_problem or next(detached, "")
+
+    async def ping(self) -> None:
+        """Make a round trip through each handler process. Raises CoordinatorError if they cannot start."""
+        while True:
+            with contextlib.suppress(ChannelClosed):
+                await asyncio.gather(*(process.call("ping") for process in await self._supervisor.serving()))
+                return
+
+    async def check_dependencies(self, timeout_s: float = DEPENDENCY_TIMEOUT_S) -> dict[str, str]:
+        """Run the app's health checks, and return each one's error or "". Raises CoordinatorError."""
+        for _ in range(2):  # A task may crash the process during the first try.
+            process, *_others = await self._supervisor.serving()
+            try:
+                return dict(await process.call("check_dependencies", timeout_s))
+            except ChannelClosed:
+                await asyncio.wait([process.ended])
+        raise CoordinatorError(process.exit_reason)
+
+    def set_health(self, status: str, reason: str) -> None:
+        """Send the health verdict to the dispatchers."""
+        if (status, reason) != self._health:
+            self._health = (status, reason)
+            self._send_status()
+
+    async def _wait_idle(self, timeout_s: float) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while busy := next((stream for stream in self._streams if stream.held), None):
+                    await busy.idle.wait()
+
+    async def _follow_catalog(self) -> None:
+        await self._register()
+        self._attach()
+        while True:
+            instance = (await self._catalog.get()).instances.get(self._settings.id)
+            if instance is None:  # The masters removed this worker while it was away.
+                await self._register()
+            elif instance != self._instance:
+                self._instance = instance
+                self._send_status()
+            await asyncio.sleep(POLL_S)
+
+    async def _register(self) -> None:
+        backoff, ours = Backoff(0.05, 2.0), self._registration.instance
+        while True:
+            try:
+                await self._cluster.pools.register(self._registration)
+                instance = (await self._catalog.refresh()).instances.get(ours.id)
+                if instance is not None and instance.incarnation == ours.incarnation:
+                    break
+            except CoordinatorError as error:
+                if (problem := f"cannot register app {ours.app}: {error}") != self._registration_problem:
+                    self._registration_problem = problem
+                    _log.warning("%s; retrying", problem)
+            await asyncio.sleep(backoff.next_s())
+        self._instance, self._registration_problem = instance, ""
+        _log.info("app %s registered: slots=%s", ours.app, dict(ours.slots))
+
+    def _attach(self) -> None:
+        instance = self._registration.instance
+        for pool, slots in instance.slots.items():
+            names = [task.name for task in self._registration.tasks if task.pool == pool]
+            count = self._catalog.current.partitions[pool]
+            for index, partition in enumerate(model.pool_partitions(pool, count)):
+                hello = dispatch_pb2.ExecutorHello(
+                    partition=partition, instance_id=instance.id, incarnation=instance.incarnation, task_names=names
+                )
+                status = partial(self._status, pool, max(1, (slots + index) // count))
+                self._streams.append(DispatcherStream(hello, status, self._services, self._clock, self._lease_s))
+
+    def _status(self, pool: str, slots: int) -> dispatch_pb2.InstanceStatus:
+        metrics = self._metrics()
+        return dispatch_pb2.InstanceStatus(
+            slots=slots if self._supervisor.is_ready(pool) else 0,
+            is_draining=self.is_draining,
+            health=self._health[0],
+            health_reason=self._health[1],
+            weight=self._instance.weight,
+            cpu_percent=metrics.cpu_percent,
+            memory_percent=metrics.memory_percent,
+            is_dedicated=self._settings.dedicated,
+        )
+
+    def _send_status(self) -> None:
+        for stream in self._streams:
+            stream.send_status()
+
+    async def _clean_up(self) -> None:
+        while True:
+            await asyncio.sleep(POLL_S)
+            self._supervisor.trim()
+            await self._state.delete_markers()

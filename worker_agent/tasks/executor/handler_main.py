@@ -1,0 +1,144 @@
+"""The entry point of a handler process. It imports the app and serves the executor's calls.
+
+The process has no connection to the cluster. Every effect of `ctx` goes through the executor, which refuses it once the
+attempt has ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import faulthandler
+import gc
+import os
+import sys
+import traceback
+from pathlib import Path
+from typing import Any
+
+from coordinator.api.v1 import catalog_pb2, task_pb2
+from coordinator.model.errors import ConfigError, InvalidRequest
+from coordinator.tasks.model import ERROR_CHARS_MAX
+from worker_agent.sdk.app import App
+from worker_agent.sdk.context import Invocation, Limits
+from worker_agent.sdk.errors import PermanentError, RetryAfter
+from worker_agent.sdk.loader import load_app, locate_error
+from worker_agent.sdk.logs import AttemptLog, capture_output, current_logs
+from worker_agent.sdk.runner import Runner, describe_error
+from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel
+
+
+class _RemoteRuntime:
+    """Forwards the methods of `Runtime` to the executor's `Attempt`."""
+
+    def __init__(self, channel: Channel, number: int) -> None:
+        self._channel = channel
+        self._number = number
+
+    def __getattr__(self, method: str) -> Any:
+        return lambda *arguments: self._channel.call(method, self._number, *arguments)
+
+
+class _Service:
+    """The methods that the executor calls."""
+
+    def __init__(self, app: App | ConfigError, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.channel = Channel(reader, writer, lambda method, *arguments: getattr(self, method)(*arguments))
+        self._app = app
+        self._running: dict[int, tuple[asyncio.Task[Any], AttemptLog]] = {}
+
+    async def load(self, limits: list[int]) -> tuple[str, dict[str, Any]]:
+        """Return the app's definitions, as a hex-encoded RegisterAppRequest, and its pools."""
+        if isinstance(app := self._app, ConfigError):
+            raise app
+        self._runner = Runner(app, Limits(*limits))
+        tasks = [handler.definition for handler in app.handlers.values()]
+        definitions = catalog_pb2.RegisterAppRequest(tasks=tasks, pipelines=app.pipelines.values())
+        return definitions.SerializeToString().hex(), app.pools()
+
+    async def start(self) -> None:
+        try:
+            await self._runner.start()
+        except Exception as error:
+            traceback.print_exc()
+            # The reason is shown in /health, so leave out the message, which could contain a secret.
+            reason = locate_error(error).removesuffix(describe_error(error)) + type(error).__name__
+            raise ConfigError([f"a startup hook failed: {reason}; see the worker's log"]) from None
+
+    async def run(self, number: int, invocation: list[Any]) -> tuple[dict[str, Any], dict[str, str | None]]:
+        """Run an attempt. Return the fields of its AttemptResult and its state changes."""
+        task, log = asyncio.current_task(), AttemptLog()
+        assert task is not None
+        self._running[number] = task, log
+        current_logs.set((log,))
+        try:
+            result, writes = await self._runner.run(Invocation(*invocation), _RemoteRuntime(self.channel, number))
+        except BaseException as error:
+            log.write(traceback.format_exc())
+            is_permanent = isinstance(error, PermanentError | InvalidRequest)
+            return {
+                "outcome": task_pb2.ATTEMPT_OUTCOME_REJECTED if is_permanent else task_pb2.ATTEMPT_OUTCOME_FAILED,
+                "error": _valid_unicode(describe_error(error)[:ERROR_CHARS_MAX]),
+                "log": _valid_unicode(log.text),
+                "retry_after_s": error.delay_s if isinstance(error, RetryAfter) else 0,
+            }, {}
+        finally:
+            del self._running[number]
+        return {"outcome": task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, "result": result, "log": _valid_unicode(log.text)}, writes
+
+    async def cancel(self, number: int) -> str:
+        """Cancel an attempt and return its log so far."""
+        if number not in self._running:
+            return ""
+        task, log = self._running[number]
+        task.cancel()
+        return _valid_unicode(log.text)
+
+    async def ping(self) -> None:
+        """Show that the event loop is running."""
+
+    async def check_dependencies(self, timeout_s: float) -> dict[str, str]:
+        return await self._runner.check_dependencies(timeout_s)
+
+    async def close(self) -> None:
+        try:
+            await self._runner.close()
+        except Exception:
+            traceback.print_exc()
+
+
+def _valid_unicode(text: str) -> str:
+    return text.encode(errors="replace").decode()
+
+
+async def _serve(app: App | ConfigError, endpoint: str) -> None:
+    port, token = endpoint.split(":")
+    reader, writer = await asyncio.open_connection("127.0.0.1", int(port))
+    writer.write(token.encode())
+    await _Service(app, reader, writer).channel.run()
+
+
+def main(target: str) -> None:
+    """Serve the app until the executor closes the connection."""
+    endpoint = os.environ.pop(ENDPOINT_VARIABLE)
+    faulthandler.enable(all_threads=False)
+    with contextlib.suppress(OSError):  # Under memory pressure, Linux should kill this process before the worker.
+        Path("/proc/self/oom_score_adj").write_text("1000")
+    capture_output()
+    sys.path.insert(0, os.getcwd())
+    app: App | ConfigError
+    try:
+        app = load_app(target)  # Before the loop starts, because the module may call asyncio.run().
+    except ConfigError as error:
+        app = error
+    gc.freeze()
+    try:
+        from uvloop import run
+    except ImportError:
+        asyncio.run(_serve(app, endpoint))
+    else:
+        run(_serve(app, endpoint))
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])

@@ -1,0 +1,208 @@
+"""The executor's stream to one partition's dispatcher. The protocol and lease rules are at the top of dispatch.proto."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import random
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from coordinator.api.v1 import dispatch_pb2, task_pb2
+from coordinator.client.errors import translate_rpc_errors
+from coordinator.model import Clock
+from coordinator.model.errors import CoordinatorError, TimedOut, Unreachable
+from coordinator.runtime.backoff import Backoff
+from coordinator.tasks import model
+from worker_agent.tasks.executor.attempt import Attempt, Outcome, Report, Services
+
+HEARTBEAT_S_MAX = 2.5
+SILENCE_S_MIN = 1.0
+"""Reconnect when the dispatcher has been silent for two heartbeats, but not sooner than this."""
+_FIELDS = {
+    dispatch_pb2.StepCheckpoint: "steps",
+    dispatch_pb2.EmittedOutput: "output",
+    dispatch_pb2.AttemptResult: "results",
+}
+
+_log = logging.getLogger(__name__)
+
+
+class DispatcherStream:
+    """Stays attached to a dispatcher, and holds the attempts that it assigns across reconnections."""
+
+    def __init__(
+        self,
+        hello: dispatch_pb2.ExecutorHello,
+        status: Callable[[], dispatch_pb2.InstanceStatus],
+        services: Services,
+        clock: Clock,
+        lease_s: float,
+    ) -> None:
+        self._hello = hello
+        self._status = status
+        self._services = services
+        self._clock = clock
+        self._lease_s = lease_s
+        self._lease_until_s = -math.inf
+        self._heard_at_s = -math.inf
+        self._backoff = Backoff(0.05, 0.5, random.Random(), jitter=0.5)
+        self._outbox: deque[Report] | None = None
+        """None while disconnected. The attempts keep what must be sent again."""
+        self._is_status_due = False
+        self._wake = asyncio.Event()
+        self._revoked: set[asyncio.Task[None]] = set()
+        self.pool = model.split_partition(hello.partition)[0]
+        self.held: dict[tuple[str, int], Attempt] = {}
+        self.detached_since_s: float | None = -math.inf
+        """None while attached."""
+        self.problem = f"not attached to the dispatcher of {hello.partition} yet"
+        """Why it was last detached."""
+        self.idle = asyncio.Event()
+        """Set while no attempt is held."""
+        self.flushed = asyncio.Event()
+        """Set while nothing waits to be sent. It slows a handler that emits faster than the dispatcher reads."""
+        self.idle.set()
+        self._background = [asyncio.create_task(self._stay_attached()), asyncio.create_task(self._keep_lease())]
+
+    async def close(self) -> None:
+        """Disconnect and abandon the attempts."""
+        tasks = [*self._background, *self._revoked, *(attempt.task for attempt in self.held.values())]
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+
+    def holds(self, attempt: Attempt) -> bool:
+        """Return whether an attempt is still current and under the lease."""
+        return self.held.get(attempt.key) is attempt and self._clock.monotonic() < self._lease_until_s
+
+    def stop_attempts(self, outcome: Outcome, reason: str) -> None:
+        """Stop all running handlers."""
+        for attempt in self.held.values():
+            attempt.stop(outcome, reason)
+
+    def send(self, report: Report) -> None:
+        """Queue a report for the next frame."""
+        if self._outbox is not None and (report.task_id, report.attempt) in self.held:
+            self._outbox.append(report)
+            self.flushed.clear()
+            self._wake.set()
+
+    def send_status(self) -> None:
+        """Include the status and a heartbeat in the next frame."""
+        self._is_status_due = True
+        self._wake.set()
+
+    @property
+    def _heartbeat_s(self) -> float:
+        return min(self._lease_s / 4, HEARTBEAT_S_MAX)
+
+    async def _keep_lease(self) -> None:
+        while True:
+            left_s = self._lease_until_s - self._clock.monotonic()
+            if left_s <= 0:
+                self.stop_attempts(task_pb2.ATTEMPT_OUTCOME_LOST, "the lease expired: the dispatcher did not answer")
+            self.send_status()
+            await asyncio.sleep(left_s if 0 < left_s < self._heartbeat_s else self._heartbeat_s)
+
+    async def _stay_attached(self) -> None:
+        failure: CoordinatorError | None = None
+        while True:
+            try:
+                await self._attach(failure)
+            except CoordinatorError as error:
+                failure = error
+            except Exception:
+                _log.exception("partition %s: internal error in the executor's stream", self._hello.partition)
+            self.problem = f"not attached to the dispatcher of {self._hello.partition}: {failure}"
+            if self.detached_since_s is None:
+                self.detached_since_s = self._clock.monotonic()
+                _log.info("%s; reconnecting", self.problem)
+            await asyncio.sleep(self._backoff.next_s())
+
+    async def _attach(self, failure: CoordinatorError | None) -> None:
+        """Run one connection, and raise the CoordinatorError that ends it."""
+        link = await self._services.router.connect(self._hello.partition, failure)
+        call = link.dispatch.Attach()
+        link.streams += 1
+        self._heard_at_s = self._clock.monotonic()
+        # If a write fails, the reader gets the call's status.
+        writer, reader = asyncio.create_task(self._write(call)), asyncio.create_task(self._read(call, link.address))
+        try:
+            while not (await asyncio.wait([reader], timeout=self._heartbeat_s / 2))[0]:
+                if (silent_s := self._clock.monotonic() - self._heard_at_s) > max(2 * self._heartbeat_s, SILENCE_S_MIN):
+                    raise TimedOut(f"{link.address} sent nothing for {silent_s:.1f} s")
+            reader.result()
+        finally:
+            link.streams -= 1
+            self._outbox = None
+            self.flushed.set()
+            writer.cancel()
+            reader.cancel()
+            call.cancel()
+            await asyncio.gather(writer, reader, return_exceptions=True)
+
+    async def _write(self, call: Any) -> None:
+        frame = dispatch_pb2.ExecutorFrame(hello=self._hello)
+        for task_id, number in self.held:
+            frame.hello.held.add(task_id=task_id, attempt=number)
+        outbox = self._outbox = deque(report for attempt in self.held.values() for report in attempt.unconfirmed())
+        self._is_status_due = True
+        while True:
+            self._wake.clear()
+            if self._is_status_due:
+                self._is_status_due = False
+                frame.heartbeat_s = self._clock.monotonic()
+                frame.status.CopyFrom(self._status())
+                # A parent gives up its slot while it waits, or parents could fill the pool and deadlock.
+                frame.status.slots += sum(bool(attempt.awaited_children) for attempt in self.held.values())
+            size = 0
+            while outbox and size < model.BATCH_BYTES:
+                report = outbox.popleft()
+                getattr(frame, _FIELDS[type(report)]).append(report)
+                size += report.ByteSize()
+            if not outbox:
+                self.flushed.set()
+            await call.write(frame)
+            if not outbox:
+                await self._wake.wait()
+            frame = dispatch_pb2.ExecutorFrame()
+
+    async def _read(self, call: Any, address: str) -> None:
+        with translate_rpc_errors(address):
+            async for frame in call:
+                self._apply(frame)
+        raise Unreachable(f"{address} closed the stream")
+
+    def _apply(self, frame: dispatch_pb2.DispatcherFrame) -> None:
+        self._heard_at_s = self._clock.monotonic()
+        if frame.lease_s:
+            self._lease_s, self.detached_since_s = frame.lease_s, None
+            self._backoff.reset()
+        if frame.heartbeat_s:
+            self._lease_until_s = max(self._lease_until_s, frame.heartbeat_s + self._lease_s)
+        for step in frame.step_acks:
+            if attempt := self.held.get((step.task_id, step.attempt)):
+                attempt.on_step_ack(step.name)
+        for ref in frame.result_acks:
+            if attempt := self.held.pop((ref.task_id, ref.attempt), None):
+                attempt.on_result_ack()
+        for ref in frame.revoked:
+            if attempt := self.held.pop((ref.task_id, ref.attempt), None):
+                attempt.stop(task_pb2.ATTEMPT_OUTCOME_LOST, "the dispatcher revoked the attempt")
+                self._revoked.add(attempt.task)
+                attempt.task.add_done_callback(self._revoked.discard)
+        # Heartbeats continue while idle, so an assignment never has to extend the lease. One that was delayed in
+        # transit therefore cannot commit state after its task has been given to another instance.
+        for assignment in frame.assignments:
+            if (key := (assignment.task_id, assignment.attempt)) not in self.held:
+                self.held[key] = Attempt(assignment, self, self._services)
+        for ref in frame.cancels:
+            if attempt := self.held.get((ref.task_id, ref.attempt)):
+                attempt.stop(task_pb2.ATTEMPT_OUTCOME_CANCELLED, "cancelled by a caller")
+        if self.held:
+            self.idle.clear()
+        else:
+            self.idle.set()

@@ -1,0 +1,163 @@
+"""Keep handler processes running, and choose one for each attempt.
+
+Attempts normally share a process, so a crash ends all of them and does not show which one caused it. Each of those tasks
+then runs its later attempts alone in a process. A task that always crashes therefore costs another at most one attempt.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Mapping
+
+from coordinator.api.v1 import catalog_pb2
+from coordinator.config.settings import WorkerSettings
+from coordinator.model.errors import ConfigError
+from coordinator.runtime.backoff import Backoff
+from worker_agent.process.watchdog import Watchdog
+from worker_agent.sdk.context import Limits
+from worker_agent.tasks.executor.process import HandlerProcess
+
+SHARED = ""
+"""The process group of the pools that have no processes of their own."""
+ISOLATED_MAX = 4
+"""Processes that run one attempt each. Those that wait for a child task do not count, which prevents a deadlock."""
+ISOLATED_POLL_S = 0.05
+RETIRED_MAX = 4
+"""Retired processes that may still be finishing attempts. Beyond this, replacements wait."""
+
+_log = logging.getLogger(__name__)
+
+
+class Supervisor:
+    """Owns the handler processes of one instance."""
+
+    def __init__(self, settings: WorkerSettings, limits: Limits, on_change: Callable[[], None]) -> None:
+        """Create a supervisor that calls `on_change` when `is_ready` may have changed."""
+        self._settings = settings
+        self._limits = limits
+        self._on_change = on_change
+        self._watchdog = Watchdog(grace_s=0.5)
+        self._changed = asyncio.Event()
+        self._processes: set[HandlerProcess] = set()
+        self._first: HandlerProcess | None = None
+        self._groups: dict[str, list[HandlerProcess]] = {}
+        self._problems: dict[str, str] = {}
+        self._keepers: list[asyncio.Task[None]] = []
+        self._isolated: list[HandlerProcess] = []
+        self._isolating = asyncio.Lock()
+
+    async def load(self) -> tuple[catalog_pb2.RegisterAppRequest, dict[str, tuple[int, int]]]:
+        """Import the app in the first process. See `HandlerProcess.load`."""
+        self._watchdog.start()
+        self._first = self._spawn()
+        return await self._first.load()
+
+    def start(self, processes_by_pool: Mapping[str, int]) -> None:
+        """Start the processes of these pools in the background."""
+        sizes = {pool if count else SHARED: count or 1 for pool, count in processes_by_pool.items()}
+        for group, size in sizes.items():
+            self._groups[group], self._problems[group] = [], "the app is starting"
+            self._keepers += [asyncio.create_task(self._keep_running(group)) for _ in range(size)]
+
+    async def close(self) -> None:
+        """Stop all processes. Call this after the attempts have ended."""
+        for keeper in self._keepers:
+            keeper.cancel()
+        await asyncio.gather(*self._keepers, return_exceptions=True)
+        for process in self._processes:
+            process.retire()
+        await asyncio.gather(*(process.ended for process in self._processes))
+        await self._watchdog.stop()
+
+    @property
+    def problem(self) -> str:
+        """Why some pool has no process; empty if all have one or a routine replacement is under way."""
+        return next((problem for group, problem in self._problems.items() if not self.is_ready(group)), "")
+
+    def is_ready(self, pool: str) -> bool:
+        """Return whether a pool has a process that takes attempts."""
+        return bool(self._usable(pool))
+
+    async def serving(self) -> list[HandlerProcess]:
+        """Return the processes that take attempts, waiting for replacements. Raises ConfigError."""
+        while not all(map(self.is_ready, self._groups)):
+            if self.problem:
+                raise ConfigError([self.problem])
+            await self._changed.wait()
+        return [process for group in self._groups for process in self._usable(group)]
+
+    async def pick(self, pool: str) -> HandlerProcess:
+        """Return the pool's least busy process, waiting for a replacement. Raises ConfigError if that fails."""
+        while not (usable := self._usable(pool)):
+            if problem := self._problems.get(pool if pool in self._groups else SHARED):
+                raise ConfigError([problem])
+            await self._changed.wait()
+        return min(usable, key=lambda process: len(process.attempts))
+
+    async def pick_isolated(self) -> HandlerProcess:
+        """Return a process for one attempt alone, which must start without yielding. Raises ConfigError."""
+        async with self._isolating:
+            while True:
+                if self._isolated:  # A short attempt frees its process sooner than a new one can start.
+                    await asyncio.sleep(ISOLATED_POLL_S)
+                self._isolated = [process for process in self._isolated if not process.retired.is_set()]
+                if idle := next((process for process in self._isolated if not process.attempts), None):
+                    return idle
+                attempts = (attempt for process in self._isolated for attempt in process.attempts.values())
+                if sum(not attempt.awaited_children for attempt in attempts) < ISOLATED_MAX:
+                    break
+            process = self._spawn()
+            try:
+                await process.start()
+            except asyncio.CancelledError:
+                process.retire()
+                raise
+            self._isolated.append(process)
+            return process
+
+    def trim(self) -> None:
+        """Stop the isolated processes that are no longer needed."""
+        for process in self._isolated:
+            if not process.attempts and not self._isolating.locked():
+                process.retire()
+
+    def _usable(self, pool: str) -> list[HandlerProcess]:
+        group = self._groups[pool if pool in self._groups else SHARED]
+        return [process for process in group if not process.retired.is_set()]
+
+    def _spawn(self) -> HandlerProcess:
+        process = HandlerProcess(self._settings, self._limits, self._watchdog, self._notify)
+        self._processes.add(process)
+        process.ended.add_done_callback(lambda _: self._processes.discard(process))
+        return process
+
+    def _notify(self) -> None:
+        self._changed.set()
+        self._changed.clear()
+        self._on_change()
+
+    async def _keep_running(self, group: str) -> None:
+        backoff = Backoff(0.5, 30.0)
+        while True:
+            while sum(each.retired.is_set() and bool(each.attempts) for each in self._processes) > RETIRED_MAX:
+                await self._changed.wait()
+            process, self._first = self._first or self._spawn(), None
+            try:
+                await process.start()
+            except ConfigError as error:
+                _log.error("%s", error)
+                self._problems[group] = str(error)
+                self._notify()
+                await asyncio.sleep(backoff.next_s())
+                continue
+            self._problems.pop(group, None)
+            self._groups[group].append(process)
+            self._notify()
+            await process.retired.wait()
+            self._groups[group].remove(process)
+            if process.has_worked:
+                backoff.reset()
+            else:  # No task caused this, so the next process may well do the same.
+                await asyncio.sleep(backoff.next_s())
