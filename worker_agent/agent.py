@@ -5,7 +5,7 @@
                              |---> launcher --> cron runs
                              |---> shards: replicas, stores <-- replication --> other workers
                                      ^---- gRPC StateService <-- clients
-                                     ^---- application: reads and writes the shards served here
+    dispatchers <--> executor --> handler processes             with --app
     HTTP /health, /metrics <-- status of all components
 
 Startup takes the directory lock, binds the servers, registers their addresses with discovery, and opens the session.
@@ -24,7 +24,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from coordinator import __version__
 from coordinator.api.v1 import session_pb2, types_pb2
@@ -50,14 +50,14 @@ from worker_agent.session.interface import End, SessionTimeouts
 from worker_agent.session.machine import WorkerSession
 from worker_agent.shards.context import replica_settings
 from worker_agent.shards.host import Shards
-from worker_agent.state.application import Handlers, OwnedShard, load_application
-from worker_agent.state.interface import HostedShard
-from worker_agent.state.local import LocalState
 from worker_agent.state.service import StateService
 from worker_agent.tasks.dispatcher.host import Dispatchers
 from worker_agent.tasks.dispatcher.service import TaskService
 from worker_agent.telemetry.health import WorkerStatus, health_document, heartbeat_metrics, make_registry
 from worker_agent.telemetry.system import compute_metrics, read_counters
+
+if TYPE_CHECKING:
+    from worker_agent.tasks.executor.executor import Executor
 
 ASSIGNMENT_FILE = "assignment.bin"
 WILDCARD_HOSTS = frozenset({"0.0.0.0", "::"})
@@ -98,7 +98,7 @@ class WorkerAgent:
         self._stop_reason = ""
         self._stop = asyncio.Event()
         self._launch_stats = LaunchStats()
-        self._handlers: Handlers | None = None
+        self._executor: Executor | None = None
         self._metrics = session_pb2.NodeMetrics()
         self._certificate_expires_ms = NEVER_MS
         self.ready = asyncio.Event()
@@ -134,7 +134,7 @@ class WorkerAgent:
                 await self._server.mark_not_serving()
                 # Stop the runs before sending Goodbye, which allows the leader to restart them elsewhere.
                 self._launcher.decline_all(SHUTDOWN_REASON)
-                await asyncio.gather(self._launcher.stop_all(SHUTDOWN_REASON), self._release())
+                await asyncio.gather(self._launcher.stop_all(SHUTDOWN_REASON), self._drain_tasks())
                 await self._shards.hand_off(HANDOFF_TIMEOUT_S)
                 self._driver.stop(self._stop_reason)
             self._stop.set()
@@ -152,6 +152,13 @@ class WorkerAgent:
         discovery = make_discovery(self._config)
         masters = [master.grpc_address for master in self._config.masters]
         self._cluster = await stack.enter_async_context(AsyncClusterClient(masters, credentials=credentials))
+        if self._settings.app:
+            # Load the app before joining the cluster, so that a broken one does not move any shards.
+            from worker_agent.tasks.executor.executor import Executor
+
+            self._executor = Executor(self._config, self._settings, self._cluster, self._clock, lambda: self._metrics)
+            stack.push_async_callback(self._executor.close)
+            await self._executor.load()
         node = self._build_components(discovery, stored, credentials)
         self.grpc_address = node.grpc_address = await self._advertised_address(await self._server.start())
         # Closed a second time, because calls can be forwarded until the server has stopped.
@@ -162,11 +169,6 @@ class WorkerAgent:
         self._dispatchers.start()
         stack.push_async_callback(self._dispatchers.close)
         stack.push_async_callback(self._state.close)
-        if self._settings.application:
-            local = LocalState(node.id, self._state.core, self._shards)
-            application = load_application(self._settings.application, local)
-            self._handlers = Handlers(application, release_s_max=self._settings.stop_grace_s)
-        stack.push_async_callback(self._release)
         registry = make_registry(self._status)
         registry.register(self._dispatchers.metrics)
         http = HttpServer(self._settings.http_address, self._health, registry)
@@ -182,6 +184,8 @@ class WorkerAgent:
         stack.push_async_callback(self._launcher.stop)
         self._driver.start()
         stack.push_async_callback(self._driver.close)
+        if self._executor is not None:
+            self._executor.start(node.incarnation)
 
     def _read_assignment(self) -> Stored | None:
         content = read_if_exists(self._assignment_path)
@@ -220,7 +224,7 @@ class WorkerAgent:
             replica_settings(self._config),
             self._session.has_lease,
             lambda report: self._driver.report_replica(report),
-            self._on_serving,
+            lambda shard, is_serving: None,
             lambda address: self._state.expect(address),
             self._accepted_cluster_id,
         )
@@ -339,14 +343,9 @@ class WorkerAgent:
         metrics.unwritable_shards = sum(bool(shard.problem) for shard in self._shards.shards)
         return metrics
 
-    def _on_serving(self, shard: HostedShard, is_serving: bool) -> None:
-        if self._handlers is not None:
-            self._handlers.on_serving(OwnedShard(shard.shard_id, shard.lo, shard.hi, shard.epoch), is_serving)
-
-    async def _release(self) -> None:
-        """Make the application release its shards."""
-        if self._handlers is not None:
-            await self._handlers.close()
+    async def _drain_tasks(self) -> None:
+        if self._executor is not None:
+            await self._executor.drain()
 
     def _on_launch_report(self, report: session_pb2.LaunchReport) -> None:
         self._launch_stats.count(report)

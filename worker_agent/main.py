@@ -14,6 +14,7 @@ import signal
 import sys
 import threading
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import click
@@ -44,6 +45,8 @@ _log = logging.getLogger(__name__)
     help="Cluster configuration file, the same on all masters and workers.",
 )
 @click.option("--id", "worker_id", required=True, help="Name of this worker, for example w1.")
+@click.option("--app", default="", metavar="MODULE:APP", help="Run this application's tasks. Overrides worker.app.")
+@click.option("--pool", "pools", multiple=True, metavar="NAME", help="Serve only this pool of the app. Repeatable.")
 @click.option(
     "--accept-cluster",
     default="",
@@ -55,7 +58,7 @@ _log = logging.getLogger(__name__)
     ),
 )
 @click.version_option(__version__, prog_name="worker-agent")
-def main(config_path: Path, worker_id: str, accept_cluster: str) -> None:
+def main(config_path: Path, worker_id: str, app: str, pools: tuple[str, ...], accept_cluster: str) -> None:
     """Run a worker.
 
     The worker discovers the masters, keeps a session with the leader, and runs the shards and jobs assigned to it. A
@@ -69,6 +72,7 @@ def main(config_path: Path, worker_id: str, accept_cluster: str) -> None:
     try:
         config = load(config_path)
         settings = worker_settings(config, worker_id)
+        settings = replace(settings, app=app or settings.app, pools=pools or settings.pools)
         logs.configure(config.logging, worker_id)
         raise_open_file_limit()
         end = _run(config, settings, accept_cluster)
@@ -116,12 +120,10 @@ async def _run_agent(config: ClusterConfig, settings: WorkerSettings, accept_clu
 
 
 def _schedule_forced_exit(end: End) -> None:
-    """Force an exit after a timeout. Python joins all threads at exit, including hung application threads."""
+    """Force an exit after a timeout. Python joins all threads at exit, including hung ones."""
 
     def force_exit() -> None:
-        _log.warning(
-            "%s; calls of the application did not finish within %g s, exiting anyway", end.reason, EXIT_TIMEOUT_S
-        )
+        _log.warning("%s; background threads did not finish within %g s, exiting anyway", end.reason, EXIT_TIMEOUT_S)
         logging.shutdown()
         os._exit(end.exit_status)
 

@@ -193,6 +193,10 @@ class AsyncStateClient:
         request.delete_user = True
         return written_of(await self._calls.call(request, self._timeout_s(timeout_s)))
 
+    async def send(self, request: state_pb2.ReadRequest | state_pb2.WriteRequest | state_pb2.ScanRequest) -> Any:
+        """Send a protobuf request with the usual routing and retries, and return the protobuf response."""
+        return await self._calls.call(request, self.timeout_s)
+
     # Many users
 
     async def users(self, *, page_size: int = 0, timeout_s: float | None = None) -> AsyncGenerator[str, None]:
@@ -289,6 +293,7 @@ class StateClient(Blocking[AsyncStateClient]):
     put = blocking(AsyncStateClient.put)
     delete = blocking(AsyncStateClient.delete)
     write = blocking(AsyncStateClient.write)
+    send = blocking(AsyncStateClient.send)
     execute = blocking(AsyncStateClient.execute)
     delete_user = blocking(AsyncStateClient.delete_user)
     users = blocking_iterator(AsyncStateClient.users)

@@ -270,9 +270,15 @@ class WorkerSettings:
     total_output_bytes_max: Annotated[int, Range(0, 1 << 40)] = 268_435_456
     """Output kept for all runs together. The oldest is deleted first."""
     stop_grace_s: Annotated[float, Range(0, 3600)] = 5.0
-    """Time between asking a run to stop and killing it. Also the time limit of the application's on_released."""
-    application: Annotated[str, IMPORT_PATH] = ""
-    """"package.module:Class" to notify of the shards this worker serves; empty for none. See worker_agent/README.md."""
+    """Time between asking a run to stop and killing it. At shutdown, tasks and app hooks each get this long."""
+    app: Annotated[str, IMPORT_PATH] = ""
+    """The application whose tasks this worker runs, as "module:app"; empty for none. See worker_agent/sdk/README.md."""
+    pools: tuple[str, ...] = ()
+    """Serve only these pools of the app; empty for all."""
+    dedicated: bool = False
+    """Run only P0 tasks."""
+    handler_memory_bytes_max: Annotated[int, Range(64 << 20, 1 << 44)] = 4_294_967_296
+    """Resident memory of one handler process. It is replaced as it approaches this limit, and killed above it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,7 +6,6 @@ These functions are pure, except that they read `os.environ`.
 from __future__ import annotations
 
 import os
-import signal
 import sys
 from pathlib import Path
 from typing import TypeAlias
@@ -17,6 +16,7 @@ from coordinator.model import WallMs
 from coordinator.tasks.model import QUEUES
 from worker_agent.cron.output import LaunchKey
 from worker_agent.process import exec_limited
+from worker_agent.process.child import describe_exit
 from worker_agent.process.exec_limited import NOT_STARTED_STATUS
 
 IS_POSIX = os.name == "posix"
@@ -122,9 +122,4 @@ def describe_failure(status: int, spec: types_pb2.CronJobSpec, output: bytes) ->
     prefix = exec_limited.error_prefix(_program(spec)[0]).encode()
     if status == NOT_STARTED_STATUS and _options(spec) and output.startswith(prefix):
         return output.partition(b"\n")[0].decode("utf-8", errors="replace")
-    if status > 0:
-        return f"exit status {status}"
-    try:
-        return f"ended by {signal.Signals(-status).name}"
-    except ValueError:
-        return f"ended by signal {-status}"
+    return describe_exit(status)

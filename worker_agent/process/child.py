@@ -195,6 +195,11 @@ class RunProcess:
         return cls(_start_watched(arguments, options, watcher), watcher, run_id, finder)
 
     @property
+    def process_id(self) -> int:
+        """The pid of the main process."""
+        return self._handle.get_pid()
+
+    @property
     def has_ended(self) -> bool:
         """Whether the main process has exited. Its descendants may still be running."""
         return self._watcher.exited.is_set()
@@ -275,6 +280,16 @@ class RunProcess:
     async def _members(self) -> list[psutil.Process]:
         root_pid = None if self._watcher.exited.is_set() else self._handle.get_pid()
         return await self._finder.members(self._run_id, root_pid)
+
+
+def describe_exit(status: int) -> str:
+    """Describe an exit status, which is negative for a signal."""
+    if status >= 0:
+        return f"exit status {status}"
+    try:
+        return f"ended by {signal.Signals(-status).name}"
+    except ValueError:
+        return f"ended by signal {-status}"
 
 
 def _start_watched(arguments: Sequence[str], options: Mapping[str, Any], watcher: _Watcher) -> _PidfdHandle:

@@ -199,7 +199,7 @@ class Context(_TaskInfo):
         """Wait for a task's result without occupying a slot. Raises TaskFailed, TaskCancelled or TaskExpired."""
         return await self._runtime.result(str(task_id))
 
-    async def call(self, name: str, arguments: Mapping[str, Any] | None = None, **options: Any) -> Any:
+    async def call(self, /, name: str, arguments: Mapping[str, Any] | None = None, **options: Any) -> Any:
         """Submit a child task and wait for its result. Takes the options of `submit`."""
         return await self.result(await self.submit(name, arguments, **options))
 

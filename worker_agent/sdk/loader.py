@@ -20,6 +20,8 @@ _FRAMEWORK = ("<", str(_SDK), str(_SDK.parent / "tasks"), str(Path(coordinator._
 def load_app(target: str) -> App:
     """Import "module:attribute". Raises ConfigError, which names the file and line if the app's code failed."""
     module, _, attribute = target.partition(":")
+    if not module or not attribute:
+        raise ConfigError([f"invalid app {target!r}; use MODULE:APP, such as my_agent:app for `app` in my_agent.py"])
     try:
         app = attrgetter(attribute)(importlib.import_module(module))
         if not isinstance(app, App):

@@ -7,9 +7,9 @@ The executor holds an attempt from its assignment until its result is acked or i
 lists every held attempt in the hello, then resends their output and their unacked steps and results. The dispatcher
 ignores duplicates. A claim that the same incarnation does not list never arrived, and is queued again at no cost.
 
-One lease covers all attempts on a stream. While it holds any, the executor sends a heartbeat at least every
-lease_s / 4. The lease lasts lease_s from the latest echoed heartbeat, or from an assignment received while holding
-nothing. When it ends, the executor stops the handlers, commits no state, and reports the attempts as LOST.
+One lease covers all attempts on a stream. The executor sends a heartbeat at least every lease_s / 4, and the lease
+lasts lease_s from the latest one echoed. When it ends, the executor stops the handlers, commits no state, and reports
+the attempts as LOST.
 """
 
 from collections import abc as _abc
@@ -373,6 +373,7 @@ class TaskAssignment(_message.Message):
     STEPS_FIELD_NUMBER: _builtins.int
     TRACE_CONTEXT_FIELD_NUMBER: _builtins.int
     SUBMITTED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    ISOLATE_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     """The task."""
     attempt: _builtins.int
@@ -389,6 +390,8 @@ class TaskAssignment(_message.Message):
     """Time limit, already shortened to the deadline. The executor enforces it."""
     submitted_unix_ms: _builtins.int
     """Distinguishes tasks that reuse an id after the earlier record has expired."""
+    isolate: _builtins.bool
+    """An earlier attempt crashed, so run this one alone in a process."""
     @_builtins.property
     def steps(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Step results of earlier attempts."""
@@ -410,10 +413,11 @@ class TaskAssignment(_message.Message):
         steps: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         trace_context: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         submitted_unix_ms: _builtins.int = ...,
+        isolate: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempt", b"attempt", "name", b"name", "priority", b"priority", "steps", b"steps", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "attempt", b"attempt", "isolate", b"isolate", "name", b"name", "priority", b"priority", "steps", b"steps", "submitted_unix_ms", b"submitted_unix_ms", "task_id", b"task_id", "timeout_s", b"timeout_s", "trace_context", b"trace_context", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

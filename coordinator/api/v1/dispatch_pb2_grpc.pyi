@@ -7,9 +7,9 @@ The executor holds an attempt from its assignment until its result is acked or i
 lists every held attempt in the hello, then resends their output and their unacked steps and results. The dispatcher
 ignores duplicates. A claim that the same incarnation does not list never arrived, and is queued again at no cost.
 
-One lease covers all attempts on a stream. While it holds any, the executor sends a heartbeat at least every
-lease_s / 4. The lease lasts lease_s from the latest echoed heartbeat, or from an assignment received while holding
-nothing. When it ends, the executor stops the handlers, commits no state, and reports the attempts as LOST.
+One lease covers all attempts on a stream. The executor sends a heartbeat at least every lease_s / 4, and the lease
+lasts lease_s from the latest one echoed. When it ends, the executor stops the handlers, commits no state, and reports
+the attempts as LOST.
 """
 
 from collections import abc as _abc

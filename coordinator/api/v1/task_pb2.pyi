@@ -86,11 +86,13 @@ class _AttemptOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Attemp
     ATTEMPT_OUTCOME_TIMED_OUT: _AttemptOutcome.ValueType  # 4
     """The time limit passed. Retried."""
     ATTEMPT_OUTCOME_LOST: _AttemptOutcome.ValueType  # 5
-    """The process died or the lease expired. Retried."""
+    """The worker died or the lease expired. Retried."""
     ATTEMPT_OUTCOME_CANCELLED: _AttemptOutcome.ValueType  # 6
     """Stopped at the dispatcher's request."""
     ATTEMPT_OUTCOME_RELEASED: _AttemptOutcome.ValueType  # 7
     """Returned through no fault of the task, such as a shutdown or state conflict. Does not count as an attempt."""
+    ATTEMPT_OUTCOME_CRASHED: _AttemptOutcome.ValueType  # 8
+    """The handler process died or was killed. Retried in a process of its own."""
 
 class AttemptOutcome(_AttemptOutcome, metaclass=_AttemptOutcomeEnumTypeWrapper):
     """How an attempt ended."""
@@ -106,11 +108,13 @@ ATTEMPT_OUTCOME_REJECTED: AttemptOutcome.ValueType  # 3
 ATTEMPT_OUTCOME_TIMED_OUT: AttemptOutcome.ValueType  # 4
 """The time limit passed. Retried."""
 ATTEMPT_OUTCOME_LOST: AttemptOutcome.ValueType  # 5
-"""The process died or the lease expired. Retried."""
+"""The worker died or the lease expired. Retried."""
 ATTEMPT_OUTCOME_CANCELLED: AttemptOutcome.ValueType  # 6
 """Stopped at the dispatcher's request."""
 ATTEMPT_OUTCOME_RELEASED: AttemptOutcome.ValueType  # 7
 """Returned through no fault of the task, such as a shutdown or state conflict. Does not count as an attempt."""
+ATTEMPT_OUTCOME_CRASHED: AttemptOutcome.ValueType  # 8
+"""The handler process died or was killed. Retried in a process of its own."""
 Global___AttemptOutcome: _TypeAlias = AttemptOutcome  # noqa: Y015
 
 @_typing.final

@@ -233,9 +233,7 @@ SINGLE_FAULTS = [
     pytest.param('[discovery]\nbackend = "zk"', '"zk" is not known; use "embedded" or "consul"', id="choice"),
     pytest.param('[logging]\nlevel = "loud"', 'logging.level = "loud" is not known', id="level"),
     pytest.param('[worker]\nzone = "a b"', 'worker.zone = "a b" is not a valid name', id="zone"),
-    pytest.param(
-        '[worker]\napplication = "a.b"', 'worker.application = "a.b" is not an import path; use', id="application"
-    ),
+    pytest.param('[worker]\napp = "a.b"', 'worker.app = "a.b" is not an import path; use', id="application"),
     pytest.param("[worker]\nlabels = { a = 1 }", "must be a table of strings", id="labels"),
     pytest.param('[worker]\nid = "w1"', "worker.id is not a known key", id="worker-id"),
     pytest.param("[workers.w1]\nweight = -1", "cluster.toml:6: workers.w1.weight = -1 is too small", id="weight"),

@@ -26,7 +26,12 @@ TRANSITIONS = {
     FORWARDING: {FORWARDED, FAILED, CANCELLED, EXPIRED},
     FAILED: {WAITING},  # An operator replays a dead letter.
 }
-RETRIED_OUTCOMES = {task_pb2.ATTEMPT_OUTCOME_FAILED, task_pb2.ATTEMPT_OUTCOME_TIMED_OUT, task_pb2.ATTEMPT_OUTCOME_LOST}
+RETRIED_OUTCOMES = {
+    task_pb2.ATTEMPT_OUTCOME_FAILED,
+    task_pb2.ATTEMPT_OUTCOME_TIMED_OUT,
+    task_pb2.ATTEMPT_OUTCOME_LOST,
+    task_pb2.ATTEMPT_OUTCOME_CRASHED,
+}
 ATTEMPTS_KEPT = 10
 CANCEL_REASON = "a caller cancelled it"
 
@@ -61,6 +66,7 @@ def start_attempt(task: Task, instance_id: str, incarnation: str, now_ms: int) -
     return dispatch_pb2.TaskAssignment(
         task_id=task.id,
         attempt=number,
+        isolate=any(attempt.outcome == task_pb2.ATTEMPT_OUTCOME_CRASHED for attempt in task.attempts),
         name=task.name,
         user=task.user,
         arguments=task.arguments,

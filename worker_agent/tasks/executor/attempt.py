@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptResult, EmittedOutput, StepCheckpoint, TaskAssignment
@@ -22,7 +22,7 @@ from worker_agent.tasks.executor.supervisor import Supervisor
 if TYPE_CHECKING:
     from worker_agent.tasks.executor.stream import DispatcherStream
 
-Outcome = task_pb2.AttemptOutcome.ValueType
+Outcome: TypeAlias = task_pb2.AttemptOutcome.ValueType
 Report = StepCheckpoint | EmittedOutput | AttemptResult
 
 RELEASE_DELAY_S = 1.0

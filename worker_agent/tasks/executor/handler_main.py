@@ -84,7 +84,11 @@ class _Service:
             }, {}
         finally:
             del self._running[number]
-        return {"outcome": task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, "result": result, "log": _valid_unicode(log.text)}, writes
+        return {
+            "outcome": task_pb2.ATTEMPT_OUTCOME_SUCCEEDED,
+            "result": result,
+            "log": _valid_unicode(log.text),
+        }, writes
 
     async def cancel(self, number: int) -> str:
         """Cancel an attempt and return its log so far."""

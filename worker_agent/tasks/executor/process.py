@@ -1,7 +1,7 @@
 """One handler process, as the executor sees it.
 
-A process that leaks memory, blocks its event loop or has a stuck handler is *retired*: it gets no new attempts and exits
-when its current ones end. It is killed only if it exceeds the memory limit or cannot even receive a cancellation.
+A process that leaks memory, blocks its event loop or has a stuck handler is *retired*: it gets no new attempts and
+exits when its current ones end. It is killed only if it exceeds the memory limit or cannot even receive a cancellation.
 """
 
 from __future__ import annotations
@@ -68,6 +68,7 @@ class HandlerProcess:
         self._is_started = False
         self.attempts: dict[int, Attempt] = {}
         self.retired = asyncio.Event()
+        self.has_worked = False
         self.exit_reason = ""
         self.output = ""
         """The tail of what it wrote outside any attempt, such as the stack trace of a crash."""
@@ -114,6 +115,7 @@ class HandlerProcess:
         number = next(self._numbers)
         reply: asyncio.Future[tuple[dict[str, Any], dict[str, str | None]]] = self.call("run", number, invocation)
         self.attempts[number] = attempt
+        self.has_worked = True
         try:
             return await asyncio.shield(reply)
         except asyncio.CancelledError:

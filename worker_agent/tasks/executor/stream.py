@@ -1,4 +1,4 @@
-"""The executor's stream to one partition's dispatcher. The protocol and lease rules are at the top of dispatch.proto."""
+"""The executor's stream to one partition's dispatcher. The protocol and lease rules are in dispatch.proto."""
 
 from __future__ import annotations
 

@@ -1,13 +1,12 @@
 """Keep handler processes running, and choose one for each attempt.
 
-Attempts normally share a process, so a crash ends all of them and does not show which one caused it. Each of those tasks
-then runs its later attempts alone in a process. A task that always crashes therefore costs another at most one attempt.
+Attempts normally share a process, so a crash ends all of them and does not show which one caused it. Each of those
+tasks runs its later attempts alone in a process. A task that always crashes thus costs another at most one attempt.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Callable, Mapping
 

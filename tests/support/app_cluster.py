@@ -1,0 +1,82 @@
+"""A small real cluster whose workers run an app. Share one per test module:
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    with app_cluster(tmp_path_factory.mktemp("cluster"), "tests.support.sdk_app:app") as running:
+        yield running
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from coordinator.config.settings import ClusterConfig
+from coordinator.dev.local_cluster import READY_TIMEOUT_S, LocalCluster, wait_until
+
+EXAMPLE_APP = "worker_agent.examples.agent:app"
+
+
+@contextmanager
+def app_cluster(
+    directory: Path,
+    app: str = EXAMPLE_APP,
+    *,
+    masters: int = 1,
+    workers: int = 2,
+    change: Callable[[ClusterConfig], ClusterConfig] = lambda config: config,
+    **worker_settings: Any,
+) -> Iterator[LocalCluster]:
+    """Start a cluster with four shards and fast retries, and wait until every worker takes tasks.
+
+    The app's module may be in the repository or in `directory`.
+    """
+
+    def configure(config: ClusterConfig) -> ClusterConfig:
+        return change(
+            replace(
+                config,
+                placement=replace(config.placement, shards=4, replicas=min(workers, 2)),
+                tasks=replace(config.tasks, backoff_s=0.05),
+                worker=replace(config.worker, app=app, **worker_settings),
+                workers=tuple(replace(worker, app=app, **worker_settings) for worker in config.workers),
+            )
+        )
+
+    with (
+        pytest.MonkeyPatch.context() as patch,
+        LocalCluster(directory, masters=masters, workers=workers, change=configure) as cluster,
+    ):
+        patch.setenv("PYTHONPATH", f"{directory}{os.pathsep}{Path(__file__).parents[2]}", prepend=os.pathsep)
+        cluster.start()
+        cluster.wait_ready()
+        wait_for_instances(cluster)
+        yield cluster
+
+
+def wait_for_instances(cluster: LocalCluster) -> None:
+    """Wait until every running worker with an app can be assigned tasks in each of its pools."""
+    without_app = {worker.id for worker in cluster.config.workers if not worker.app}
+    running = {each for each in cluster.worker_ids if cluster.process(each).process_id} - without_app
+    client = cluster.client()
+
+    def is_ready() -> bool:
+        cluster.raise_if_dead()
+        registered = client.tasks.catalog().instances
+        routable = {
+            (pool.name, instance.id)
+            for pool in client.pools.list()
+            for instance in pool.instances
+            if instance.slots and not instance.excluded_reason
+        }
+        return running <= set(registered) and all(
+            (pool, worker) in routable for worker in running for pool in registered[worker].slots
+        )
+
+    wait_until(is_ready, READY_TIMEOUT_S, f"{sorted(running)} take tasks")

@@ -1,0 +1,28 @@
+"""A small agent with memory. It needs no API key and no download: replace `ask_model` with a call to your model."""
+
+from worker_agent import App, Context
+
+app = App()
+
+
+def ask_model(history: list[str], message: str) -> str:
+    """Reply from the conversation so far, which alternates between messages and replies."""
+    reply = f"Message {len(history) // 2 + 1}: you said {message!r}."
+    return f"{reply} Before that, you said {history[-2]!r}." if history else reply
+
+
+@app.task(pool="gpt", priority="P2", serial=True)
+async def chat(ctx: Context, message: str) -> str:
+    """Answer a message and add both to the user's history."""
+    history = await ctx.state.get("history", [])
+    reply = await ctx.step("ask", ask_model, history, message)
+    await ctx.emit(reply)
+    await ctx.state.put("history", [*history, message, reply])
+    return reply
+
+
+@app.task(priority="P5")
+async def loop(ctx: Context, name: str) -> str:
+    """Log one turn of a periodic loop. Replace this with the loop's work."""
+    ctx.log.info("running loop %s", name)
+    return name
