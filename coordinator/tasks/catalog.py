@@ -96,6 +96,10 @@ def check_registration(app: RegisterAppRequest) -> None:
 def _register_app(draft: Draft, command: RegisterApp) -> None:
     app = command.app
     check_registration(app)
+    node, current = draft.nodes.get(app.instance.id), INSTANCES.of(draft).get(app.instance.id)
+    if node and current and node.is_serving and node.incarnation == current.incarnation != app.instance.incarnation:
+        # A second process with the same id must not displace the first. After a crash, the new session ends this.
+        raise Refused(RefusalReason.STALE, f"another process is still registered as worker {node.id}")
     for task in app.tasks:
         PIPELINES.delete(draft, task.name)
         TASKS.put(draft, copy(task))

@@ -69,6 +69,15 @@ def test_an_instance_follows_its_worker_and_definitions_outlive_it(driver: Machi
     assert (list(catalog.instances), list(catalog.tasks)) == ([], ["chat"])
 
 
+def test_a_second_process_cannot_displace_a_live_instance(driver: MachineDriver) -> None:
+    """Its registration is accepted only once it holds the worker's session."""
+    command = registration()
+    command.app.instance.incarnation = "2"
+    assert "another process" in driver.refuse(register_app=command).message
+    driver.add_worker("w1", incarnation="2")
+    driver.accept(register_app=command)
+
+
 @pytest.mark.parametrize(
     ("definitions", "message"),
     [
