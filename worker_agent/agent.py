@@ -339,6 +339,8 @@ class WorkerAgent:
         metrics.open_streams = self._server.open_calls
         metrics.write_ms = self._state.core.write_times.mean_ms(asyncio.get_running_loop().time())
         metrics.running_launches = self._launcher.running
+        if self._executor is not None:
+            metrics.running_tasks, metrics.accepts_tasks = self._executor.running, not self._executor.is_draining
         metrics.certificate_expires_unix_ms = self._certificate_expires_ms
         metrics.unwritable_shards = sum(bool(shard.problem) for shard in self._shards.shards)
         return metrics

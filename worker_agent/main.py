@@ -47,6 +47,7 @@ _log = logging.getLogger(__name__)
 @click.option("--id", "worker_id", required=True, help="Name of this worker, for example w1.")
 @click.option("--app", default="", metavar="MODULE:APP", help="Run this application's tasks. Overrides worker.app.")
 @click.option("--pool", "pools", multiple=True, metavar="NAME", help="Serve only this pool of the app. Repeatable.")
+@click.option("--stateless", is_flag=True, help="Only run tasks, and take no shards or cron jobs.")
 @click.option(
     "--accept-cluster",
     default="",
@@ -58,7 +59,9 @@ _log = logging.getLogger(__name__)
     ),
 )
 @click.version_option(__version__, prog_name="worker-agent")
-def main(config_path: Path, worker_id: str, app: str, pools: tuple[str, ...], accept_cluster: str) -> None:
+def main(
+    config_path: Path, worker_id: str, app: str, pools: tuple[str, ...], stateless: bool, accept_cluster: str
+) -> None:
     """Run a worker.
 
     The worker discovers the masters, keeps a session with the leader, and runs the shards and jobs assigned to it. A
@@ -72,7 +75,9 @@ def main(config_path: Path, worker_id: str, app: str, pools: tuple[str, ...], ac
     try:
         config = load(config_path)
         settings = worker_settings(config, worker_id)
-        settings = replace(settings, app=app or settings.app, pools=pools or settings.pools)
+        settings = replace(
+            settings, app=app or settings.app, pools=pools or settings.pools, stateless=stateless or settings.stateless
+        )
         logs.configure(config.logging, worker_id)
         raise_open_file_limit()
         end = _run(config, settings, accept_cluster)
