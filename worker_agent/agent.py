@@ -23,6 +23,7 @@ import socket
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -53,7 +54,8 @@ from worker_agent.shards.host import Shards
 from worker_agent.state.service import StateService
 from worker_agent.tasks.dispatcher.host import Dispatchers
 from worker_agent.tasks.dispatcher.service import TaskService
-from worker_agent.telemetry.health import WorkerStatus, health_document, heartbeat_metrics, make_registry
+from worker_agent.telemetry.health import WorkerStatus, health_document, health_parts, heartbeat_metrics, make_registry
+from worker_agent.telemetry.probes import WORKER_PATH, HealthProbes
 from worker_agent.telemetry.system import compute_metrics, read_counters
 
 if TYPE_CHECKING:
@@ -99,6 +101,7 @@ class WorkerAgent:
         self._stop = asyncio.Event()
         self._launch_stats = LaunchStats()
         self._executor: Executor | None = None
+        self._probes: HealthProbes | None = None
         self._metrics = session_pb2.NodeMetrics()
         self._certificate_expires_ms = NEVER_MS
         self.ready = asyncio.Event()
@@ -159,6 +162,7 @@ class WorkerAgent:
             self._executor = Executor(self._config, self._settings, self._cluster, self._clock, lambda: self._metrics)
             stack.push_async_callback(self._executor.close)
             await self._executor.load()
+            self._probes = HealthProbes(self._config.health, self._executor, lambda: self._status().verdict)
         node = self._build_components(discovery, stored, credentials)
         self.grpc_address = node.grpc_address = await self._advertised_address(await self._server.start())
         # Closed a second time, because calls can be forwarded until the server has stopped.
@@ -171,7 +175,7 @@ class WorkerAgent:
         stack.push_async_callback(self._state.close)
         registry = make_registry(self._status)
         registry.register(self._dispatchers.metrics)
-        http = HttpServer(self._settings.http_address, self._health, registry)
+        http = HttpServer(self._settings.http_address, self._health, registry, health_parts(self._status))
         self.http_address = node.http_address = await self._advertised_address(await http.start())
         stack.push_async_callback(http.stop)
         await discovery.start()
@@ -184,6 +188,8 @@ class WorkerAgent:
         stack.push_async_callback(self._launcher.stop)
         self._driver.start()
         stack.push_async_callback(self._driver.close)
+        if self._probes is not None:
+            stack.push_async_callback(_start_tasks(self._probes.run(self.grpc_address, self.http_address)))
         if self._executor is not None:
             self._executor.start(node.incarnation)
 
@@ -305,6 +311,8 @@ class WorkerAgent:
             http_address=self.http_address,
             tags=(self._settings.zone,) if self._settings.zone else (),
             meta=tuple(sorted(meta.items())),
+            health_path=WORKER_PATH,
+            layers=self._probes.discovery_checks() if self._probes else (),
         )
 
     # Background tasks
@@ -381,10 +389,13 @@ class WorkerAgent:
             write_problem=next((f"shard {each.shard_id}: {each.problem}" for each in shards if each.problem), ""),
             storage_problem=self._driver.storage_problem,
             is_stopping=self._stop.is_set(),
+            checks=self._probes.checks if self._probes else {},
+            dependencies=self._probes.dependencies if self._probes else {},
+            task_problems=(self._dispatchers.problem, self._executor.problem if self._executor else ""),
         )
 
     def _health(self) -> tuple[int, dict[str, Any]]:
-        return health_document(self._status(), self._clock.wall_ms())
+        return health_document(replace(self._status(), tasks_waiting=self._dispatchers.waiting), self._clock.wall_ms())
 
 
 def _start_tasks(*coroutines: Coroutine[Any, Any, None]) -> Callable[[], Awaitable[None]]:

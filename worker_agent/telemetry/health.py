@@ -6,7 +6,7 @@
     starting    the application has not passed its first checks                                 503
     unhealthy   shutting down, unable to persist the assignment, or a failed local check        503
 
-Consul polls `/health`. A worker without a leader still passes: unreachable masters are not its fault, and a new worker
+Consul polls `/health/worker`. A worker without a leader still passes: unreachable masters are not its fault, and it
 must be discoverable before the masters can admit it.
 """
 

@@ -28,7 +28,7 @@ class Application(Protocol):
     async def ping(self) -> object:
         """Make a round trip through the handler processes, or raise."""
 
-    async def check_dependencies(self) -> Mapping[str, str]:
+    async def check_dependencies(self, timeout_s: float) -> Mapping[str, str]:
         """Return each dependency's error, or "" if it works."""
 
     def set_health(self, status: str, reason: str) -> None:
@@ -101,14 +101,16 @@ class HealthProbes:
 
     async def _probe_dependencies(self) -> str:
         try:
-            errors = await self._application.check_dependencies()
+            # Stop just before the layer's timeout, so that a slow dependency is reported by name.
+            errors = await self._application.check_dependencies(0.95 * self._checks["dependencies"].layer.timeout_s)
         except BaseException:
             self._errors = {}  # Do not keep showing a hung dependency as connected.
             raise
         failed = sorted(name for name, error in errors.items() if error)
         for name in failed:
             if not self._errors.get(name):
-                _log.warning("dependency check %s failed: %s", name, errors[name])
+                # Log the exception's type only. Client libraries put URLs with keys into their messages.
+                _log.warning("dependency check %s failed: %s", name, errors[name].partition(":")[0])
         self._errors = errors
         return f"{', '.join(failed)} failed" if failed else ""
 

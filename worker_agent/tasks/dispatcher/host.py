@@ -75,8 +75,10 @@ class Dispatchers:
     @property
     def problem(self) -> str:
         """A backend outage that affects a dispatcher here, or ""."""
-        queues = (queue for partition in self.stats() for queue in partition.queues)
-        return next((f"queue {queue.name} is unavailable: {queue.problem}" for queue in queues if queue.problem), "")
+        # Every heartbeat reads this, so avoid stats(), which visits each dead letter.
+        machines = (each.machine for each in self._running.values() if each.is_loaded and each.failure is None)
+        problems = (item for machine in machines for item in machine.problems.items())
+        return next((f"queue {queue} is unavailable: {problem}" for queue, problem in problems if problem), "")
 
     @property
     def waiting(self) -> int:

@@ -33,8 +33,6 @@ from worker_agent.tasks.executor.supervisor import Supervisor
 POLL_S = 1.0
 ACK_TIMEOUT_S = 1.0
 """How long shutdown waits for the dispatchers to take back interrupted tasks."""
-DEPENDENCY_TIMEOUT_S = 25.0
-"""Below the deep health check's 30 s, so that a slow dependency is reported by name."""
 
 _log = logging.getLogger(__name__)
 
@@ -131,7 +129,7 @@ class Executor:
                 await asyncio.gather(*(process.call("ping") for process in await self._supervisor.serving()))
                 return
 
-    async def check_dependencies(self, timeout_s: float = DEPENDENCY_TIMEOUT_S) -> dict[str, str]:
+    async def check_dependencies(self, timeout_s: float) -> dict[str, str]:
         """Run the app's health checks, and return each one's error or "". Raises CoordinatorError."""
         for _ in range(2):  # A task may crash the process during the first try.
             process, *_others = await self._supervisor.serving()
