@@ -1,0 +1,100 @@
+"""Tasks on real processes while instances, the dispatcher and the broker fail and the dispatcher's shard changes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import urllib.request
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from coordinator.api.v1 import task_pb2
+from coordinator.client import AsyncClusterClient
+from coordinator.config.settings import ClusterConfig
+from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.tasks.model import partition_key
+from coordinator.tasks.router import task_result
+from coordinator.tasks.settings import PoolSettings, QueueSettings, TaskSettings
+
+USERS = [f"user{number}" for number in range(12)]
+ROUND = 6
+
+
+@pytest.mark.parametrize("backend", ["embedded", "redis", "rabbitmq"])
+async def test_every_task_finishes_once(backend: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    """Each pipeline item has one outcome, histories are complete and ordered, and no completed step runs again."""
+    broker = None if backend == "embedded" else request.getfixturevalue(backend)
+    (steps := tmp_path / "steps").mkdir()
+
+    def configure(config: ClusterConfig) -> ClusterConfig:
+        queues = QueueSettings(high=broker.url if broker else "embedded")
+        return replace(
+            config,
+            placement=replace(config.placement, shards=3, replicas=2),
+            tasks=TaskSettings(lease_s=4, backoff_s=0.1, queues=queues, pools=(PoolSettings("sum", partitions=2),)),
+            workers=tuple(replace(each, app="tests.support.failover_app:app") for each in config.workers),
+        )
+
+    with LocalCluster(tmp_path / "cluster", masters=1, workers=4, change=configure) as cluster:
+        cluster.start()
+        await asyncio.to_thread(cluster.wait_ready)
+        admin, addresses = cluster.client(), [cluster.config.masters[0].grpc_address]
+
+        def shard_id() -> int:
+            return admin.shards.locate([partition_key("chat.0")]).locations[0].shard_id
+
+        def host() -> str:
+            return admin.shards.locate([partition_key("chat.0")]).locations[0].primary
+
+        def split() -> None:
+            wait_until(lambda: admin.shards.split(shard_id()), 30, "the split is accepted")
+
+        def move() -> None:
+            admin.nodes.drain(before := host())
+            wait_until(lambda: host() != before, 30, "the dispatcher's shard moves")
+
+        def restart_broker() -> None:
+            if broker:
+                broker.kill()
+                broker.start()
+
+        async with AsyncClusterClient(addresses, credentials=cluster.credentials(), timeout_s=30) as client:
+            router = client.task_router
+            while len((await router.catalog.refresh()).instances) < 4:
+                cluster.raise_if_dead()
+            faults = (split, move, lambda: cluster.kill(host()), restart_broker)
+            for index, fault in enumerate(faults):
+                items = [(user, index * ROUND + offset) for offset in range(ROUND) for user in USERS]
+                submissions = [
+                    task_pb2.TaskSubmission(
+                        name="append_and_sum", user=user, arguments=json.dumps({"number": n, "directory": str(steps)})
+                    )
+                    for user, n in items
+                ]
+                ids = [outcome.id for outcome in await asyncio.gather(*map(router.submit, submissions))]
+                results = asyncio.gather(*map(router.wait, ids))
+                await router.wait(ids[0])
+                await asyncio.to_thread(fault)
+                assert [task_result(task) for task in await results] == [sum(range(n + 1)) for _, n in items]
+
+            count = len(faults) * ROUND
+            for user in USERS:
+                assert [json.loads(entry.value) async for entry in client.state.scan(user)] == [list(range(count))]
+            assert len(list(steps.iterdir())) == count * len(USERS)
+
+            # A plain gRPC caller names no partition; the worker routes for it.
+            stub = (await router.connect("chat.0")).tasks
+            task_id = (await stub.SubmitTasks(task_pb2.SubmitTasksRequest(tasks=submissions[:1]))).outcomes[0].id
+            streamed = [each async for each in stub.StreamTask(task_pb2.StreamTaskRequest(id=task_id))]
+            assert [output.value for each in streamed for output in each.output] == [str(count + 1)]
+            (waited,) = [each async for each in stub.WaitTasks(task_pb2.WaitTasksRequest(ids=[task_id]))]
+            assert waited.tasks[0] == streamed[-1].task
+            listed = await stub.ListTasks(task_pb2.ListTasksRequest(pool="sum", limit=1000))
+            assert len(listed.tasks) == count * len(USERS) + 1
+
+        address = next(view.node.http_address for view in admin.nodes.list().nodes if view.node.id == host())
+        with await asyncio.to_thread(urllib.request.urlopen, f"http://{address}/metrics") as response:
+            assert b'task_latency_seconds_count{class="P2",milestone="start",pool="chat"}' in response.read()
+        assert not [log for log in (cluster.directory / "logs").iterdir() if "internal error" in log.read_text()]
