@@ -128,6 +128,7 @@ class Executor:
             with contextlib.suppress(ChannelClosed):
                 await asyncio.gather(*(process.call("ping") for process in await self._supervisor.serving()))
                 return
+            await asyncio.sleep(0)  # Let the supervisor notice the exit.
 
     async def check_dependencies(self, timeout_s: float) -> dict[str, str]:
         """Run the app's health checks, and return each one's error or "". Raises CoordinatorError."""

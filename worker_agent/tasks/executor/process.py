@@ -69,6 +69,7 @@ class HandlerProcess:
         self.attempts: dict[int, Attempt] = {}
         self.retired = asyncio.Event()
         self.has_worked = False
+        """Whether it has been given any attempt."""
         self.exit_reason = ""
         self.output = ""
         """The tail of what it wrote outside any attempt, such as the stack trace of a crash."""

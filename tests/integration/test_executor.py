@@ -1,0 +1,274 @@
+"""Handlers on real workers: their effects, and what happens when they block, leak or crash."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import subprocess
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+from opentelemetry.sdk.trace import TracerProvider
+
+from coordinator.api.v1 import task_pb2
+from coordinator.client import AsyncClusterClient, ClusterClient
+from coordinator.config.loader import load
+from coordinator.config.settings import ClusterConfig
+from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.model import ManualClock
+from coordinator.model.errors import Expired, InvalidArguments
+from coordinator.security.certificates import Role
+from coordinator.security.credentials import daemon_credentials
+from coordinator.tasks.client import TaskHandle
+from coordinator.tasks.model import marker_key
+from tests.support.app_cluster import app_cluster
+from tests.unit.worker_agent.sdk.test_sdk import guide_examples
+from worker_agent.process.finder import is_alive
+from worker_agent.tasks.executor.state import TaskState
+
+APP = "tests.support.sdk_app:app"
+MEMORY_BYTES_MAX = 200 << 20
+WAIT_S = 30
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    directory = tmp_path_factory.mktemp("cluster")
+    (directory / "my_agent.py").write_text(guide_examples()[0])
+    (directory / "both.py").write_text(
+        "import my_agent\nfrom tests.support.sdk_app import app\napp.handlers |= my_agent.app.handlers"
+    )
+    with app_cluster(directory, "both:app", workers=1, handler_memory_bytes_max=MEMORY_BYTES_MAX) as running:
+        yield running
+        assert not running.stop()
+        assert " ERROR " not in running.process("w1").log.read_text()
+
+
+@pytest.fixture(scope="module")
+def client(cluster: LocalCluster) -> ClusterClient:
+    return cluster.client()
+
+
+def outcomes(handle: TaskHandle) -> list[str]:
+    names = (task_pb2.AttemptOutcome.Name(attempt.outcome) for attempt in handle.wait(WAIT_S).attempts)
+    return [name.removeprefix("ATTEMPT_OUTCOME_").lower() for name in names]
+
+
+def first_output(handle: TaskHandle) -> Any:
+    with closing(handle.stream(WAIT_S)) as output:
+        return next(output)
+
+
+def wait_gone(*processes: psutil.Process) -> None:
+    wait_until(lambda: not any(map(is_alive, processes)), WAIT_S, "the processes exit")
+
+
+def short_lease(config: ClusterConfig) -> ClusterConfig:
+    return replace(config, tasks=replace(config.tasks, lease_s=2.0))
+
+
+def test_the_guides_agent_and_client_run_as_written(
+    cluster: LocalCluster, client: ClusterClient, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The agent replies, streams, stores only its history, and has its arguments checked at submission."""
+    monkeypatch.setenv("CLUSTER_CONFIG", str(cluster.config_path))
+    exec(guide_examples()[1], {})
+    assert capsys.readouterr().out == "You said: hi\n"
+    assert list(client.tasks.submit("chat", {"message": "x"}, user="ann").stream(WAIT_S)) == ["You said: x"]
+    assert [entry.value for entry in client.state.scan("ann")] == [b'["hi","You said: hi","x","You said: x"]']
+    with pytest.raises(InvalidArguments):
+        client.tasks.submit("chat", {"message": 1}, user="ann")
+
+
+def test_a_failed_attempt_keeps_its_log_and_changes_nothing(client: ClusterClient) -> None:
+    """The retry sees the original state."""
+    handle = client.tasks.submit("increment", {"fail_first": True}, user="retried")
+    assert handle.result(WAIT_S) == 1
+    failed = handle.get().attempts[0]
+    assert failed.error == "RetryAfter: not yet"
+    assert re.match(r"INFO task: counted to 1\nTraceback.*sdk_app.py", failed.log, re.DOTALL)
+
+
+def test_concurrent_writers_lose_no_update_and_no_attempt(client: ClusterClient) -> None:
+    """A write conflict runs the task again at no cost."""
+    handles: list[Any] = client.tasks.submit_many([{"name": "increment", "user": "busy", "attempts_max": 1}] * 8)
+    assert sorted(handle.result(WAIT_S) for handle in handles) == list(range(1, 9))
+
+
+async def test_state_commits_once_and_markers_are_removed(cluster: LocalCluster) -> None:
+    """A task whose earlier attempt committed reports that result, whether it finds the marker or conflicts with it."""
+    config, clock = load(cluster.config_path), ManualClock()
+    credentials = daemon_credentials(config, Role.WORKER, "w1")
+    async with AsyncClusterClient([config.masters[0].grpc_address], credentials=credentials) as worker:
+        state = TaskState(worker, config.tasks, clock)
+        dead = await worker.tasks.submit("reject", {"how": "permanent"}, user="once")
+        marker = marker_key(dead.id, (await dead.wait(WAIT_S)).submitted_unix_ms)
+        with pytest.raises(Expired):
+            await state.commit("once", marker, "0", {"count": "0"}, {}, lambda: False)
+        for value in ("7", "8"):
+            assert await state.commit("once", marker, value, {"count": value}, {}, lambda: True) == "7"
+        await asyncio.to_thread(cluster.client().queues.replay, [dead.id])
+        assert await dead.result(WAIT_S) == 7
+        assert (await state.read("once", "count")).value == b"7"
+
+        orphan, in_use = marker_key(f"default.0.{'0' * 24}", 1), marker_key(dead.id, 1)
+        for key in (orphan, in_use):
+            await state.commit("once", key, "0", {}, {}, lambda: True)
+        state.release_marker("once", marker)
+        await state.delete_markers()
+        assert (await state.read("once", marker)).version
+        clock.advance(86_400)
+        await state.delete_markers()
+        assert [key for key in (marker, orphan, in_use) if (await state.read("once", key)).version] == [in_use]
+
+
+def test_permanent_errors_are_not_retried(client: ClusterClient) -> None:
+    """Bad results and bad child tasks fail at once, without committing state."""
+    for how, error in {
+        "large": "PayloadTooLarge: the result has",
+        "object": "cannot encode the result as JSON",
+        "permanent": "PermanentError: no such city",
+        "missing": "UnknownTask",
+        "reject": "cannot start until this one ends",
+    }.items():
+        handle = client.tasks.submit("reject", {"how": how}, user="rejected")
+        assert outcomes(handle) == ["rejected"]
+        assert error in handle.get().error
+    assert client.state.get("rejected", "count") is None
+
+
+def test_children_pipelines_and_batches_work_together(client: ClusterClient) -> None:
+    """Recursive tasks share one slot without a deadlock, and their results meet in one batch."""
+    handles = [client.tasks.submit("factorial_share", {"n": n}) for n in (2, 2, 3)]
+    assert [handle.result(WAIT_S) for handle in handles] == [0.2, 0.2, 0.6]
+
+
+def test_the_callers_trace_reaches_handlers_and_their_children(client: ClusterClient) -> None:
+    """The child task sees the trace id of the span around the submission."""
+    with TracerProvider().get_tracer("test").start_as_current_span("request") as span:
+        assert client.tasks.submit("trace_id", {"nested": True}).result(WAIT_S) == span.get_span_context().trace_id
+
+
+def test_cancellation_and_timeout_keep_the_process(client: ClusterClient, tmp_path: Path) -> None:
+    """A handler that yields is stopped in place."""
+    arguments = {"path": str(tmp_path / "never")}
+    handle = client.tasks.submit("wait_for", arguments)
+    process_id = first_output(handle)
+    handle.cancel()
+    assert outcomes(handle) == ["cancelled"]
+    assert outcomes(client.tasks.submit("wait_for", arguments, timeout_s=0.05)) == ["timed_out"] * 3
+    assert client.tasks.submit("process_id").result(WAIT_S) == process_id
+
+
+def test_a_task_that_always_crashes_is_dead_lettered_and_others_finish(client: ClusterClient, tmp_path: Path) -> None:
+    """Each death is one attempt with its reason. A task in the same process is interrupted only once."""
+    other = client.tasks.submit("wait_for", {"path": str(tmp_path / "go")})
+    first_output(other)
+    poison = client.tasks.submit("segfault")
+    assert outcomes(poison) == ["crashed"] * 3
+    assert poison.get().state == task_pb2.TASK_STATE_FAILED
+    assert all("SIGSEGV" in each.error and "in segfault" in each.log for each in poison.get().attempts)
+    (tmp_path / "go").touch()
+    assert outcomes(other) == ["crashed", "succeeded"]
+    assert other.result() == 1
+
+
+@pytest.mark.parametrize("in_thread", [False, True])
+def test_a_blocked_handler_is_removed_with_its_children(client: ClusterClient, tmp_path: Path, in_thread: bool) -> None:
+    """The shards keep serving meanwhile. A blocked thread does not interrupt other tasks."""
+    other = client.tasks.submit("wait_for", {"path": str(tmp_path / "go")})
+    first_output(other)
+    blocked = client.tasks.submit("block", {"in_thread": in_thread})
+    processes = [psutil.Process(each) for each in first_output(blocked)]
+    client.state.put("served", "key", b"value")
+    blocked.cancel()
+    assert outcomes(blocked) == ["cancelled"]
+    (tmp_path / "go").touch()
+    assert outcomes(other) == (["succeeded"] if in_thread else ["crashed", "succeeded"])
+    wait_gone(*processes)
+
+
+def test_a_leaking_process_is_replaced(cluster: LocalCluster, client: ClusterClient) -> None:
+    """Near the limit it stops gracefully; above the limit it is killed."""
+    process = psutil.Process(client.tasks.submit("process_id").result(WAIT_S))
+    client.tasks.submit("leak", {"size": int(0.9 * MEMORY_BYTES_MAX) - process.memory_info().rss}).result(WAIT_S)
+    wait_gone(process)
+    assert f"shutdown hook of {process.pid}" in cluster.process("w1").log.read_text()
+    task = client.tasks.submit("leak", {"size": MEMORY_BYTES_MAX, "wait_s": 100}).wait(WAIT_S)
+    assert "worker.handler_memory_bytes_max" in task.error
+
+
+def test_a_worker_with_a_broken_app_names_the_file_and_line(tmp_path: Path) -> None:
+    """It exits with one line, and finds the module in its working directory."""
+    (tmp_path / "broken.py").write_text("import os\nos.environ['NO_SUCH_KEY']\n")
+    with LocalCluster(tmp_path, masters=1, workers=1) as cluster:
+        command = [*cluster.process("w1").command, "--app", "broken:app"]
+        ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=WAIT_S)
+    reason = f"cannot load app broken:app: {tmp_path / 'broken.py'}:2: KeyError: 'NO_SUCH_KEY'"
+    assert (ended.returncode, ended.stderr) == (1, f"worker-agent: {reason}\n")
+
+
+@pytest.mark.full
+def test_a_stopping_worker_hands_back_its_tasks(tmp_path: Path) -> None:
+    """The task keeps its attempts and steps, and the shutdown hook runs."""
+    with app_cluster(tmp_path, APP, stop_grace_s=0.5) as cluster:
+        handle = cluster.client().tasks.submit("wait_for", {"path": str(tmp_path / "go")}, attempts_max=1)
+        process_id = first_output(handle)
+        worker = handle.get().attempts[0].instance_id
+        assert not cluster.stop([worker])
+        assert f"shutdown hook of {process_id}" in cluster.process(worker).log.read_text()
+        (tmp_path / "go").touch()
+        assert handle.result(WAIT_S) == 1
+        assert outcomes(handle) == ["released", "succeeded"]
+
+
+@pytest.mark.full
+def test_a_killed_worker_leaves_no_process(tmp_path: Path) -> None:
+    """Even a handler that cannot notice the worker's death is killed."""
+    with app_cluster(tmp_path, APP, workers=1) as cluster:
+        processes = [psutil.Process(each) for each in first_output(cluster.client().tasks.submit("block"))]
+        cluster.kill("w1")
+        wait_gone(*processes)
+
+
+@pytest.mark.full
+def test_conversations_survive_the_death_of_the_dispatchers_worker(tmp_path: Path) -> None:
+    """Every message is in its user's history exactly once and in order."""
+    users, messages = [f"user{n}" for n in range(20)], [str(n) for n in range(20)]
+    with app_cluster(tmp_path, workers=3, change=short_lease) as cluster:
+        client = cluster.client()
+        (victim,) = client.pools.list(pool="gpt")[0].dispatchers
+        handles: list[Any] = client.tasks.submit_many(
+            [{"name": "chat", "arguments": {"message": text}, "user": user} for text in messages for user in users]
+        )
+        handles[50].result(WAIT_S)
+        cluster.kill(victim)
+        for handle in handles:
+            handle.result(WAIT_S)
+        for user in users:
+            assert [json.loads(entry.value)[::2] for entry in client.state.scan(user)] == [messages]
+
+
+@pytest.mark.full
+def test_a_failed_startup_hook_is_retried_and_pools_get_their_processes(tmp_path: Path) -> None:
+    """The worker serves only the selected pools, one of them in its own process."""
+    (tmp_path / "flaky.py").write_text(
+        "from tests.support.sdk_app import *\n"
+        "app.task(process_id, name='own', pool='own')\n"
+        "app.pool('own', processes=1)\n"
+        "@app.on_startup\n"
+        "def fail_once():\n"
+        "    if not (flag := Path(__file__).with_name('failed')).exists():\n"
+        "        raise OSError(flag.touch())\n"
+    )
+    with app_cluster(tmp_path, "flaky:app", workers=1, pools=("default", "own")) as cluster:
+        tasks = cluster.client().tasks
+        assert "flaky.py:7: OSError" in cluster.process("w1").log.read_text()
+        assert set(tasks.catalog().instances["w1"].slots) == {"default", "own"}
+        assert tasks.submit("own").result(WAIT_S) != tasks.submit("process_id").result(WAIT_S)
