@@ -86,6 +86,16 @@ FEATURES: tuple[Feature, ...] = (
         ),
         event_kinds=("app",),
     ),
+    Feature(
+        "edge",
+        commands=(
+            CliCommand(
+                "lb",
+                "coordinator.edge.cli.commands:lb",
+                "Configure nginx, HAProxy, Traefik or IIS ARR for the HTTP gateways.",
+            ),
+        ),
+    ),
 )
 
 

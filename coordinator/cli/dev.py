@@ -61,7 +61,7 @@ def dev(
     """Run a cluster on this machine until Ctrl-C.
 
     The next start in the same directory resumes with the same data. Masters listen on ports 7101-7103 (gRPC),
-    7151-7153 (Raft) and 7201-7203 (HTTP); workers on 7301 and up (gRPC) and 7401 and up (HTTP).
+    7151-7153 (Raft) and 7201-7203 (HTTP); workers from 7301 (gRPC), 7401 (HTTP) and 7501 (gateway).
 
     \b
     Examples:

@@ -11,12 +11,18 @@ def check_daemons(config: ClusterConfig, report: Report) -> None:
     daemons = [("masters", master.id) for master in config.masters] + [("workers", w.id) for w in config.workers]
     listeners: dict[tuple[str, int], KeyPath] = {}
     for table in (*daemons, ("worker",)):
-        for key in ("grpc_address", "peer_address", "http_address"):
+        if config.security.mode == "plaintext" and report.values.get(tls := (*table, "gateway_tls")) is True:
+            report.reject(tls, 'needs the worker\'s certificate; set security.mode = "mtls"')
+        for key in ("grpc_address", "peer_address", "http_address", "gateway_address"):
             path = (*table, key)
-            if path not in report.values or not report.is_valid(path):
+            if not report.values.get(path) or not report.is_valid(path):
                 continue
             address = report.values[path]
-            if config.security.mode == "plaintext" and key != "http_address" and not is_loopback(address):
+            if (
+                config.security.mode == "plaintext"
+                and key in ("grpc_address", "peer_address")
+                and not is_loopback(address)
+            ):
                 risk = f"with {report.describe(path)} gives full access to anyone on the network"
                 report.reject(("security", "mode"), f'{risk}; use "mtls", or loopback addresses only')
             host, _, port = address.lower().rpartition(":")

@@ -31,6 +31,7 @@ from coordinator.tasks.settings import TaskSettings
 
 ADDRESS = Check(check_address)
 WORKER_ADDRESS = Check(lambda address: check_address(address, port_min=0))
+GATEWAY_ADDRESS = Check(lambda address: check_address(address, port_min=0) if address else None)
 SERVICE_NAME = matches(
     r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?", "is not a service name; use 1 to 63 letters, digits and hyphens"
 )
@@ -257,6 +258,10 @@ class WorkerSettings:
     """gRPC address; port 0 picks a free port. Across machines, give each worker a reachable host and a fixed port."""
     http_address: Annotated[str, WORKER_ADDRESS] = "127.0.0.1:0"
     """Address of /health and /metrics, which are unauthenticated; port 0 picks a free port."""
+    gateway_address: Annotated[str, GATEWAY_ADDRESS] = "127.0.0.1:0"
+    """Address of the HTTP gateway, served by workers that run an app; port 0 picks a free port, and "" disables it."""
+    gateway_tls: bool = False
+    """Serve the gateway over HTTPS with the worker's certificate."""
     labels: StringMap = ()
     """Labels that jobs can require, such as { disk = "nvme" }."""
     stateless: bool = False

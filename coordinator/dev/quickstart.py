@@ -79,7 +79,10 @@ def with_workers(config: ClusterConfig, count: int) -> ClusterConfig:
     workers = {worker.id: worker for worker in config.workers}
     for number in range(1, count + 1):
         name, grpc, http = f"w{number}", f"127.0.0.1:{7300 + number}", f"127.0.0.1:{7400 + number}"
-        workers.setdefault(name, replace(config.worker, id=name, grpc_address=grpc, http_address=http))
+        gateway = config.worker.gateway_address and f"127.0.0.1:{7500 + number}"
+        workers.setdefault(
+            name, replace(config.worker, id=name, grpc_address=grpc, http_address=http, gateway_address=gateway)
+        )
     return replace(config, workers=tuple(workers[name] for name in sorted(workers)))
 
 
@@ -125,6 +128,8 @@ def check_not_in_use(directory: Path, config: ClusterConfig, worker_ids: Sequenc
     for worker in config.workers:
         if worker.id in worker_ids:
             _check_ports(worker.id, gRPC=worker.grpc_address, HTTP=worker.http_address)
+            if worker.gateway_address:
+                _check_ports(worker.id, gateway=worker.gateway_address)
 
 
 def _check_ports(daemon_id: str, **addresses: str) -> None:

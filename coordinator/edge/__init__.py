@@ -1,0 +1,1 @@
+"""Configuration for the proxies that balance HTTP traffic over the gateways."""

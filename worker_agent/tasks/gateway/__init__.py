@@ -1,0 +1,1 @@
+"""The HTTP gateway: submit, inspect, cancel and stream tasks with a bearer token."""

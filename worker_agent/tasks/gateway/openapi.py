@@ -1,0 +1,102 @@
+"""Build an OpenAPI 3.1 document from the task catalog, with one operation per task and pipeline."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from pydantic import TypeAdapter
+
+from coordinator import __version__
+from coordinator.api.v1.catalog_pb2 import Catalog
+from coordinator.tasks.model import find_definition
+from worker_agent.tasks.gateway import schema
+
+Json = dict[str, Any]
+
+_SCHEMAS = "#/components/schemas/"
+_EVENTS = {"text/event-stream": {"schema": {"type": "string"}}}
+
+
+def openapi_document(catalog: Catalog) -> Json:
+    """Describe the gateway's API."""
+    bodies = TypeAdapter(tuple[schema.Accepted, schema.TaskList, schema.Error])
+    schemas = bodies.json_schema(ref_template=_SCHEMAS + "{model}")["$defs"]
+    options = [*_query(schema.SubmitQuery), _header("Idempotency-Key", "Repeated submissions return the same task.")]
+    paths = {}
+    for name in sorted([*catalog.tasks, *catalog.pipelines]):
+        pipeline = catalog.pipelines.get(name)
+        first = find_definition(catalog, name)
+        last = catalog.tasks.get(pipeline.stages[-1].task) if pipeline else first
+        arguments = _embed(schemas, f"{name}.arguments", first.arguments_schema or '{"type": "object"}')
+        result = _embed(schemas, f"{name}.result", last.result_schema if last and last.result_schema else "{}")
+        task = {"allOf": [_ref("Task"), {"properties": {"result": {"anyOf": [result, {"type": "null"}]}}}]}
+        finished = {"description": "The finished task, or its events.", "content": _content(task) | _EVENTS}
+        parameters = [{**each, "required": first.serial and each["name"] == "user"} for each in options]
+        operation = _operation(f"submit_{name}", (pipeline or first).description, parameters, finished)
+        operation["requestBody"] = {"content": _content(arguments)}
+        operation["responses"]["202"] = _response(schema.Accepted)
+        paths[f"/v1/tasks/{name}"] = {"post": operation}
+    return {
+        "openapi": "3.1.0",
+        "info": {"title": "Fleet Coordinator tasks", "version": __version__},
+        "security": [{"token": []}],
+        "paths": paths | _common_paths(),
+        "components": {"schemas": schemas, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
+    }
+
+
+def _common_paths() -> Json:
+    task_id = {"name": "id", "in": "path", "required": True, "schema": {"type": "string"}}
+    resume = _header("Last-Event-ID", "Resume after this event.")
+    task, tasks = _response(schema.Task), _response(schema.TaskList)
+    events = {"description": "An `output` event per emitted value, then `done` with the task.", "content": _EVENTS}
+    return {
+        "/v1/tasks": {"get": _operation("list_tasks", "List tasks.", _query(schema.ListQuery), tasks)},
+        "/v1/tasks/{id}": {"get": _operation("get_task", "Get a task.", [task_id, *_query(schema.WaitQuery)], task)},
+        "/v1/tasks/{id}/cancel": {"post": _operation("cancel_task", "Ask a task to stop.", [task_id], task)},
+        "/v1/tasks/{id}/events": {"get": _operation("stream_task", "Stream its output.", [task_id, resume], events)},
+    }
+
+
+def _embed(schemas: Json, name: str, text: str) -> Json:
+    """Add a standalone JSON Schema to `schemas` and return a reference to it.
+
+    Its definitions become components too. They are prefixed, because two tasks may use one name for different types.
+    """
+
+    def relocate(node: Json) -> Json:
+        if isinstance(target := node.get("$ref"), str) and target.startswith("#"):
+            node["$ref"] = _SCHEMAS + name + target.replace("#/$defs/", "#.", 1)[1:]
+        return node
+
+    schemas[name] = root = json.loads(text, object_hook=relocate)
+    if isinstance(root, dict):
+        schemas.update({f"{name}.{key}": value for key, value in root.pop("$defs", {}).items()})
+    return _ref(name)
+
+
+def _operation(name: str, description: str, parameters: list[Json], success: Json) -> Json:
+    responses = {"200": success, "default": _response(schema.Error)}
+    return {"operationId": name, "description": description, "parameters": parameters, "responses": responses}
+
+
+def _query(query: type[schema.Query]) -> list[Json]:
+    fields = query.model_json_schema()["properties"]
+    return [{"name": name, "in": "query", "schema": field} for name, field in fields.items()]
+
+
+def _header(name: str, description: str) -> Json:
+    return {"name": name, "in": "header", "description": description, "schema": {"type": "string"}}
+
+
+def _response(body: type) -> Json:
+    return {"description": body.__doc__, "content": _content(_ref(body.__name__))}
+
+
+def _content(body: Json) -> Json:
+    return {"application/json": {"schema": body}}
+
+
+def _ref(name: str) -> Json:
+    return {"$ref": _SCHEMAS + name}

@@ -1,0 +1,60 @@
+"""Encode results, errors and server-sent events."""
+
+from __future__ import annotations
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+from grpc import StatusCode
+
+from coordinator.model.errors import CoordinatorError, PayloadTooLarge
+from coordinator.runtime.grpc_errors import error_status, log_internal_error
+from worker_agent.tasks.gateway import schema
+
+_HTTP_STATUS = {
+    StatusCode.INVALID_ARGUMENT: 400,
+    StatusCode.UNAUTHENTICATED: 401,
+    StatusCode.PERMISSION_DENIED: 403,
+    StatusCode.NOT_FOUND: 404,
+    StatusCode.FAILED_PRECONDITION: 409,
+    StatusCode.RESOURCE_EXHAUSTED: 429,
+    StatusCode.UNAVAILABLE: 503,
+    StatusCode.DEADLINE_EXCEEDED: 504,
+    StatusCode.UNKNOWN: 504,
+}
+_ERROR_HEADERS = {401: {"WWW-Authenticate": "Bearer"}, 429: {"Retry-After": "1"}, 503: {"Retry-After": "1"}}
+
+
+def json_response(body: object, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:
+    """Build a JSON response."""
+    return web.json_response(text=schema.encode(body) + "\n", status=status, headers=headers)
+
+
+def encode_event(kind: str, data: str, event_id: str = "") -> bytes:
+    """Encode a server-sent event with JSON data. Line breaks in JSON are only whitespace, so they are dropped."""
+    id_line = f"id: {event_id}\n" if event_id else ""
+    data = data.replace("\r", "").replace("\n", "")
+    return f"event: {kind}\n{id_line}data: {data}\n\n".encode()
+
+
+def describe_error(error: Exception) -> tuple[int, schema.Error]:
+    """Return the HTTP status and body for an error. An unexpected one is logged, and its details are withheld."""
+    if not isinstance(error, CoordinatorError):
+        error = log_internal_error(error, "the HTTP gateway")
+    status = 413 if isinstance(error, PayloadTooLarge) else _HTTP_STATUS.get(error_status(error), 500)
+    return status, schema.Error(type(error).__name__, str(error), error.DEFINITE)
+
+
+@web.middleware
+async def report_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Turn exceptions into JSON errors."""
+    try:
+        return await handler(request)
+    except web.HTTPClientError as error:
+        message = f"{request.method} {request.path[:100]}: {error.reason.lower()}; see /v1/openapi.json"
+        allow = {"Allow": error.headers["Allow"]} if "Allow" in error.headers else None
+        return json_response(schema.Error("InvalidRequest", message, True), error.status, allow)
+    except ConnectionError:
+        raise  # The caller is gone.
+    except Exception as error:
+        status, body = describe_error(error)
+        return json_response(body, status, _ERROR_HEADERS.get(status))

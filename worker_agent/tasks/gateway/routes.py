@@ -1,0 +1,195 @@
+"""The /v1 routes. Each requires the same role as the TaskService method that it stands for.
+
+The gateway holds no task state, so any instance can answer any request or resume any stream.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from contextlib import aclosing, suppress
+from typing import TypeVar
+
+from aiohttp import web
+from pydantic import ValidationError
+
+from coordinator.api.v1 import task_pb2
+from coordinator.model.errors import CoordinatorError, InvalidArguments, InvalidRequest, PayloadTooLarge
+from coordinator.tasks.model import parse_priority
+from coordinator.tasks.router import TaskRouter
+from coordinator.tokens.verifier import TokenVerifier
+from worker_agent.tasks.gateway import schema
+from worker_agent.tasks.gateway.openapi import openapi_document
+from worker_agent.tasks.gateway.responses import describe_error, encode_event, json_response
+
+KEEPALIVE_S = 10.0
+"""Interval at which a stream sends a comment, so that proxies keep it open, and checks its token again."""
+EVENT_STREAM = "text/event-stream"
+TRACE_HEADERS = ("traceparent", "tracestate", "baggage")
+
+Query = TypeVar("Query", bound=schema.Query)
+
+
+class TaskRoutes:
+    """Translates HTTP requests to router calls."""
+
+    def __init__(self, router: TaskRouter, verifier: TokenVerifier) -> None:
+        self._router = router
+        self._verifier = verifier
+        self._released: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    def table(self) -> list[web.RouteDef]:
+        """Return the routes to register."""
+        return [
+            web.get("/v1/openapi.json", self._openapi),
+            web.get("/v1/tasks", self._list),
+            web.post("/v1/tasks/{name}", self._submit),
+            web.get("/v1/tasks/{id}", self._get),
+            web.post("/v1/tasks/{id}/cancel", self._cancel),
+            web.get("/v1/tasks/{id}/events", self._events, allow_head=False),
+        ]
+
+    def release_waiters(self) -> None:
+        """End all waits and streams early, for shutdown. Their callers continue on another instance."""
+        self._released.cancel()
+
+    async def _openapi(self, request: web.Request) -> web.Response:
+        await self._authorize(request, "ListTasks")
+        return json_response(openapi_document(await self._router.catalog.get()))
+
+    async def _list(self, request: web.Request) -> web.Response:
+        await self._authorize(request, "ListTasks")
+        query = _parse_query(request, schema.ListQuery)
+        states = [task_pb2.TaskState.Value(f"TASK_STATE_{query.state.upper()}")] if query.state else []
+        filters = task_pb2.ListTasksRequest(states=states, **query.model_dump(exclude={"state"}))
+        page = await self._router.list_tasks(filters)
+        return json_response(schema.TaskList([schema.Task.from_proto(task) for task in page.tasks], page.is_truncated))
+
+    async def _submit(self, request: web.Request) -> web.StreamResponse:
+        await self._authorize(request, "SubmitTasks")
+        query = _parse_query(request, schema.SubmitQuery)
+        outcome = await self._router.submit(await _read_submission(request, query))
+        accepted = schema.Accepted(outcome.id, outcome.is_duplicate)
+        if EVENT_STREAM in request.headers.get("Accept", ""):
+            return await self._stream(request, outcome.id, encode_event("accepted", schema.encode(accepted)))
+        # The task exists now. An error response would make the caller submit it again.
+        with suppress(CoordinatorError):
+            if task := await self._wait(outcome.id, query.wait_s):
+                return json_response(schema.Task.from_proto(task))
+        return json_response(accepted, 202, {"Location": f"/v1/tasks/{outcome.id}"})
+
+    async def _get(self, request: web.Request) -> web.Response:
+        await self._authorize(request, "GetTask")
+        task_id, query = request.match_info["id"], _parse_query(request, schema.WaitQuery)
+        task = await self._wait(task_id, query.wait_s) or await self._router.get(task_id)
+        return json_response(schema.Task.from_proto(task))
+
+    async def _cancel(self, request: web.Request) -> web.Response:
+        await self._authorize(request, "CancelTask")
+        return json_response(schema.Task.from_proto(await self._router.cancel(request.match_info["id"])))
+
+    async def _events(self, request: web.Request) -> web.StreamResponse:
+        await self._authorize(request, "StreamTask")
+        after = _parse_event_id(request.headers.get("Last-Event-ID", ""))
+        task = await self._router.get(request.match_info["id"])  # Report an unknown id before sending status 200.
+        return await self._stream(request, task.id, b": connected\n\n", after)
+
+    async def _authorize(self, request: web.Request, method: str) -> None:
+        authorization = request.headers.get("Authorization", "")
+        await self._verifier.authorize(authorization, f"/coordinator.api.v1.TaskService/{method}")
+
+    async def _wait(self, task_id: str, wait_s: float) -> task_pb2.Task | None:
+        """Return the final record, or None if the task does not finish in time."""
+        if not wait_s:
+            return None
+        waiter = asyncio.create_task(self._router.wait(task_id))
+        try:
+            await self._wait_or_release(waiter, wait_s)
+            return waiter.result() if waiter.done() else None
+        finally:
+            waiter.cancel()
+
+    async def _wait_or_release(self, work: asyncio.Task[object], timeout_s: float) -> bool:
+        """Wait until `work` ends or waiters are released. Return False on timeout."""
+        done, _ = await asyncio.wait([work, self._released], timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        return bool(done)
+
+    async def _stream(
+        self, request: web.Request, task_id: str, opening: bytes, after: task_pb2.TaskOutput | None = None
+    ) -> web.StreamResponse:
+        response = web.StreamResponse(headers={"Content-Type": EVENT_STREAM, "X-Accel-Buffering": "no"})
+        await response.prepare(request)
+        await response.write(opening)
+        sender = asyncio.create_task(self._send_events(response, task_id, after))
+        try:
+            try:
+                while not await self._wait_or_release(sender, KEEPALIVE_S):
+                    await self._authorize(request, "StreamTask")
+                    await response.write(b": keepalive\n\n")
+                if sender.done():
+                    sender.result()
+            finally:
+                sender.cancel()
+        except ConnectionError:
+            pass  # The caller is gone; the task continues.
+        except Exception as error:
+            await response.write(encode_event("error", schema.encode(describe_error(error)[1])))
+        return response
+
+    async def _send_events(self, response: web.StreamResponse, task_id: str, after: task_pb2.TaskOutput | None) -> None:
+        async with aclosing(self._router.stream(task_id, after)) as updates:
+            async for update in updates:
+                events = [
+                    encode_event("output", output.value, f"{output.stage}.{output.attempt}.{output.index}")
+                    for output in update.output
+                ]
+                if update.HasField("task"):
+                    events.append(encode_event("done", schema.encode(schema.Task.from_proto(update.task))))
+                if events:
+                    await response.write(b"".join(events))
+
+
+async def _read_submission(request: web.Request, query: schema.SubmitQuery) -> task_pb2.TaskSubmission:
+    """Build a submission. The body is passed on as text, because the dispatcher parses and validates it."""
+    try:
+        arguments = (await request.read()).decode("utf-8-sig")
+    except web.HTTPRequestEntityTooLarge:
+        raise PayloadTooLarge("the request body exceeds tasks.payload_bytes_max; send less") from None
+    except (UnicodeError, web.RequestPayloadError):
+        raise InvalidArguments("cannot read the request body; send an uncompressed JSON object in UTF-8") from None
+    try:
+        return task_pb2.TaskSubmission(
+            name=request.match_info["name"],
+            arguments=arguments,
+            priority=parse_priority(query.priority),
+            idempotency_key=request.headers.get("Idempotency-Key", ""),
+            trace_context={name: request.headers[name] for name in TRACE_HEADERS if name in request.headers},
+            **query.model_dump(exclude={"wait_s", "priority"}),
+        )
+    except UnicodeError:
+        raise InvalidRequest("a header contains invalid characters; encode it as UTF-8") from None
+
+
+def _parse_query(request: web.Request, query: type[Query]) -> Query:
+    values = dict(request.query)
+    # Either ambiguity could select the wrong user. Invalid UTF-8 is decoded to U+FFFD.
+    if len(values) != len(request.query):
+        raise InvalidRequest("a query parameter is repeated; give each one once")
+    if any("\ufffd" in value for value in values.values()) or not request.raw_path.isascii():
+        raise InvalidRequest("the URL contains invalid characters; percent-encode it as UTF-8")
+    try:
+        return query.model_validate(values)
+    except ValidationError as error:
+        first = error.errors()[0]
+        name = str(first["loc"][0])[:100]
+        if first["type"] == "extra_forbidden":
+            raise InvalidRequest(f"unknown query parameter {name!r}; use {', '.join(query.model_fields)}") from None
+        raise InvalidRequest(f"invalid query parameter {name}={first['input'][:100]!r}: {first['msg']}") from None
+
+
+def _parse_event_id(event_id: str) -> task_pb2.TaskOutput | None:
+    if not event_id:
+        return None
+    if match := re.fullmatch(r"(\d{1,9})\.(\d{1,9})\.(\d{1,9})", event_id, re.ASCII):
+        return task_pb2.TaskOutput(stage=int(match[1]), attempt=int(match[2]), index=int(match[3]))
+    raise InvalidRequest(f"invalid Last-Event-ID {event_id[:100]!r}; use the id of the last event received")

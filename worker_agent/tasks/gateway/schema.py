@@ -1,0 +1,133 @@
+"""The gateway's query parameters and response bodies. They drive both parsing and the OpenAPI document."""
+
+import json
+from dataclasses import dataclass
+from typing import Any, Literal, Self
+
+from pydantic import BaseModel, ConfigDict, Field
+
+from coordinator.api.v1 import task_pb2
+from coordinator.tasks import model
+
+WAIT_S_MAX = 45
+"""With up to 10 s for the submission, a response arrives within the 60 s that proxies allow."""
+
+State = Literal["waiting", "running", "forwarding", "forwarded", "succeeded", "failed", "cancelled", "expired"]
+
+
+class Query(BaseModel):
+    """Query parameters. Unknown ones are errors, so that a misspelled option is not ignored."""
+
+    model_config = ConfigDict(extra="forbid", allow_inf_nan=False)
+
+
+class WaitQuery(Query):
+    """Parameters of the calls that can wait."""
+
+    wait_s: float = Field(0, ge=0, le=WAIT_S_MAX, description="Wait up to this long for the task to finish.")
+
+
+class SubmitQuery(WaitQuery):
+    """The options of a submission."""
+
+    user: str = Field("", description="The user whose state the handler sees.")
+    priority: str = Field("", description="Overrides the task's class: P0 to P6.")
+    delay_s: float = Field(0, ge=0, description="Do not start before this much time has passed.")
+    deadline_s: float = Field(0, ge=0, description="Expire unless finished this long after submission.")
+    timeout_s: float = Field(0, ge=0, description="Overrides the time limit of one attempt.")
+    attempts_max: int = Field(0, ge=0, le=1_000, description="Overrides the total number of runs.")
+
+
+class ListQuery(Query):
+    """The filters of a listing."""
+
+    name: str = ""
+    user: str = ""
+    pool: str = ""
+    state: State | None = None
+    limit: int = Field(model.LIST_TASKS_DEFAULT, ge=1, le=1_000)
+
+
+@dataclass(frozen=True)
+class Accepted:
+    """The task is durable. Its result is at the URL in the Location header."""
+
+    id: str
+    is_duplicate: bool
+
+
+@dataclass(frozen=True)
+class Attempt:
+    """One run of a task."""
+
+    number: int
+    instance_id: str
+    outcome: str
+    error: str
+    log: str
+
+    @classmethod
+    def from_proto(cls, attempt: task_pb2.TaskAttempt) -> Self:
+        """Convert a stored attempt."""
+        name = task_pb2.AttemptOutcome.Name(attempt.outcome).removeprefix("ATTEMPT_OUTCOME_").lower()
+        return cls(
+            attempt.number, attempt.instance_id, name if attempt.outcome else "running", attempt.error, attempt.log
+        )
+
+
+@dataclass(frozen=True)
+class Task:
+    """A task. The final states are succeeded, failed, cancelled and expired."""
+
+    id: str
+    state: str
+    result: Any
+    error: str
+    waiting_reason: str
+    name: str
+    user: str
+    pool: str
+    priority: str
+    submitted_unix_ms: int
+    finished_unix_ms: int | None
+    attempts: list[Attempt]
+
+    @classmethod
+    def from_proto(cls, task: task_pb2.Task) -> Self:
+        """Convert a task record."""
+        return cls(
+            id=task.id,
+            state=model.state_name(task.state),
+            result=json.loads(task.result or "null"),
+            error=task.error,
+            waiting_reason=task.waiting_reason,
+            name=task.name,
+            user=task.user,
+            pool=task.pool,
+            priority=model.CLASSES[task.priority].name,
+            submitted_unix_ms=task.submitted_unix_ms,
+            finished_unix_ms=task.finished_unix_ms or None,
+            attempts=[Attempt.from_proto(attempt) for attempt in task.attempts],
+        )
+
+
+@dataclass(frozen=True)
+class TaskList:
+    """The newest matching tasks, without results, errors and logs."""
+
+    tasks: list[Task]
+    is_truncated: bool
+
+
+@dataclass(frozen=True)
+class Error:
+    """The request failed. Unless `definite` is true it may have been applied: retry with the same Idempotency-Key."""
+
+    code: str
+    message: str
+    definite: bool
+
+
+def encode(body: object) -> str:
+    """Encode a response body as one line of JSON."""
+    return json.dumps(body, default=vars)

@@ -1,0 +1,125 @@
+"""The gateway's listener, health endpoint and graceful shutdown.
+
+A draining or stopping gateway never refuses a request. It fails /health, so that proxies choose other instances, and
+closes each connection after its response, so that none is reused just as the process exits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import ssl
+from collections.abc import Callable
+
+from aiohttp import web
+
+from coordinator.client import AsyncClusterClient
+from coordinator.config.settings import WorkerSettings
+from coordinator.model import Clock
+from coordinator.model.errors import ConfigError, CoordinatorError
+from coordinator.runtime.http import STOP_TIMEOUT_S, join_address, split_address
+from coordinator.security.credentials import Credentials
+from coordinator.tokens.verifier import TokenVerifier
+from worker_agent.tasks.gateway.responses import json_response, report_errors
+from worker_agent.tasks.gateway.routes import TaskRoutes
+
+LINGER_S = 3.0
+"""How long a stopping gateway keeps listening. The rendered proxy configurations need up to two 1 s probes to react."""
+PROBED_WITHIN_S = 30.0
+"""A gateway that has not been probed for this long has no proxy to wait for."""
+
+# aiohttp logs malformed requests verbatim, which could include a token. `report_errors` logs handler failures.
+_protocol_log = logging.getLogger(f"{__name__}.protocol")
+_protocol_log.setLevel(logging.CRITICAL)
+
+
+class Gateway:
+    """One instance's HTTP gateway. `health` returns the worker's verdict: "healthy", "degraded" or "unhealthy"."""
+
+    def __init__(
+        self,
+        settings: WorkerSettings,
+        cluster: AsyncClusterClient,
+        *,
+        credentials: Credentials | None,
+        clock: Clock,
+        health: Callable[[], str],
+        payload_bytes_max: int,
+    ) -> None:
+        self._settings = settings
+        self._clock = clock
+        self._health = health
+        self._catalog = cluster.task_router.catalog
+        self._tls = _tls_context(credentials) if settings.gateway_tls else None
+        self._verifier = TokenVerifier(cluster.tokens.sync, clock)
+        self._routes = TaskRoutes(cluster.task_router, self._verifier)
+        self._is_stopping = False
+        self._probed_at_s = -math.inf
+        # aiohttp's limit is exclusive in some versions. The dispatcher enforces the exact one.
+        application = web.Application(middlewares=[report_errors], client_max_size=payload_bytes_max + 1)
+        application.add_routes([web.get("/health", self._handle_health), *self._routes.table()])
+        application.on_response_prepare.append(self._add_headers)
+        self._runner = web.AppRunner(
+            application,
+            access_log=None,
+            logger=_protocol_log,
+            auto_decompress=False,
+            handler_cancellation=True,
+            shutdown_timeout=settings.stop_grace_s + STOP_TIMEOUT_S,
+        )
+
+    async def start(self) -> str:
+        """Start listening and return the bound address. Raises CoordinatorError if it cannot be bound."""
+        host, port = split_address(self._settings.gateway_address)
+        await self._runner.setup()
+        try:
+            await web.TCPSite(self._runner, host, port, ssl_context=self._tls, backlog=1_024).start()
+        except OSError as error:
+            await self._runner.cleanup()
+            raise CoordinatorError(
+                f"gateway address {self._settings.gateway_address} cannot be used ({error.strerror or error}); "
+                "free the port or configure another gateway_address"
+            ) from None
+        self._token_sync = asyncio.create_task(self._verifier.run())
+        return join_address(host, self._runner.addresses[0][1])
+
+    async def close(self) -> None:
+        """Let proxies move away, stop listening, and give open requests `stop_grace_s` to finish. Idempotent."""
+        if self._is_stopping:
+            return
+        self._is_stopping = True
+        if self._clock.monotonic() - self._probed_at_s < PROBED_WITHIN_S:
+            await asyncio.sleep(LINGER_S)
+        release = asyncio.get_running_loop().call_later(self._settings.stop_grace_s, self._routes.release_waiters)
+        await self._runner.cleanup()
+        release.cancel()
+        self._token_sync.cancel()
+        await asyncio.wait([self._token_sync])
+
+    @property
+    def _is_leaving(self) -> bool:
+        instance = self._catalog.current.instances.get(self._settings.id)  # The executor keeps the catalog current.
+        return self._is_stopping or (instance is not None and instance.is_draining)
+
+    async def _handle_health(self, request: web.Request) -> web.Response:
+        # This port may be public, so the reasons are only on the worker's own HTTP port.
+        self._probed_at_s = self._clock.monotonic()
+        status = "draining" if self._is_leaving else self._health()
+        body = {"status": status, "instance_id": self._settings.id}
+        return json_response(body, 200 if status in ("healthy", "degraded") else 503)
+
+    async def _add_headers(self, request: web.Request, response: web.StreamResponse) -> None:
+        response.headers.update({"Cache-Control": "no-store", "X-Instance-Id": self._settings.id})
+        if self._is_leaving:
+            response.force_close()
+            response.headers["Connection"] = "close"
+
+
+def _tls_context(credentials: Credentials | None) -> ssl.SSLContext:
+    if credentials is None:
+        raise ConfigError(['gateway_tls needs the worker\'s certificate; set security.mode = "mtls"'])
+    context = credentials.server_context()
+    context.verify_mode = ssl.CERT_NONE  # Callers authenticate with tokens.
+    context.minimum_version = ssl.TLSVersion.TLSv1_2  # Windows 10 has no TLS 1.3.
+    return context
