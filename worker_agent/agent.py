@@ -60,6 +60,7 @@ from worker_agent.telemetry.system import compute_metrics, read_counters
 
 if TYPE_CHECKING:
     from worker_agent.tasks.executor.executor import Executor
+    from worker_agent.tasks.gateway.server import Gateway
 
 ASSIGNMENT_FILE = "assignment.bin"
 WILDCARD_HOSTS = frozenset({"0.0.0.0", "::"})
@@ -101,6 +102,7 @@ class WorkerAgent:
         self._stop = asyncio.Event()
         self._launch_stats = LaunchStats()
         self._executor: Executor | None = None
+        self._gateway: Gateway | None = None
         self._probes: HealthProbes | None = None
         self._metrics = session_pb2.NodeMetrics()
         self._certificate_expires_ms = NEVER_MS
@@ -137,7 +139,9 @@ class WorkerAgent:
                 await self._server.mark_not_serving()
                 # Stop the runs before sending Goodbye, which allows the leader to restart them elsewhere.
                 self._launcher.decline_all(SHUTDOWN_REASON)
-                await asyncio.gather(self._launcher.stop_all(SHUTDOWN_REASON), self._drain_tasks())
+                await asyncio.gather(
+                    self._launcher.stop_all(SHUTDOWN_REASON), self._drain_tasks(), self._close_gateway()
+                )
                 await self._shards.hand_off(HANDOFF_TIMEOUT_S)
                 self._driver.stop(self._stop_reason)
             self._stop.set()
@@ -178,6 +182,8 @@ class WorkerAgent:
         http = HttpServer(self._settings.http_address, self._health, registry, health_parts(self._status))
         self.http_address = node.http_address = await self._advertised_address(await http.start())
         stack.push_async_callback(http.stop)
+        gateway_address = await self._start_gateway(credentials)
+        stack.push_async_callback(self._close_gateway)
         await discovery.start()
         stack.push_async_callback(discovery.stop)
         await discovery.register(self._registration())
@@ -191,7 +197,29 @@ class WorkerAgent:
         if self._probes is not None:
             stack.push_async_callback(_start_tasks(self._probes.run(self.grpc_address, self.http_address)))
         if self._executor is not None:
-            self._executor.start(node.incarnation)
+            self._executor.start(node.incarnation, gateway_address, self._settings.gateway_tls)
+
+    async def _start_gateway(self, credentials: Credentials | None) -> str:
+        """Start the HTTP gateway and return its address, or "" if this worker has none."""
+        if not (self._settings.app and self._settings.gateway_address):
+            return ""
+        from worker_agent.tasks.gateway.server import Gateway
+
+        self._gateway = Gateway(
+            self._settings,
+            self._cluster,
+            credentials=credentials,
+            clock=self._clock,
+            health=lambda: self._health()[1]["status"],
+            payload_bytes_max=self._config.tasks.payload_bytes_max,
+        )
+        address = await self._gateway.start()
+        _log.info("HTTP gateway listening on %s", address)
+        return address
+
+    async def _close_gateway(self) -> None:
+        if self._gateway is not None:
+            await self._gateway.close()
 
     def _read_assignment(self) -> Stored | None:
         content = read_if_exists(self._assignment_path)

@@ -1,4 +1,4 @@
-"""Backend selection, rendered configurations and reloads. Real proxies run in tests/integration/test_edge.py."""
+"""Backend selection, rendered configurations and reloads. Real proxies run in tests/integration/test_proxies.py."""
 
 from pathlib import Path
 from typing import Any

@@ -13,7 +13,18 @@ from google.protobuf.descriptor import ServiceDescriptor
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
-from coordinator.api.v1 import cluster_pb2, cron_pb2, launch_pb2, replication_pb2, session_pb2, state_pb2
+from coordinator.api.v1 import (
+    catalog_pb2,
+    cluster_pb2,
+    cron_pb2,
+    dispatch_pb2,
+    launch_pb2,
+    replication_pb2,
+    session_pb2,
+    state_pb2,
+    task_pb2,
+    token_pb2,
+)
 from coordinator.model.errors import ConfigError, InvalidRequest
 from coordinator.security import authorization, credentials, tls
 from coordinator.security.certificates import (
@@ -169,7 +180,7 @@ def test_dns_names_are_labels_and_distinct(names: tuple[str, str]) -> None:
 
 def services() -> list[ServiceDescriptor]:
     own = (cluster_pb2, cron_pb2, session_pb2, state_pb2, replication_pb2, launch_pb2)
-    modules = (*own, health_pb2, reflection_pb2)
+    modules = (*own, catalog_pb2, dispatch_pb2, task_pb2, token_pb2, health_pb2, reflection_pb2)
     return [service for module in modules for service in module.DESCRIPTOR.services_by_name.values()]
 
 
@@ -184,17 +195,23 @@ def test_the_whole_table() -> None:
     changes = {"DrainNode", "UndrainNode", "RemoveNode", "SetNodeWeight", "SplitShard", "MergeShards"}
     changes |= {"ReleaseShard", "DiscardCopies", "RecoverShard", "ReadOutput"}
     changes |= {"ChangeSettings", "AbortMove", "ApplyJobs", "DeleteJob", "SetJobPaused", "TransferLeadership", "Backup"}
-    changes |= {"ReplaceMaster", "CancelLaunches", "FinishRestore"}
+    changes |= {"ReplaceMaster", "CancelLaunches", "FinishRestore", "CreateToken", "ListTokens", "RevokeToken"}
     for method in authorization.allowed_roles():
         name = method.rsplit("/", 1)[1]
         for role in Role:
-            if name == "Open":
+            if name in ("Open", "Attach"):
                 expected = role is Role.WORKER
             elif name in ("ExportUsers", "ImportUsers"):
                 expected = role is Role.OPERATOR
             elif "StateService" in method:
                 is_content = name != "DescribeUser"
                 expected = role is not Role.MASTER and (role is not Role.READER or not is_content)
+            elif name in ("SubmitTasks", "GetTask", "WaitTasks", "StreamTask", "CancelTask"):
+                expected = role is not Role.READER
+            elif name in ("ResolveDeadLetters", "SyncTokens"):
+                expected = role in (Role.OPERATOR, Role.WORKER, Role.MASTER)
+            elif name == "RegisterApp":
+                expected = role in (Role.WORKER, Role.MASTER)
             elif name == "TriggerJob":
                 expected = role in (Role.OPERATOR, Role.SERVICE, Role.MASTER)
             else:

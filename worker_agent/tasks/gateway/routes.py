@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import re
 from contextlib import aclosing, suppress
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from aiohttp import web
 from pydantic import ValidationError
@@ -109,7 +109,7 @@ class TaskRoutes:
         finally:
             waiter.cancel()
 
-    async def _wait_or_release(self, work: asyncio.Task[object], timeout_s: float) -> bool:
+    async def _wait_or_release(self, work: asyncio.Future[Any], timeout_s: float) -> bool:
         """Wait until `work` ends or waiters are released. Return False on timeout."""
         done, _ = await asyncio.wait([work, self._released], timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
         return bool(done)

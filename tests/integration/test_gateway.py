@@ -1,0 +1,199 @@
+"""The HTTP gateway and its tokens, on a real cluster."""
+
+import asyncio
+import json
+import os
+import re
+import shutil
+import ssl
+import subprocess
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import aiohttp
+import pytest
+from click.testing import CliRunner
+from jsonschema_rs import Draft202012Validator
+
+from coordinator.cli.main import cli
+from coordinator.dev.daemons import program
+from coordinator.dev.local_cluster import LocalCluster
+from coordinator.security.certificates import Role, ca_files, role_dns_name
+from tests.support.consul import eventually
+from tests.support.gateway import gateway_address, gateway_cluster
+from worker_agent.tasks import gateway
+
+Http = aiohttp.ClientSession
+MISSING = "/v1/tasks/default.0." + "0" * 24
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    second = {"stateless": True, "gateway_tls": True, "stop_grace_s": 0.5}
+    with gateway_cluster(tmp_path_factory.mktemp("gateway"), {}, second) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+async def http(cluster: LocalCluster) -> AsyncIterator[Http]:
+    headers = {"Authorization": f"Bearer {cluster.client().tokens.create(uuid4().hex)}"}
+    async with Http(f"http://{gateway_address(cluster, 'w1')}", headers=headers) as session:
+        yield session
+
+
+async def call(http: Http, request: str, status: int = 200, **options: Any) -> Any:
+    method, url = request.split()
+    async with http.request(method, url, **options) as response:
+        assert response.status == status, (request, await response.text())
+        return await response.json()
+
+
+async def read_events(response: aiohttp.ClientResponse) -> list[tuple[str, str, Any]]:
+    """Return the kind, id and data of each event."""
+    events = re.findall(r"event: (\w+)\n(?:id: (.+)\n)?data: (.+)\n\n", await response.text())
+    return [(kind, event_id, json.loads(data)) for kind, event_id, data in events]
+
+
+def clusterctl(cluster: LocalCluster, command: str) -> str:
+    result = CliRunner().invoke(cli, ["--config", str(cluster.config_path), *command.split()])
+    assert result.exit_code == 0, result.output
+    return result.stdout.strip()
+
+
+async def test_a_repeated_submission_is_one_task(http: Http) -> None:
+    """An idempotency key returns the first task, and its result can be awaited."""
+    options: dict[str, Any] = {"json": {"message": "hi"}, "headers": {"Idempotency-Key": "k"}}
+    first = await call(http, "POST /v1/tasks/chat?user=zoë&priority=P1", 202, **options)
+    assert await call(http, "POST /v1/tasks/chat?user=zoë", 202, **options) == {**first, "is_duplicate": True}
+    task = await call(http, f"GET /v1/tasks/{first['id']}?wait_s=30")
+    assert (task["state"], task["result"], task["user"], task["priority"]) == ("succeeded", 1, "zoë", "P1")
+
+
+async def test_a_waiting_task_can_be_inspected_and_cancelled(http: Http, cluster: LocalCluster) -> None:
+    """A wait that times out returns the id. The task carries the caller's trace context."""
+    trace = {"traceparent": f"00-{'1' * 32}-{'2' * 16}-01"}
+    accepted = await call(http, "POST /v1/tasks/sleep?delay_s=600&wait_s=0.1", 202, json={"seconds": 0}, headers=trace)
+    assert cluster.client().tasks.handle(accepted["id"]).get().trace_context == trace
+    assert (await call(http, f"GET /v1/tasks/{accepted['id']}?wait_s=0.1"))["waiting_reason"]
+    assert (await call(http, f"POST /v1/tasks/{accepted['id']}/cancel"))["state"] == "cancelled"
+
+
+async def test_events_resume_after_the_last_id(http: Http) -> None:
+    """A submission can stream, and another request can continue that stream."""
+    headers = {"Accept": "text/event-stream"}
+    async with http.post("/v1/tasks/chat?user=bob", json={"message": "a b c"}, headers=headers) as response:
+        accepted, *outputs, done = await read_events(response)
+    assert outputs == [("output", "0.1.1", "a"), ("output", "0.1.2", "b"), ("output", "0.1.3", "c")]
+    assert (done[0], done[2]["result"]) == ("done", 1)
+    async with http.get(f"/v1/tasks/{accepted[2]['id']}/events", headers={"Last-Event-ID": "0.1.2"}) as response:
+        assert await read_events(response) == [outputs[2], done]
+
+
+async def test_bad_requests_get_typed_errors(http: Http) -> None:
+    """Each mistake has a 4xx status and a code."""
+    for request, body, status, code in [
+        ("POST /v1/tasks/nothing", b"{}", 404, "UnknownTask"),
+        ("POST /v1/tasks/invert", b'{"number": "x"}', 400, "InvalidArguments"),
+        ("POST /v1/tasks/invert", b"{", 400, "InvalidArguments"),
+        ("POST /v1/tasks/invert", b"\xff", 400, "InvalidArguments"),
+        ("POST /v1/tasks/invert", b"[" * 100_000, 400, "InvalidArguments"),
+        ("POST /v1/tasks/invert", b" " * 600_000, 413, "PayloadTooLarge"),
+        *(
+            (f"POST /v1/tasks/invert?{query}", b'{"number": 1}', 400, "InvalidRequest")
+            for query in ("usr=a", "user=a&user=b", "user=%FF", "priority=P9", "wait_s=nan", "delay_s=1e300")
+        ),
+        ("GET /v1/tasks?state=lost", b"", 400, "InvalidRequest"),
+        ("GET /v1/tasks/x", b"", 404, "TaskNotFound"),
+        (f"GET {MISSING}?wait_s=30", b"", 404, "TaskNotFound"),
+        (f"GET {MISSING}/events", b"", 404, "TaskNotFound"),
+        (f"POST {MISSING}/cancel", b"", 404, "TaskNotFound"),
+        (f"PUT {MISSING}", b"", 405, "InvalidRequest"),
+    ]:
+        error = await call(http, request, status, data=body)
+        assert (error["code"], error["definite"]) == (code, True), request
+    await call(http, f"GET {MISSING}/events", 400, headers={"Last-Event-ID": "x"})
+
+
+async def test_the_openapi_document_matches_real_calls(http: Http) -> None:
+    """A pipeline has its first stage's recursive argument type and its last stage's result type."""
+    document = await call(http, "GET /v1/openapi.json")
+    operation = document["paths"]["/v1/tasks/share"]["post"]
+    request, response = (
+        Draft202012Validator({**part["content"]["application/json"]["schema"], "components": document["components"]})
+        for part in (operation["requestBody"], operation["responses"]["200"])
+    )
+    arguments: dict[str, Any] = {"tree": {"children": [{}, {}]}}
+    task = await call(http, "POST /v1/tasks/share?wait_s=30", json=arguments)
+    assert task["result"] == 0.5
+    request.validate(arguments)
+    response.validate(task)
+    assert not request.is_valid({"tree": {"children": [1]}})
+    assert not response.is_valid({**task, "result": "half"})
+
+
+async def test_a_reader_sees_no_payloads_and_can_be_revoked(http: Http, cluster: LocalCluster) -> None:
+    """Every route needs a token and a role, and the secret reaches neither a disk nor a log."""
+    task = await call(http, "POST /v1/tasks/invert?wait_s=30&attempts_max=1", json={"number": 0})
+    assert "ZeroDivisionError" in task["error"]
+    secret = clusterctl(cluster, "tokens create monitor --role reader --ttl 2h")
+    assert re.search(r"monitor +reader .* in [12]h", clusterctl(cluster, "tokens list"))
+    assert not any(token.secret_hash for token in cluster.client().tokens.list().tokens)
+    reader, url = {"Authorization": f"Bearer {secret}"}, f"/v1/tasks/{task['id']}"
+    listing = json.dumps(await call(http, "GET /v1/tasks?state=failed", headers=reader))
+    assert task["id"] in listing
+    assert "ZeroDivisionError" not in listing
+    restricted = ["POST /v1/tasks/chat", f"GET {url}", f"GET {url}/events", f"POST {url}/cancel"]
+    for request in restricted:
+        await call(http, request, 403, headers=reader)
+    for request in [*restricted, "GET /v1/tasks", "GET /v1/openapi.json"]:
+        await call(http, request, 401, headers={"Authorization": ""})
+    async with http.get("/v1/tasks", headers={"Authorization": f"Bearer {secret}" + "x" * 10_000}) as malformed:
+        assert malformed.status == 400
+
+    async def is_rejected() -> bool:
+        async with http.get("/v1/tasks", headers=reader) as response:
+            return response.status == 401
+
+    clusterctl(cluster, "tokens revoke monitor")
+    await eventually("the token is rejected", is_rejected)
+    files = [*cluster.directory.glob("logs/*"), *cluster.directory.glob("data/m1/**/*")]
+    assert not [path for path in files if path.is_file() and secret.encode() in path.read_bytes()]
+
+
+@pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
+def test_the_guide_works(cluster: LocalCluster) -> None:
+    """The guide's curl commands run as written."""
+    script = Path(gateway.__file__).with_name("README.md").read_text().split("```")[1].removeprefix("sh")
+    script = script.replace("127.0.0.1:7501", gateway_address(cluster, "w1"))
+    path = f"{program('clusterctl').parent}{os.pathsep}{os.environ['PATH']}"
+    environment = {**os.environ, "PATH": path, "CLUSTER_CONFIG": str(cluster.config_path), "no_proxy": "*"}
+    output = subprocess.check_output(["sh", "-ec", script], env=environment, text=True)
+    assert re.findall(r'"state": "(\w+)"', output) == ["succeeded", "succeeded", "waiting", "cancelled"]
+
+
+async def test_a_stopping_gateway_answers_every_request(http: Http, cluster: LocalCluster) -> None:
+    """Over TLS: it fails its probe, still accepts work, and ends long waits and streams cleanly."""
+    address = gateway_address(cluster, "w2")
+    assert f"https://{address}" in clusterctl(cluster, "lb render traefik")
+    tls: dict[str, Any] = {
+        "ssl": ssl.create_default_context(cafile=ca_files(cluster.certificates)[0]),
+        "server_hostname": role_dns_name(cluster.config.name, Role.WORKER),
+    }
+    async with Http(f"https://{address}", headers=http.headers) as stopping:
+
+        async def is_draining() -> bool:
+            async with stopping.get("/health", **tls) as response:
+                return response.status == 503 and response.headers.get("Connection") == "close"
+
+        assert not await is_draining()
+        submit, arguments = "/v1/tasks/sleep?delay_s=600&wait_s=45", {"seconds": 0}
+        async with stopping.post(submit, json=arguments, headers={"Accept": "text/event-stream"}, **tls) as stream:
+            cluster.process("w2").ask_to_stop()
+            await eventually("the probe fails", is_draining)
+            accepted = await call(stopping, f"POST {submit}", 202, json=arguments, **tls)
+            assert [kind for kind, _, _ in await read_events(stream)] == ["accepted"]
+    assert (await call(http, f"GET /v1/tasks/{accepted['id']}"))["state"] == "waiting"
+    assert await asyncio.to_thread(cluster.process("w2").wait)
+    assert cluster.process("w2").exit_status == 0

@@ -1,0 +1,38 @@
+"""Start a small cluster whose workers serve the gateway."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from coordinator.config.settings import ClusterConfig
+from coordinator.dev.local_cluster import LocalCluster, wait_until
+
+
+@contextmanager
+def gateway_cluster(directory: Path, *workers: dict[str, Any]) -> Iterator[LocalCluster]:
+    """Run one master and a worker for each dictionary of settings, and wait until all have registered the app."""
+
+    def configure(config: ClusterConfig) -> ClusterConfig:
+        return replace(
+            config,
+            placement=replace(config.placement, shards=4, replicas=1),
+            tasks=replace(config.tasks, lease_s=3),
+            workers=tuple(
+                replace(worker, app="tests.support.gateway_app:app", **settings)
+                for worker, settings in zip(config.workers, workers, strict=True)
+            ),
+        )
+
+    with LocalCluster(directory, masters=1, workers=len(workers), change=configure) as cluster:
+        cluster.start()
+        cluster.wait_ready()
+        tasks = cluster.client().tasks
+        wait_until(lambda: len(tasks.catalog().instances) == len(workers), 30, "every worker has registered the app")
+        yield cluster
+
+
+def gateway_address(cluster: LocalCluster, worker_id: str) -> str:
+    """Return the host:port of a worker's gateway."""
+    return cluster.client().tasks.catalog().instances[worker_id].gateway_address

@@ -1,0 +1,42 @@
+"""The app behind the gateway and proxy tests."""
+
+import asyncio
+
+from pydantic import BaseModel
+
+from worker_agent import App, Context
+
+app = App()
+
+
+class Tree(BaseModel):
+    children: list["Tree"] = []
+
+
+@app.task(serial=True)
+async def chat(ctx: Context, message: str) -> int:
+    """Echo the words, and return the number of messages from this user."""
+    for word in message.split():
+        await ctx.emit(word)
+    count: int = await ctx.state.get("count", 0) + 1
+    await ctx.state.put("count", count)
+    return count
+
+
+@app.task
+async def sleep(ctx: Context, seconds: float) -> None:
+    await ctx.emit("sleeping")
+    await asyncio.sleep(seconds)
+
+
+@app.task
+async def width(ctx: Context, tree: Tree) -> int:
+    return len(tree.children)
+
+
+@app.task
+async def invert(ctx: Context, number: int) -> float:
+    return 1 / number
+
+
+app.pipeline("share", width, invert)
