@@ -27,7 +27,7 @@ from coordinator.security.certificates import Role
 from coordinator.security.credentials import daemon_credentials
 from coordinator.tasks.client import TaskHandle
 from coordinator.tasks.model import marker_key
-from tests.support.app_cluster import app_cluster
+from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.unit.worker_agent.sdk.test_sdk import guide_examples
 from worker_agent.process.finder import is_alive
 from worker_agent.tasks.executor.state import TaskState
@@ -272,3 +272,18 @@ def test_a_failed_startup_hook_is_retried_and_pools_get_their_processes(tmp_path
         assert "flaky.py:7: OSError" in cluster.process("w1").log.read_text()
         assert set(tasks.catalog().instances["w1"].slots) == {"default", "own"}
         assert tasks.submit("own").result(WAIT_S) != tasks.submit("process_id").result(WAIT_S)
+
+
+@pytest.mark.full
+def test_a_worker_that_wakes_after_its_lease_commits_nothing(tmp_path: Path) -> None:
+    """The other instances leave a frozen dispatcher and finish its tasks. Each increment applies once."""
+    with app_cluster(tmp_path, APP, workers=3, change=short_lease) as cluster:
+        client, users = cluster.client(), [f"user{n}" for n in range(300)]
+        victim = psutil.Process(cluster.process(client.pools.list(pool="default")[0].dispatchers[0]).process_id)
+        handles: list[Any] = client.tasks.submit_many([{"name": "increment", "user": user} for user in users])
+        handles[0].result(WAIT_S)
+        victim.suspend()
+        assert {handle.result(WAIT_S) for handle in handles} == {1}
+        victim.resume()
+        wait_for_instances(cluster)
+        assert [entry.value for user in users for entry in client.state.scan(user)] == [b"1"] * len(users)
