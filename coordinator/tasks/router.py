@@ -11,7 +11,7 @@ import asyncio
 import json
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from copy import copy
 from importlib import import_module
 from typing import Any, TypeVar
@@ -32,6 +32,7 @@ Submitted = SubmitOutcome | CoordinatorError
 Waiter = asyncio.Future[Task | CoordinatorError]
 
 RECONNECT_S = 0.2
+STREAM_CHECK_S = 2.0
 STATS_TIMEOUT_S = 3.0
 
 
@@ -320,19 +321,37 @@ class TaskRouter:
                 link = await self.connect(partition, failure)
                 call = open_call(link)
                 link.streams += 1
+                watch = self._spawn(self._cancel_when_moved(call, partition, link.address))
                 try:
                     with translate_rpc_errors(link.address):
                         async for response in call:
                             yield response
                     return
+                except CoordinatorError:
+                    if watch.done() and not watch.cancelled():
+                        raise errors.NotPrimary(f"{link.address} no longer hosts partition {partition}") from None
+                    raise
                 finally:
                     link.streams -= 1
+                    watch.cancel()
                     call.cancel()
             except CoordinatorError as error:
                 if not may_retry(error) and not isinstance(error, errors.BackendUnavailable):
                     raise
                 await asyncio.sleep(RECONNECT_S if failure else 0)
                 failure = error
+
+    async def _cancel_when_moved(self, call: Any, partition: str, address: str) -> None:
+        """Cancel a stream once its partition has another primary. A frozen or cut-off worker cannot end it."""
+        loop = asyncio.get_running_loop()
+        primary = address
+        while primary in ("", address):
+            # All streams wake together, so they share one fetch of the shard map.
+            await asyncio.sleep(STREAM_CHECK_S - loop.time() % STREAM_CHECK_S)
+            with suppress(CoordinatorError):
+                table = await self._calls.map.refresh(STREAM_CHECK_S)
+                primary = table.locate_hash(_partition_hash(partition)).address
+        call.cancel()
 
     def _new_future(self) -> asyncio.Future[Any]:
         future = asyncio.get_running_loop().create_future()
