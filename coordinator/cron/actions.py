@@ -18,15 +18,15 @@ class SendLaunch(Dispatch):
     launch: Launch
     spec: CronJobSpec
     start_in_ms: int = 0
-    """How long the worker waits after receipt before it starts the run."""
+    """Delay between receiving the dispatch and starting the run."""
 
     def to_proto(self) -> session_pb2.OpenResponse:
-        order = session_pb2.LaunchDispatch(
+        dispatch = session_pb2.LaunchDispatch(
             launch=launch_to_proto(self.launch),
             spec=job_spec_to_proto(self.spec),
             start_in_ms=self.start_in_ms,
         )
-        return session_pb2.OpenResponse(launch_dispatch=order)
+        return session_pb2.OpenResponse(launch_dispatch=dispatch)
 
 
 @dataclass(frozen=True, slots=True)

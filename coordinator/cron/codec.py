@@ -22,7 +22,7 @@ _DEFAULT_SPEC = CronJobSpec(id="", schedule="")
 
 
 def job_spec_to_proto(spec: CronJobSpec) -> types_pb2.CronJobSpec:
-    """The definition as a message."""
+    """Encode a job definition."""
     return types_pb2.CronJobSpec(
         id=spec.id,
         schedule=spec.schedule,
@@ -59,7 +59,7 @@ def job_spec_to_proto(spec: CronJobSpec) -> types_pb2.CronJobSpec:
 
 
 def job_spec_from_proto(message: types_pb2.CronJobSpec) -> CronJobSpec:
-    """The definition from a message; what is left out (zero, empty, unspecified) takes the default of CronJobSpec."""
+    """Decode a job definition. Zero, empty and unspecified fields take the defaults of `CronJobSpec`."""
     return CronJobSpec(
         id=message.id,
         schedule=message.schedule,
@@ -96,7 +96,7 @@ def job_spec_from_proto(message: types_pb2.CronJobSpec) -> CronJobSpec:
 
 
 def job_to_proto(job: CronJob) -> types_pb2.CronJob:
-    """The job as a message."""
+    """Encode a job."""
     return types_pb2.CronJob(
         spec=job_spec_to_proto(job.spec),
         owner=job.owner,
@@ -109,15 +109,18 @@ def job_to_proto(job: CronJob) -> types_pb2.CronJob:
         generation=job.generation,
         passed=[
             types_pb2.PassedTimes(
-                until_unix_ms=past.until_ms, schedule=past.schedule, time_zone=past.time_zone, reason=past.reason
+                until_unix_ms=interval.until_ms,
+                schedule=interval.schedule,
+                time_zone=interval.time_zone,
+                reason=interval.reason,
             )
-            for past in job.passed
+            for interval in job.passed
         ],
     )
 
 
 def job_from_proto(message: types_pb2.CronJob) -> CronJob:
-    """The job from a message."""
+    """Decode a job."""
     return CronJob(
         spec=job_spec_from_proto(message.spec),
         owner=message.owner,
@@ -129,14 +132,14 @@ def job_from_proto(message: types_pb2.CronJob) -> CronJob:
         updated_ms=WallMs(message.updated_unix_ms),
         generation=message.generation,
         passed=tuple(
-            PassedTimes(WallMs(past.until_unix_ms), past.schedule, past.time_zone, past.reason)
-            for past in message.passed
+            PassedTimes(WallMs(interval.until_unix_ms), interval.schedule, interval.time_zone, interval.reason)
+            for interval in message.passed
         ),
     )
 
 
 def launch_to_proto(launch: Launch) -> types_pb2.Launch:
-    """The launch as a message."""
+    """Encode a launch."""
     return types_pb2.Launch(
         job_id=launch.job_id,
         scheduled_at_unix_ms=launch.scheduled_at_ms,
@@ -159,7 +162,7 @@ def launch_to_proto(launch: Launch) -> types_pb2.Launch:
 
 
 def launch_from_proto(message: types_pb2.Launch) -> Launch:
-    """The launch from a message."""
+    """Decode a launch."""
     return Launch(
         job_id=message.job_id,
         scheduled_at_ms=WallMs(message.scheduled_at_unix_ms),

@@ -1,22 +1,13 @@
-"""What a master tells Prometheus about cron. Names, without the prefix `coordinator_`:
+"""Prometheus metrics for cron.
 
-    cron_launch_lateness_seconds  histogram  scheduled launches: from when each was due to the start of its first run
-    cron_launches_ended_total     counter    launches that ended, by `state`; missed and skipped ones never ran, and one
-                                             record of them may stand for many (it says so)
-    cron_retries_total            counter    attempts that followed another one, by how that ended (`after`)
-    cron_declines_total           counter    attempts that their worker declined, mostly for want of a free slot
-    cron_running                  gauge      launches on a worker: running, or ordered and not confirmed
-    cron_waiting                  gauge      launches that wait for an earlier run, a retry's pause, their turn, or
-                                             a worker with a free slot
-    launches                      gauge      launches that are kept, by `state`; from every master
-    jobs, jobs_without_owner      gauge      cron jobs; from every master
+Only the leader updates the `coordinator_cron_*` metrics, so summing over masters counts no event twice. Entries applied
+while no leader is ready are not counted, but do appear in the launch history. Counters reset when a master restarts. A
+summary record of many missed or skipped times counts once. Start times come from the worker's clock.
 
-The `cron_` metrics come only from the master that leads, so that sums over the masters are right: what is
-committed is counted by the master that leads while it is applied, never by two. What is applied while nobody leads, or
-before a new leader is ready, is in no counter; the history has all of it. Counters begin at 0 when a master starts.
+Every master exports `coordinator_launches`, `coordinator_jobs` and `coordinator_jobs_without_owner`.
 
-A start has the time of the worker's clock. Worth an alert: an increase of cron_launches_ended_total with the states
-missed or lost; the 99th percentile of cron_launch_lateness_seconds above what jobs can bear; cron_waiting that grows.
+Useful alerts: an increase in `cron_launches_ended_total` with state missed or lost, a high 99th percentile of
+`cron_launch_lateness_seconds`, and a growing `cron_waiting`.
 """
 
 from __future__ import annotations
@@ -37,41 +28,41 @@ LATENESS_SECONDS = (
     *(0.001, 0.0025, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 0.5),
     *(1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1_800.0, 3_600.0),
 )
-"""Up to 20 ms is what a steady cluster needs; the rest is failovers, queues and catch-up."""
+"""A healthy cluster stays within 20 ms. The larger buckets cover failover, queueing and catch-up."""
 RETRIED = (LaunchState.LOST, LaunchState.FAILED, LaunchState.TIMED_OUT)
 
 
 class CronMetrics(Collector):
-    """The figures of cron at one master."""
+    """Collects one master's cron metrics."""
 
     def __init__(self, registry: CollectorRegistry, state: Callable[[], State], is_leading: Callable[[], bool]) -> None:
-        """`is_leading` is true from when this master's controllers run until its leadership ends."""
+        """Register the metrics. `is_leading` tells whether this master is running the leader's controllers."""
         self._state = state
         self._is_leading = is_leading
         self._lateness = Histogram(
             f"{PREFIX}cron_launch_lateness_seconds",
-            "From when a scheduled launch was due to the start of its first process, in seconds.",
+            "Delay between a scheduled launch's due time and its first start, in seconds.",
             buckets=LATENESS_SECONDS,
             registry=registry,
         )
         self._ended = Counter(
             f"{PREFIX}cron_launches_ended",
-            "Launches that ended while this master led, by how.",
+            "Launches that ended while this master was leader, by final state.",
             ("state",),
             registry=registry,
         )
         self._retries = Counter(
             f"{PREFIX}cron_retries",
-            "Attempts that followed another one while this master led, by how that one ended.",
+            "Retries while this master was leader, by the previous attempt's result.",
             ("after",),
             registry=registry,
         )
         self._declines = Counter(
             f"{PREFIX}cron_declines",
-            "Attempts that their worker declined while this master led.",
+            "Attempts declined by workers while this master was leader, usually for lack of a slot.",
             registry=registry,
         )
-        # A state that nothing has ended in is 0, not absent: so the first one is an increase.
+        # Export zeros so that Prometheus sees the first event as an increase.
         for state_ in LaunchState:
             if state_.has_ended:
                 self._ended.labels(state_.name.lower())
@@ -80,7 +71,7 @@ class CronMetrics(Collector):
         registry.register(self)
 
     def on_transition(self, transition: Transition) -> None:
-        """Counts what an applied entry did to launches, if this master leads."""
+        """Count the launch changes in an applied entry if this master is the leader."""
         if not self._is_leading():
             return
         for change in transition.changes:
@@ -99,34 +90,38 @@ class CronMetrics(Collector):
             return
         if before.state is LaunchState.COMMITTED and not after.state.has_ended and _is_declined(before, after):
             self._declines.inc()
-        # The first attempt after one that counted: what is declined does not make it another retry.
+        # Reassignment after a decline is not a retry.
         last = after.earlier_attempts[-1] if after.earlier_attempts else None
         if last is not None and after.attempt > before.attempt and last.attempt == after.attempt - 1:
             self._retries.labels(last.state.name.lower()).inc()
 
     def describe(self) -> Iterable[Metric]:
-        """Nothing beforehand: the registry would collect once just to learn the names."""
+        """Return nothing, which stops the registry from calling `collect` at registration."""
         return ()
 
     def collect(self) -> Iterable[Metric]:
-        """What is read when Prometheus asks."""
+        """Yield gauges computed from the current state."""
         jobs = JOBS.of(self._state())
         yield GaugeMetricFamily(f"{PREFIX}jobs", "Cron jobs.", value=len(jobs))
         unowned = sum(not job.owner for job in jobs.values())
         yield GaugeMetricFamily(f"{PREFIX}jobs_without_owner", "Cron jobs without an owner.", value=unowned)
         launches = LAUNCH_COUNTS.of(self._state())
-        by_state = GaugeMetricFamily(f"{PREFIX}launches", "Launches that are kept, by state.", labels=("state",))
+        by_state = GaugeMetricFamily(f"{PREFIX}launches", "Launches in the history, by state.", labels=("state",))
         for state in LaunchState:
             by_state.add_metric((state.name.lower(),), launches.get(state, 0))
         yield by_state
         if self._is_leading():
             running = launches.get(LaunchState.RUNNING, 0) + launches.get(LaunchState.COMMITTED, 0)
-            yield GaugeMetricFamily(f"{PREFIX}cron_running", "Launches on a worker.", value=running)
+            yield GaugeMetricFamily(f"{PREFIX}cron_running", "Launches that are dispatched or running.", value=running)
             waiting = launches.get(LaunchState.WAITING, 0)
-            yield GaugeMetricFamily(f"{PREFIX}cron_waiting", "Launches that wait.", value=waiting)
+            yield GaugeMetricFamily(
+                f"{PREFIX}cron_waiting",
+                "Launches waiting for an earlier run, a retry backoff, the catch-up throttle or a worker slot.",
+                value=waiting,
+            )
 
 
 def _is_declined(before: Launch, after: Launch) -> bool:
-    """True when an attempt is over and is filed nowhere."""
+    """Return whether an attempt ended without being added to `earlier_attempts`."""
     is_over = after.attempt > before.attempt or after.state is LaunchState.WAITING
     return is_over and after.earlier_attempts == before.earlier_attempts

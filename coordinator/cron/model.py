@@ -27,7 +27,7 @@ REDACTED = "<redacted>"
 
 
 class OverlapPolicy(enum.Enum):
-    """What to do when the previous run still goes on; the value is the number in types.proto."""
+    """What to do if the previous run is still active. Values match types.proto."""
 
     SKIP = 1
     ALLOW = 2
@@ -36,7 +36,7 @@ class OverlapPolicy(enum.Enum):
 
 
 class CatchUpPolicy(enum.Enum):
-    """What to do with scheduled times that passed while nobody could launch; numbers as in types.proto."""
+    """Which scheduled times to launch after an outage. Values match types.proto."""
 
     NONE = 1
     LATEST = 2
@@ -44,7 +44,7 @@ class CatchUpPolicy(enum.Enum):
 
 
 class RetryPolicy(enum.Enum):
-    """When a launch may be tried again; the value is the number in types.proto."""
+    """When to retry a launch. Values match types.proto."""
 
     NEVER = 1
     ON_LOST = 2
@@ -52,7 +52,7 @@ class RetryPolicy(enum.Enum):
 
 
 class LaunchState(enum.Enum):
-    """How a launch stands; the value is the number in types.proto."""
+    """The lifecycle state of a launch. Values match types.proto."""
 
     COMMITTED = 1
     RUNNING = 2
@@ -67,16 +67,16 @@ class LaunchState(enum.Enum):
 
     @property
     def has_ended(self) -> bool:
-        """True when nothing more will happen."""
+        """Whether the state is terminal."""
         return self not in _OPEN
 
 
 _OPEN = (LaunchState.WAITING, LaunchState.COMMITTED, LaunchState.RUNNING)
-"""Made once: this is asked of every launch at every look."""
+"""Precomputed because `has_ended` is on a hot path."""
 
 
 class LaunchTrigger(enum.Enum):
-    """What asked for a launch; the value is the number in types.proto."""
+    """The origin of a launch. Values match types.proto."""
 
     SCHEDULE = 1
     MANUAL = 2
@@ -155,14 +155,14 @@ class CronJobSpec:
 
     @property
     def jitter_ms(self) -> int:
-        """How long after each scheduled time the job starts: always the same, below `jitter_s`, from the job's id."""
+        """The job's fixed start delay, derived from its id and less than `jitter_s`."""
         below_ms = round(self.jitter_s * 1_000)
         return key_hash(self.id) % below_ms if below_ms > 0 else 0
 
 
 @dataclass(frozen=True, slots=True)
 class PassedTimes:
-    """A stretch of time in which nothing is launched by a schedule. Fields as in `PassedTimes` of types.proto."""
+    """An interval whose scheduled times are never launched. See types.proto for the fields."""
 
     until_ms: WallMs
     schedule: str
@@ -172,7 +172,7 @@ class PassedTimes:
 
 @dataclass(frozen=True, slots=True)
 class CronJob:
-    """A job with what the cluster decided about it. Fields as in `CronJob` of types.proto."""
+    """A job's definition, workers and scheduling progress. See types.proto for the fields."""
 
     spec: CronJobSpec
     owner: str = ""
@@ -184,7 +184,7 @@ class CronJob:
     updated_ms: WallMs = NEVER_MS
     generation: int = 0
     passed: tuple[PassedTimes, ...] = ()
-    """Invariant: the ends ascend, and are later than `decided_until_ms`."""
+    """Invariant: the end times are ascending and later than `decided_until_ms`."""
 
     @property
     def id(self) -> str:
@@ -193,13 +193,13 @@ class CronJob:
 
     @property
     def closed_until_ms(self) -> WallMs:
-        """Nothing that is scheduled up to here is launched any more: it is decided, or has passed."""
+        """The time up to which every scheduled time is either decided or in a skipped interval."""
         return self.passed[-1].until_ms if self.passed else self.decided_until_ms
 
 
 @dataclass(frozen=True, slots=True)
 class LaunchAttempt:
-    """An attempt that was followed by another one. Fields as in `LaunchAttempt` of types.proto."""
+    """A past attempt of a retried launch. See types.proto for the fields."""
 
     attempt: int
     worker: str
@@ -212,7 +212,7 @@ class LaunchAttempt:
 
 @dataclass(frozen=True, slots=True)
 class Launch:
-    """One run of one job at one scheduled time, or why there was none. Fields as in `Launch` of types.proto."""
+    """The record of one scheduled time or manual trigger, whether or not it ran. See types.proto for the fields."""
 
     job_id: str
     scheduled_at_ms: WallMs
@@ -239,13 +239,13 @@ class Launch:
 
     @property
     def attempts_counted(self) -> int:
-        """How many attempts it made, this one included: not those that a worker declined, which never started."""
-        # A launch between two attempts has no worker, and so has one that ended there: its number is a declined one's.
+        """The number of attempts, including the current one and excluding declined ones."""
+        # Without a worker, `attempt` refers to an attempt that was declined or is already in `earlier_attempts`.
         return len(self.earlier_attempts) + (self.attempt > 0 and self.worker != "")
 
     @property
     def lateness_ms(self) -> int | None:
-        """How long after it was due its first process started; None while none has. Below 0 when clocks differ."""
+        """The delay from the due time to the first start, or None if not started. Clock skew can make it negative."""
         times = [attempt.started_ms for attempt in self.earlier_attempts] + [self.started_ms]
         started_ms = next((time_ms for time_ms in times if time_ms), None)
         return None if started_ms is None else started_ms - (self.due_ms or self.scheduled_at_ms)

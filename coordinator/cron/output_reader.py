@@ -41,38 +41,40 @@ class RunOutputReader:
 
     async def read(self, attempt: int, *, follow: bool) -> AsyncGenerator[launch_pb2.ReadOutputResponse, None]:
         """Yield an attempt's output (0 means the latest), with `follow` until it ends. Raises CoordinatorError."""
-        launch = await self._begun(attempt, follow=follow)
+        launch = await self._wait_assigned(attempt, follow=follow)
         is_latest, attempt = not attempt, attempt or launch.attempt
         loop = asyncio.get_running_loop()
         request = launch_pb2.ReadOutputRequest(
             job_id=launch.job_id, scheduled_at_unix_ms=launch.scheduled_at_unix_ms, attempt=attempt, follow=follow
         )
-        broke_at_s: float | None = None
+        failing_since_s: float | None = None
         """When the stream started failing, or None while it is healthy."""
         while True:
             try:
-                async for piece in self._attempt(worker_of(launch, attempt), request):
-                    broke_at_s = None
+                async for piece in self._stream_attempt(worker_of(launch, attempt), request):
+                    failing_since_s = None
                     request.offset_bytes = piece.offset_bytes + len(piece.data)
                     yield piece
                 return
             except CoordinatorError as error:
                 # The dispatch may still be in flight, or the worker may be briefly unavailable.
-                can_help = may_retry(error) or (isinstance(error, Refused) and error.reason is RefusalReason.NOT_FOUND)
-                broke_at_s = loop.time() if broke_at_s is None else broke_at_s
-                if not follow or not can_help or loop.time() - broke_at_s > self._timeout_s:
+                is_retryable = may_retry(error) or (
+                    isinstance(error, Refused) and error.reason is RefusalReason.NOT_FOUND
+                )
+                failing_since_s = loop.time() if failing_since_s is None else failing_since_s
+                if not follow or not is_retryable or loop.time() - failing_since_s > self._timeout_s:
                     raise
                 launch = await self._find_launch()
                 if is_latest and not request.offset_bytes and (launch.attempt > attempt or not launch.worker):
                     # The attempt was declined or lost before it produced output. Follow the next one.
-                    launch = await self._begun(0, follow=follow)
+                    launch = await self._wait_assigned(0, follow=follow)
                     request.attempt = attempt = launch.attempt
-                    broke_at_s = None
+                    failing_since_s = None
                 elif launch.state not in _UNFINISHED or launch.attempt != attempt or not launch.worker:
                     raise
             await asyncio.sleep(LOOK_S)
 
-    async def _begun(self, attempt: int, *, follow: bool) -> types_pb2.Launch:
+    async def _wait_assigned(self, attempt: int, *, follow: bool) -> types_pb2.Launch:
         """Return the launch once the attempt is assigned to a worker."""
         while True:
             launch = await self._find_launch()
@@ -80,10 +82,12 @@ class RunOutputReader:
                 return launch
             if not follow or launch.state not in _UNFINISHED:
                 which = f"attempt {attempt}" if attempt else "launch"
-                raise Refused(RefusalReason.NOT_FOUND, f"this {which} of {launch.job_id} did not run: {_why(launch)}")
+                raise Refused(
+                    RefusalReason.NOT_FOUND, f"this {which} of {launch.job_id} did not run: {_describe_state(launch)}"
+                )
             await asyncio.sleep(LOOK_S)
 
-    async def _attempt(
+    async def _stream_attempt(
         self, worker_id: str, request: launch_pb2.ReadOutputRequest
     ) -> AsyncGenerator[launch_pb2.ReadOutputResponse, None]:
         address = await self._find_address(worker_id)
@@ -102,6 +106,6 @@ class RunOutputReader:
             stream.cancel()
 
 
-def _why(launch: types_pb2.Launch) -> str:
+def _describe_state(launch: types_pb2.Launch) -> str:
     state = types_pb2.LaunchState.Name(launch.state).removeprefix("LAUNCH_STATE_").lower()
     return f"{state}; {launch.reason}" if launch.reason else f"it is {state}"

@@ -1,16 +1,15 @@
-"""Owners and backups of cron jobs: by the ring with bounded loads, and sticky.
+"""Sticky placement of job owners and backups, using consistent hashing with bounded loads.
 
-An owner stays while it may receive and holds no more jobs than its bound. One that is suspect, down,
-draining or gone is replaced by its first good backup, so that the next launch goes where the job is already
-known. A backup stays until it is down, draining or gone; that it is suspect for a moment changes nothing,
-since a suspect backup is passed over anyway. Jobs carry no data, so a newcomer gets its part at once: what
-owners hold above their bound.
+An owner keeps its jobs while it is eligible and within its load bound. If it is suspect, down, draining or removed, its
+first eligible backup takes over, because that worker already knows the job. A backup is replaced only when it is down,
+draining or removed; dispatch skips suspect backups anyway. Jobs carry no data, so a new worker immediately receives the
+jobs that exceed other owners' bounds.
 
-A job with `required_labels` is only for workers that have them all: an owner or backup without them loses it. It leaves
-an owner above its bound only for a worker with room that has the labels, too.
+A job's owner and backups must have all its `required_labels`. Such a job leaves an overloaded owner only for a matching
+worker with spare capacity.
 
-While no worker (with the labels) may receive, everything stays as it is: an owner that comes back finds its jobs. A
-job whose labels no worker has ever had, or has now, has no owner.
+While no matching worker is eligible, assignments do not change, so a returning owner keeps its jobs. A job whose labels
+match no worker has no owner.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from coordinator.placement.ring import Ring, name_position
 from coordinator.placement.shares import band_around, divide_by_weight
 
 JobAssignment = tuple[str, str, tuple[str, ...]]
-"""Job id, owner, backups in their order."""
+"""(job id, owner, backups in order of preference)."""
 
 
 def place_jobs(planner: Planner, state: State) -> list[JobAssignment]:
@@ -38,11 +37,11 @@ def place_jobs(planner: Planner, state: State) -> list[JobAssignment]:
 
 
 class JobPlacer:
-    """One round of decisions about jobs."""
+    """Computes one round of job placement."""
 
     def __init__(self, state: State, settings: PlacementSettings, get_ring: RingFactory) -> None:
         self._jobs = sorted(JOBS.of(state).values(), key=lambda job: (not job.spec.required_labels, job.id))
-        """Those that require labels first: they have the smaller choice."""
+        """Jobs that require labels come first, because they have fewer candidates."""
         self._by_id = {job.id: job for job in self._jobs}
         self._nodes: dict[str, Node] = dict(sorted(state.nodes.items()))
         self._members = {
@@ -55,7 +54,7 @@ class JobPlacer:
             required: frozenset(name for name in self._members if self._nodes[name].has_labels(required))
             for required in {job.spec.required_labels for job in self._jobs}
         }
-        """The workers that may receive, for each set of labels that a job requires."""
+        """Eligible workers for each set of required labels."""
         self._paused = state.settings.rebalance_paused
         weights = [member.weight for member in self._members.values()]
         self._owned: Counter[str] = Counter()
@@ -68,15 +67,15 @@ class JobPlacer:
         shares = divide_by_weight(weights, [float(max(total, 1))] * len(weights), float(total)) if weights else []
         return {name: band_around(share, load_bound).high for name, share in zip(self._members, shares, strict=True)}
 
-    def _fit(self, job: CronJob) -> frozenset[str]:
-        """The workers that may receive the job."""
+    def _eligible(self, job: CronJob) -> frozenset[str]:
+        """Return the workers eligible for the job."""
         return self._labelled[job.spec.required_labels]
 
     def _backups_wanted(self, job: CronJob) -> int:
-        return min(self._cron_backups, max(0, len(self._fit(job)) - 1))
+        return min(self._cron_backups, max(0, len(self._eligible(job)) - 1))
 
     def decide(self) -> list[JobAssignment]:
-        """The jobs whose owner or backups must change."""
+        """Return the assignments that must change."""
         if not self._members or not self._jobs:
             return []
         owners = self._choose_owners()
@@ -93,7 +92,7 @@ class JobPlacer:
         return changes
 
     def _choose_owners(self) -> dict[str, str]:
-        owners = {job.id: job.owner for job in self._jobs if job.owner in self._fit(job)}
+        owners = {job.id: job.owner for job in self._jobs if job.owner in self._eligible(job)}
         self._owned.update(owners.values())
         if not self._paused:
             for job_id in self._over_bound(owners):
@@ -105,7 +104,7 @@ class JobPlacer:
         return owners
 
     def _over_bound(self, owners: dict[str, str]) -> list[str]:
-        """Jobs that owners above their bound give away: those that the ring puts farthest from them."""
+        """Return the jobs to move off overloaded owners, choosing those farthest from the owner on the ring."""
         by_owner: dict[str, list[str]] = {}
         for job_id, owner in sorted(owners.items()):
             by_owner.setdefault(owner, []).append(job_id)
@@ -114,35 +113,35 @@ class JobPlacer:
             excess = len(job_ids) - self._owned_max[owner]
             if excess > 0:
                 ring = self._get_ring()
-                movable = [job_id for job_id in job_ids if self._has_elsewhere(job_id, owner)]
+                movable = [job_id for job_id in job_ids if self._is_movable(job_id, owner)]
                 far = sorted(movable, key=lambda job_id: (-ring.distance(name_position(job_id), owner), job_id))
                 leaving += far[:excess]
         return leaving
 
-    def _has_elsewhere(self, job_id: str, owner: str) -> bool:
-        """True unless only workers without room have the labels that the job requires."""
+    def _is_movable(self, job_id: str, owner: str) -> bool:
+        """Return whether the job needs no labels or another matching worker has spare capacity."""
         job = self._by_id[job_id]
-        others = self._fit(job) - {owner}
+        others = self._eligible(job) - {owner}
         return not job.spec.required_labels or any(self._owned[name] < self._owned_max[name] for name in others)
 
     def _new_owner(self, job: CronJob) -> str:
-        fit = self._fit(job)
-        if not fit:
-            # It stays with an owner that has the labels and may come back.
+        eligible = self._eligible(job)
+        if not eligible:
+            # Keep an unavailable owner that has the labels, since it may return.
             owner = self._nodes.get(job.owner)
             stays = owner is not None and owner.has_labels(job.spec.required_labels)
             return job.owner if stays and owner is not None and owner.state is not NodeState.LEFT else ""
-        if job.owner and job.owner not in fit:
-            good = [name for name in job.backups if name in fit]
-            if good:
-                return good[0]
+        if job.owner and job.owner not in eligible:
+            candidates = [name for name in job.backups if name in eligible]
+            if candidates:
+                return candidates[0]
         return self._pick(job, lambda name: self._owned[name] < self._owned_max[name], frozenset(), frozenset())
 
     def _kept_backups(self, job: CronJob, owner: str) -> list[str]:
-        kept = [name for name in job.backups if name != owner and self._may_back(job, name)]
-        return kept[: self._backups_wanted(job)] if self._fit(job) else kept
+        kept = [name for name in job.backups if name != owner and self._can_be_backup(job, name)]
+        return kept[: self._backups_wanted(job)] if self._eligible(job) else kept
 
-    def _may_back(self, job: CronJob, name: str) -> bool:
+    def _can_be_backup(self, job: CronJob, name: str) -> bool:
         node = self._nodes.get(name)
         if node is None or not node.has_labels(job.spec.required_labels):
             return False
@@ -156,9 +155,9 @@ class JobPlacer:
         return name
 
     def _pick(self, job: CronJob, has_room: Callable[[str], bool], taken: frozenset[str], zones: frozenset[str]) -> str:
-        """The ring's choice: with room and in another zone, else in another zone, else with room, else anybody."""
+        """Pick a worker from the ring, preferring an unused zone first and spare capacity second."""
         ring, position, members = self._get_ring(), name_position(job.id), self._members
-        free = self._fit(job) - taken
+        free = self._eligible(job) - taken
         tests: tuple[Callable[[str], bool], ...] = (
             lambda name: name in free and members[name].zone not in zones and has_room(name),
             lambda name: name in free and members[name].zone not in zones,
@@ -170,7 +169,7 @@ class JobPlacer:
                 found = ring.first(position, test)
                 if found is not None:
                     return found[1]
-        raise AssertionError(f"job {job.id}: nobody is left to pick, although fewer are wanted than there are workers")
+        raise AssertionError(f"job {job.id}: no candidate left despite enough eligible workers")
 
     def _get_ring(self) -> Ring:
         if self._ring is None:

@@ -1,6 +1,6 @@
-"""CronService: jobs and launches, for people and programs. Any master answers; changes go through Raft.
+"""The cron gRPC service. Every master serves it, and writes go through Raft.
 
-Raises the exceptions of coordinator/model/errors.py; ErrorInterceptor makes statuses of them.
+Handlers raise the exceptions in coordinator/model/errors.py, which ErrorInterceptor maps to gRPC statuses.
 """
 
 from __future__ import annotations
@@ -32,32 +32,32 @@ from coordinator.serving import Call, Master
 Item = TypeVar("Item")
 
 NEXT_MAX = 1_000
-"""Most next times that one answer tells per job."""
+"""Maximum upcoming times per job in one response."""
 LATEST_DEFAULT = 100
 LATEST_MAX = 10_000
 JOBS_PER_TURN = 10
-"""So many jobs are looked at before the event loop has its turn: with 200 launches each they take some 2 ms."""
+"""Jobs processed between yields to the event loop: about 2 ms with 200 launches each."""
 TIMES_PER_TURN = 50
-"""So many next times are searched for; a rare one costs half a millisecond."""
+"""Upcoming times computed between yields. A sparse schedule takes about 0.5 ms per time."""
 LAUNCHES_PER_TURN = 200
 OUTPUTS_BYTES_MAX = 8 << 20
-"""Of the outputs in one answer: half of a message. The other half has room for LATEST_MAX launches of 800 bytes."""
+"""Output budget per response: half the message limit. The rest fits LATEST_MAX launches of 800 bytes."""
 _NEVER_RAN = (LaunchState.MISSED, LaunchState.SKIPPED, LaunchState.CANCELLED)
-"""Of a launch that made no attempt, or only some that their workers declined."""
-_ON_A_WORKER = (LaunchState.COMMITTED, LaunchState.RUNNING)
+"""Possible final states of a launch with no counted attempt."""
+_DISPATCHED = (LaunchState.COMMITTED, LaunchState.RUNNING)
 
 
 class CronService(cron_pb2_grpc.CronServiceServicer):
-    """The servicer."""
+    """Implements the CronService RPCs."""
 
     def __init__(self, master: Master) -> None:
         self._master = master
         self._applying = asyncio.Lock()
 
     async def ListJobs(self, request: cron_pb2.ListJobsRequest, context: Call) -> cron_pb2.ListJobsResponse:
-        """The jobs, with what follows from their schedules."""
+        """List jobs with their upcoming times and launch status."""
         if request.next > NEXT_MAX:
-            raise InvalidRequest(f"next = {request.next}; at most {NEXT_MAX} times are told at once")
+            raise InvalidRequest(f"next = {request.next} is too large; use at most {NEXT_MAX}")
         state = await self._master.read(request.consistency, context)
         jobs = (
             [require_job(state, request.job_id)]
@@ -74,7 +74,7 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
         return response
 
     async def ApplyJobs(self, request: cron_pb2.ApplyJobsRequest, context: Call) -> cron_pb2.ApplyJobsResponse:
-        """Creates or replaces jobs, in few log entries. All are checked before the first is applied, each by itself."""
+        """Validate all jobs, then create or replace them. Commands are batched, but each job is applied separately."""
         # One request at a time, so that each is compared with the result of the previous one.
         async with self._applying:
             return await self._apply_jobs(request, context)
@@ -94,11 +94,11 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
             response.changes.extend(_changes(job.spec if job is not None else None, spec))
             changed.append(spec)
         if request.prune:
-            stay = {spec.id for spec in specs} | {spec.id for spec in self._master.config.cron.jobs}
+            kept = {spec.id for spec in specs} | {spec.id for spec in self._master.config.cron.jobs}
             response.deleted.extend(
                 job_id
                 for job_id in sorted(JOBS.of(state))
-                if JOBS.of(state)[job_id].source == "api" and job_id not in stay
+                if JOBS.of(state)[job_id].source == "api" and job_id not in kept
             )
         if not request.dry_run:
             commands = {
@@ -116,13 +116,13 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
         return response
 
     async def DeleteJob(self, request: cron_pb2.DeleteJobRequest, context: Call) -> cron_pb2.DeleteJobResponse:
-        """Forgets a job and its history; a run that goes on is not stopped."""
+        """Delete a job and its history. Active runs are not stopped."""
         command = command_pb2.Command(delete_job=command_pb2.DeleteJob(job_id=_required(request.job_id)))
         await self._master.submit(command, request.request_id, context)
         return cron_pb2.DeleteJobResponse()
 
     async def SetJobPaused(self, request: cron_pb2.SetJobPausedRequest, context: Call) -> cron_pb2.SetJobPausedResponse:
-        """Pauses or resumes a job; what was due during the pause is not launched, but recorded after it."""
+        """Pause or resume a job. Times due during the pause are recorded as skipped on resume."""
         paused = command_pb2.SetJobPaused(job_id=_required(request.job_id), paused=request.paused)
         await self._master.submit(command_pb2.Command(set_job_paused=paused), request.request_id, context)
         return cron_pb2.SetJobPausedResponse()
@@ -147,27 +147,28 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
     async def CancelLaunches(
         self, request: cron_pb2.CancelLaunchesRequest, context: Call
     ) -> cron_pb2.CancelLaunchesResponse:
-        """Tells launches to stop; those that wait are dropped. Answers with how they stand then.
+        """Cancel running and waiting launches, and return their new states.
 
-        One that its worker holds until it is due is left alone, unless its time is named.
+        A launch that was dispatched early and is not yet due is cancelled only if the request gives its time.
         """
         state = await self._master.read(cluster_pb2.CONSISTENCY_LINEARIZABLE, context)
         job = require_job(state, _required(request.job_id))
-        named_ms = request.scheduled_at_unix_ms
-        # A launch by hand is due by the leader's clock, which may be a little before this master's.
+        requested_ms = request.scheduled_at_unix_ms
+        # A manual launch's due time comes from the leader's clock, which may be ahead of this master's.
         now_ms = max(self._master.clock.wall_ms(), state.time_ms)
         launches = [LAUNCHES.of(state)[(job.id, time_ms)] for time_ms in LAUNCH_TIMES.of(state).get(job.id, ())]
         times = [
             it.scheduled_at_ms
             for it in launches
-            if not it.state.has_ended and (it.scheduled_at_ms == named_ms if named_ms else not is_ahead(it, now_ms))
+            if not it.state.has_ended
+            and (it.scheduled_at_ms == requested_ms if requested_ms else not is_ahead(it, now_ms))
         ]
         if not times:
             which = f" at {format_wall(WallMs(request.scheduled_at_unix_ms))}" if request.scheduled_at_unix_ms else ""
-            raise Refused(RefusalReason.PRECONDITION, f"job {job.id!r} has no launch{which} that runs or waits")
+            raise Refused(RefusalReason.PRECONDITION, f"job {job.id!r} has no running or waiting launch{which}")
         request_id = request.request_id or uuid.uuid4().hex
-        reason = request.reason or "cancelled by hand"
-        # Named by their times: what a second try with the same id finds open is less than what the first one found.
+        reason = request.reason or "cancelled manually"
+        # Derive request ids from times, not positions: a retried request may find fewer unfinished launches.
         requests = [
             (_cancel(job.id, scheduled_at_ms, reason, request_id), f"{request_id}/{scheduled_at_ms}")
             for scheduled_at_ms in times
@@ -177,15 +178,15 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
         except Refused as error:
             if error.reason not in (RefusalReason.STALE, RefusalReason.NOT_FOUND):
                 raise
-            # One has ended by itself meanwhile; the others are told.
+            # One launch ended in the meantime. The others were still cancelled.
         state = await self._master.read(cluster_pb2.CONSISTENCY_LINEARIZABLE, context)
-        told = [LAUNCHES.of(state).get((job.id, scheduled_at_ms)) for scheduled_at_ms in times]
-        return cron_pb2.CancelLaunchesResponse(launches=[_without_output(item) for item in told if item])
+        cancelled = [LAUNCHES.of(state).get((job.id, scheduled_at_ms)) for scheduled_at_ms in times]
+        return cron_pb2.CancelLaunchesResponse(launches=[_without_output(item) for item in cancelled if item])
 
     async def ListLaunches(self, request: cron_pb2.ListLaunchesRequest, context: Call) -> cron_pb2.ListLaunchesResponse:
-        """The launches that are kept, the latest scheduled time first."""
+        """List the launch history, newest first."""
         if request.latest > LATEST_MAX:
-            raise InvalidRequest(f"latest = {request.latest}; at most {LATEST_MAX} launches are told at once")
+            raise InvalidRequest(f"latest = {request.latest} is too large; use at most {LATEST_MAX}")
         state = await self._master.read(request.consistency, context)
         job_ids = [require_job(state, request.job_id).id] if request.job_id else sorted(JOBS.of(state))
         since_ms = request.since_unix_ms
@@ -215,7 +216,7 @@ def _may_read_output(call: Call) -> bool:
 
 
 def _without_output(launch: Launch) -> types_pb2.Launch:
-    """For answers about many: each output may have 64 KiB."""
+    """Encode a launch without its output, which can be 64 KiB."""
     return launch_to_proto(replace(launch, output=b""))
 
 
@@ -239,7 +240,7 @@ async def _yielding(items: Iterable[Item]) -> AsyncIterator[Item]:
 
 
 async def _checked_specs(request: cron_pb2.ApplyJobsRequest) -> list[CronJobSpec]:
-    """The definitions. Raises InvalidRequest with every fault of all of them."""
+    """Decode and validate the definitions. Raises InvalidRequest listing every error."""
     specs: list[CronJobSpec] = []
     problems: list[str] = []
     seen: set[str] = set()
@@ -260,19 +261,19 @@ async def _checked_specs(request: cron_pb2.ApplyJobsRequest) -> list[CronJobSpec
 
 
 def _changes(before: CronJobSpec | None, after: CronJobSpec) -> Iterator[cron_pb2.JobFieldChange]:
-    """What differs, field by field; of a new job what it says beyond the defaults."""
+    """Yield the changed fields. A new job is compared with the defaults."""
     for field, old, new in changed_options(before or CronJobSpec(id=after.id, schedule=""), after):
         old, new = redact_option(field, old), redact_option(field, new)
         yield cron_pb2.JobFieldChange(job_id=after.id, field=field, before=old if before is not None else "", after=new)
 
 
 async def _next_times(state: State, job: CronJob, wall_ms: WallMs, count: int) -> list[WallMs]:
-    """When a job is due next; the event loop has its turns meanwhile."""
+    """Return the job's next `count` scheduled times, yielding to the event loop periodically."""
     found: list[WallMs] = []
     if job.paused or state.settings.cron_paused:
         return found
     schedule = compile_schedule(job.spec.schedule, job.spec.time_zone)
-    # A time that has come and waits for its jitter has not been launched yet.
+    # Include a past scheduled time whose jitter delay has not elapsed.
     moment = schedule.next_after(max(WallMs(wall_ms - job.spec.jitter_ms), job.closed_until_ms))
     while moment is not None and len(found) < count:
         found.append(moment)
@@ -290,7 +291,7 @@ def _view(state: State, job: CronJob, wall_ms: WallMs, next_ms: Sequence[WallMs]
         view.starved_reason = why_none_serves(state, job)
     lateness_ms: int | None = None
     for launch in _history(state, job.id):
-        if is_ahead(launch, wall_ms):  # Its worker has it, but for people it is still to come.
+        if is_ahead(launch, wall_ms):  # Show an early dispatch as upcoming.
             if not launch.cancel_reason:
                 view.next_unix_ms.insert(0, launch.scheduled_at_ms)
                 del view.next_unix_ms[count:]
@@ -299,7 +300,7 @@ def _view(state: State, job: CronJob, wall_ms: WallMs, next_ms: Sequence[WallMs]
             view.latest.CopyFrom(_without_output(launch))
         if not launch.state.has_ended:
             view.waiting += launch.state is LaunchState.WAITING
-            view.running += launch.state in _ON_A_WORKER
+            view.running += launch.state in _DISPATCHED
         if lateness_ms is None and (lateness_ms := launch.lateness_ms) is not None:
             view.lateness_ms = lateness_ms
         if not view.HasField("last_ended") and launch.state.has_ended and launch.attempts_counted:
@@ -308,7 +309,7 @@ def _view(state: State, job: CronJob, wall_ms: WallMs, next_ms: Sequence[WallMs]
 
 
 def _starved_since(state: State, job: CronJob, wall_ms: WallMs) -> WallMs | None:
-    """When the first scheduled time was due that waits for a worker; None while none does."""
+    """Return the oldest due time that is waiting for an available worker, or None."""
     if job.paused or state.settings.cron_paused or serving_workers(state, job):
         return None
     schedule = compile_schedule(job.spec.schedule, job.spec.time_zone)
@@ -318,7 +319,7 @@ def _starved_since(state: State, job: CronJob, wall_ms: WallMs) -> WallMs | None
 
 
 def _history(state: State, job_id: str, since_ms: int = 0) -> Iterator[Launch]:
-    """A job's launches, the latest scheduled time first."""
+    """Yield a job's launches, newest first."""
     for scheduled_at_ms in reversed(LAUNCH_TIMES.of(state).get(job_id, ())):
         if scheduled_at_ms < since_ms:
             return

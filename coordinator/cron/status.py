@@ -17,7 +17,7 @@ from coordinator.tasks.catalog import PIPELINES, TASKS
 
 TIME_AHEAD_MS = 5_000
 """Log time never decreases, so it is ahead of a wall clock that was set back. Smaller gaps are not reported."""
-_BAD_ENDS = (LaunchState.FAILED, LaunchState.TIMED_OUT, LaunchState.LOST, LaunchState.MISSED)
+_FAILURE_STATES = (LaunchState.FAILED, LaunchState.TIMED_OUT, LaunchState.LOST, LaunchState.MISSED)
 
 
 def problems(state: State, now_ms: WallMs) -> list[str]:
@@ -32,12 +32,12 @@ def problems(state: State, now_ms: WallMs) -> list[str]:
         found.append(f"cron jobs submit unknown tasks: {format_names(unknown)}; see `clusterctl tasks catalog`")
     if JOBS.of(state) and state.time_ms - now_ms > TIME_AHEAD_MS:
         found.append(
-            f"no cron job is launched by its schedule before {format_wall(state.time_ms)}: a leader's wall clock was "
-            f"{format_duration((state.time_ms - now_ms) / 1_000)} fast, and no time is launched twice; "
-            "`clusterctl cron trigger` launches one now"
+            f"cron schedules are suspended until {format_wall(state.time_ms)} to avoid duplicate launches: a "
+            f"leader's wall clock was {format_duration((state.time_ms - now_ms) / 1_000)} fast; use `clusterctl "
+            "cron trigger` to run a job now"
         )
     if state.settings.cron_paused:
-        found.append("all cron schedules are paused: nothing is launched by its schedule")
+        found.append("all cron schedules are paused; resume them with `clusterctl cron resume --all`")
     return found
 
 
@@ -76,5 +76,5 @@ def _is_failing(state: State, job_id: str) -> bool:
     for scheduled_at_ms in reversed(LAUNCH_TIMES.of(state).get(job_id, ())):
         launch = LAUNCHES.of(state)[(job_id, scheduled_at_ms)]
         if launch.state.has_ended:
-            return launch.state in _BAD_ENDS
+            return launch.state in _FAILURE_STATES
     return False

@@ -1,4 +1,4 @@
-"""clusterctl cron apply: jobs as code."""
+"""`clusterctl cron apply`: create and update jobs from a file."""
 
 from __future__ import annotations
 
@@ -18,22 +18,22 @@ ABSENT = "(none)"
 
 
 def applied_text(answer: cron_pb2.ApplyJobsResponse, dry_run: bool) -> str:
-    """What changed, or would, field by field."""
+    """Format the applied or planned changes as a per-field diff."""
     changes: dict[str, list[str]] = {}
     created = set(answer.created)
     for change in answer.changes:
         changes.setdefault(change.job_id, []).append(_change_text(change, change.job_id in created))
     lines: list[str] = []
-    for done, would, job_ids in (
+    for verb, dry_run_verb, job_ids in (
         ("created", "would create", answer.created),
         ("changed", "would change", answer.changed),
-        ("forgot", "would forget", answer.deleted),
+        ("deleted", "would delete", answer.deleted),
     ):
         for job_id in job_ids:
-            lines += [f"{would if dry_run else done} {job_id}", *changes.get(job_id, [])]
+            lines += [f"{dry_run_verb if dry_run else verb} {job_id}", *changes.get(job_id, [])]
     if answer.unchanged:
         lines.append(paragraph(names(answer.unchanged), "unchanged: "))
-    return "\n".join(lines) or "nothing to do: the file has no job"
+    return "\n".join(lines) or "nothing to do: the file defines no jobs"
 
 
 def _change_text(change: cron_pb2.JobFieldChange, is_new: bool) -> str:
@@ -44,26 +44,26 @@ def _change_text(change: cron_pb2.JobFieldChange, is_new: bool) -> str:
 
 @click.command("apply", cls=Command)
 @click.argument("file", type=click.Path(path_type=Path))
-@click.option("--dry-run", is_flag=True, help="Change nothing; say what would change.")
+@click.option("--dry-run", is_flag=True, help="Show the changes without applying them.")
 @click.option(
     "--prune",
     is_flag=True,
-    help="Also forget the jobs that were applied before and that the file does not name. Those of cluster.toml stay.",
+    help="Delete jobs that are not in the file. Jobs defined in cluster.toml are kept.",
 )
 @pass_session
 def apply(session: Session, file: Path, dry_run: bool, prune: bool) -> None:
-    """Create or change jobs as a file says: TOML, YAML or JSON, by its ending.
+    """Create or update jobs from a TOML, YAML or JSON file.
 
-    All jobs are checked before the first is applied. A change never launches anything retroactively; what the
-    schedule before it had not launched yet is recorded as skipped. What changes is told field by field; the
-    fields are those of [[cron.jobs]] in cluster.toml, which explains them.
+    All jobs are validated before any is applied. An update never launches a job retroactively: overdue times
+    of the old schedule are recorded as skipped. The file extension selects the format.
+    See [[cron.jobs]] in cluster.toml for all fields.
 
     \b
     A file with one job:
       jobs:
         - id: nightly_report
           schedule: "0 3 * * *"        also six fields with seconds first, "@daily", "@every 90s"
-          time_zone: Europe/Vienna     UTC if left out
+          time_zone: Europe/Vienna     default: UTC
           command: [make-report, --full]
           timeout_s: 600
           overlap: skip                skip, queue, allow, cancel_previous

@@ -1,4 +1,4 @@
-"""clusterctl cron: jobs, their owners, and their launches. What people read is made in formatting.py."""
+"""`clusterctl cron`: manage jobs and launches."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ STALE = cluster_pb2.CONSISTENCY_STALE
 DAY_S = 86_400.0
 LATEST_DEFAULT = 20
 LAUNCHES_MAX = 10_000
-"""As many as a master tells at once; more than are kept of one job, as a rule."""
+"""The most launches that a master returns per request. This normally exceeds a job's whole history."""
 
 
 @click.group(cls=Group)
 def cron() -> None:
-    """See and change cron jobs, launch one now, and see what became of launches."""
+    """Manage cron jobs and inspect their launches."""
 
 
 @cron.command("list")
 @pass_session
 def list_jobs(session: Session) -> None:
-    """List the jobs: schedule, priority class, owner, backups, next launch, what runs and waits, last run.
+    """List jobs with their schedules, workers and launch status.
 
-    LATE is how long after it was due the latest launch started that has started.
+    LATE is the start delay of the most recently started launch.
 
     \b
     Examples:
@@ -46,22 +46,29 @@ def list_jobs(session: Session) -> None:
 
 @cron.command("show")
 @click.argument("job", type=JOB)
-@click.option("--next", "next_count", type=click.IntRange(1, 100), default=10, show_default=True, help="Times to tell.")
+@click.option(
+    "--next",
+    "next_count",
+    type=click.IntRange(1, 100),
+    default=10,
+    show_default=True,
+    help=("Number of upcoming times to show."),
+)
 @pass_session
 def show_job(session: Session, job: str, next_count: int) -> None:
-    """Show one job: its definition, who owns it, and its next times in its zone and in UTC.
+    """Show a job's definition, owner and upcoming times.
 
-    Times to which a change of clocks does something say so.
+    Times are shown in the job's time zone and in UTC, with a note if daylight saving affects them.
 
     \b
     Examples:
       clusterctl cron show loop_01
-      clusterctl cron show loop_01 -o yaml > loop_01.yaml    to edit it, and `cron apply` it
+      clusterctl cron show loop_01 -o yaml > loop_01.yaml    export for `cron apply`
     """
     answer = session.client().cron.list(job_id=job, next=next_count)
     view = next((item for item in answer.jobs if item.job.spec.id == job), None)
     if view is None:
-        raise Refused(RefusalReason.NOT_FOUND, f"no job is called {job!r}; `clusterctl cron list` names them")
+        raise Refused(RefusalReason.NOT_FOUND, f"cron job {job!r} not found; see `clusterctl cron list`")
     session.show(view, lambda: job_text(view, answer.cron_paused))
 
 
@@ -73,40 +80,40 @@ cron.add_command(logs)
 @click.argument("job", type=JOB)
 @pass_session
 def delete(session: Session, job: str) -> None:
-    """Forget a job and its history. A run that goes on is not stopped.
+    """Delete a job and its history. Active runs are not stopped.
 
-    A job of cluster.toml comes back with the next leader; take it out of the file of every master.
+    The next leader recreates jobs defined in cluster.toml. Remove those from the file on every master.
 
     \b
     Example:
       clusterctl cron delete nightly_report
     """
     answer = session.client().cron.delete(job)
-    session.show(answer, lambda: f"{job} is forgotten")
+    session.show(answer, lambda: f"{job} deleted")
 
 
 def _set_paused(session: Session, job: str, all_jobs: bool, paused: bool) -> None:
-    """Pauses or resumes a job, or all schedules."""
+    """Pause or resume one job or all schedules."""
     if bool(job) == all_jobs:
-        raise click.UsageError("name a job, or use --all for all schedules at once")
+        raise click.UsageError("specify either a job or --all")
     if all_jobs:
         answer = session.client().change_settings(cron_paused=paused)
-        said = "all schedules are paused" if paused else "all schedules go on, but those of jobs paused by themselves"
-        session.show(answer, lambda: said)
+        message = "all schedules are paused" if paused else "schedules resumed; individually paused jobs stay paused"
+        session.show(answer, lambda: message)
         return
     changed = session.client().cron.set_paused(job, paused)
-    session.show(changed, lambda: f"{job} is paused" if paused else f"{job} is launched by its schedule again")
+    session.show(changed, lambda: f"{job} is paused" if paused else f"{job} resumed")
 
 
 @cron.command("pause")
 @click.argument("job", type=JOB, default="")
-@click.option("--all", "all_jobs", is_flag=True, help="All jobs at once, also those to come.")
+@click.option("--all", "all_jobs", is_flag=True, help="Pause all jobs, including those created later.")
 @pass_session
 def pause(session: Session, job: str, all_jobs: bool) -> None:
-    """Stop launching a job, or all, by schedule, until `cron resume`. What runs goes on.
+    """Pause a job's schedule, or all schedules. Active runs continue.
 
-    Launches that wait for their first attempt are cancelled; `cron trigger` and retries work as ever. The times
-    that pass are in the history once the job goes on, as skipped.
+    Launches waiting for their first attempt are cancelled. Retries and `cron trigger` still work. Scheduled
+    times during the pause are recorded as skipped when the job resumes.
 
     \b
     Examples:
@@ -118,12 +125,12 @@ def pause(session: Session, job: str, all_jobs: bool) -> None:
 
 @cron.command("resume")
 @click.argument("job", type=JOB, default="")
-@click.option("--all", "all_jobs", is_flag=True, help="Take `pause --all` back; jobs paused by themselves stay paused.")
+@click.option("--all", "all_jobs", is_flag=True, help="Undo `pause --all`. Individually paused jobs stay paused.")
 @pass_session
 def resume(session: Session, job: str, all_jobs: bool) -> None:
-    """Launch a paused job, or all, by schedule again. What passed meanwhile is not made up for.
+    """Resume a job's schedule, or all schedules.
 
-    It is in `cron history --missed`: the latest times one by one, those before them in one row that says how many.
+    Times skipped during the pause are not launched. `cron history --missed` lists the latest and summarizes the rest.
 
     \b
     Examples:
@@ -135,14 +142,14 @@ def resume(session: Session, job: str, all_jobs: bool) -> None:
 
 @cron.command("cancel")
 @click.argument("job", type=JOB)
-@click.option("--at", type=MOMENT, help="Only the launch scheduled at this time, as `cron history` shows it.")
-@click.option("--reason", default="", help="Why, for the history.")
+@click.option("--at", type=MOMENT, help="Cancel only the launch scheduled at this time (see `cron history`).")
+@click.option("--reason", default="", help="Reason to record in the history.")
 @pass_session
 def cancel(session: Session, job: str, at: int | None, reason: str) -> None:
-    """Stop the launches of a job that run, and drop those that wait. No further attempt follows.
+    """Cancel a job's running and waiting launches. They are not retried.
 
-    A run is asked to stop, and killed when it does not; `cron history` shows when it has ended. What is not due yet is
-    left alone: the next scheduled time is launched as ever, unless --at names it, or `cron pause` comes first.
+    A run is asked to stop, then killed if it does not exit. `cron history` shows when it has ended. A launch that is
+    not yet due is cancelled only if --at selects it. Use `cron pause` to prevent future launches.
 
     \b
     Examples:
@@ -153,19 +160,19 @@ def cancel(session: Session, job: str, at: int | None, reason: str) -> None:
     if at is None:
         answer = client.cron.cancel(job, reason=reason)
     else:
-        # People name seconds, as the history does; a launch by hand has milliseconds.
+        # Match by second: the history does not display the milliseconds of a manual launch.
         kept = client.cron.history(job_id=job, latest=LAUNCHES_MAX, since_unix_ms=at // 1_000 * 1_000).launches
-        exact = [one for one in kept if one.scheduled_at_unix_ms // 1_000 == at // 1_000]
+        exact = [launch for launch in kept if launch.scheduled_at_unix_ms // 1_000 == at // 1_000]
         if not exact:
             raise Refused(
                 RefusalReason.NOT_FOUND,
-                f"{job} has no launch scheduled at {local_time(at)}; `clusterctl cron history {job}` names them",
+                f"{job} has no launch scheduled at {local_time(at)}; see `clusterctl cron history {job}`",
             )
         answer = cron_pb2.CancelLaunchesResponse()
-        for one in [one for one in exact if one.state in OPEN] or exact[:1]:
-            told = client.cron.cancel(job, scheduled_at_unix_ms=one.scheduled_at_unix_ms, reason=reason)
-            answer.launches.extend(told.launches)
-    session.show(answer, lambda: f"told to stop, or dropped:\n{launches_table(answer.launches)}")
+        for launch in [launch for launch in exact if launch.state in OPEN] or exact[:1]:
+            cancelled = client.cron.cancel(job, scheduled_at_unix_ms=launch.scheduled_at_unix_ms, reason=reason)
+            answer.launches.extend(cancelled.launches)
+    session.show(answer, lambda: f"cancellation requested:\n{launches_table(answer.launches)}")
 
 
 @cron.command("trigger")
@@ -188,18 +195,23 @@ def trigger(session: Session, job: str, force: bool) -> None:
 
 
 @cron.command("keep")
-@click.option("--launches", type=click.IntRange(min=1), default=None, help="How many of each job.")
-@click.option("--days", type=click.FloatRange(min=0, min_open=True, max=3660), default=None, help="For how long.")
+@click.option("--launches", type=click.IntRange(min=1), default=None, help="Number of launches to keep per job.")
+@click.option(
+    "--days",
+    type=click.FloatRange(min=0, min_open=True, max=3660),
+    default=None,
+    help=("Number of days to keep launches."),
+)
 @pass_session
 def keep(session: Session, launches: int | None, days: float | None) -> None:
-    """Say how much of the history is kept, or change it. The latest launch of a job always is.
+    """Show or change history retention.
 
-    What is too much or too old goes with the next launch of its job.
+    A job's history is pruned at its next launch. Its latest launch is always kept.
 
     \b
     Examples:
-      clusterctl cron keep                    how much is it now?
-      clusterctl cron keep --launches 2000    of a job that runs each minute, a day and a half
+      clusterctl cron keep                    show the current limits
+      clusterctl cron keep --launches 2000    about 33 hours of a job that runs every minute
     """
     client = session.client()
     if launches is None and days is None:
@@ -207,48 +219,53 @@ def keep(session: Session, launches: int | None, days: float | None) -> None:
     else:
         kept_s = None if days is None else days * DAY_S
         settings = client.change_settings(launches_kept=launches, launches_kept_s=kept_s).settings
-    kept = f"{settings.launches_kept} launches of each job are kept, for {duration(settings.launches_kept_s)} at most"
+    kept = f"keeping {settings.launches_kept} launches per job for up to {duration(settings.launches_kept_s)}"
     session.show(settings, lambda: kept)
 
 
 def no_longer_kept(client: ClusterClient, job: str, since_unix_ms: int) -> str:
-    """Says where the history of a job, or of all, begins later than was asked for; empty when it does not."""
+    """Return a notice if retention may have pruned launches after `since_unix_ms`, otherwise an empty string."""
     settings = client.status().settings
     kept = settings.launches_kept
-    begins: dict[str, int] = {}
+    oldest_ms: dict[str, int] = {}
     for name in [job] if job else [view.job.spec.id for view in client.cron.list().jobs]:
         launches = client.cron.history(
             job_id=name, latest=min(kept, LAUNCHES_MAX), since_unix_ms=since_unix_ms, consistency=STALE
         ).launches
-        if len(launches) == kept:  # All that is kept is later than that.
-            begins[name] = launches[-1].scheduled_at_unix_ms
-    if begins:
-        name = max(begins, key=lambda name: begins[name])
-        others = ", and some of other jobs," if len(begins) > 1 else ""
-        what, why = f"{local_time(begins[name])} of job {name}{others}", f"launches_kept = {kept}"
+        if len(launches) == kept:  # The history is full and starts after the requested time.
+            oldest_ms[name] = launches[-1].scheduled_at_unix_ms
+    if oldest_ms:
+        name = max(oldest_ms, key=lambda name: oldest_ms[name])
+        others = " (and other jobs)" if len(oldest_ms) > 1 else ""
+        cutoff, limit = f"{local_time(oldest_ms[name])} for job {name}{others}", f"launches_kept = {kept}"
     else:
         oldest = now_unix_ms() - round(settings.launches_kept_s * 1_000)
         if since_unix_ms >= oldest:
             return ""
-        what, why = local_time(oldest), f"launches_kept_s = {settings.launches_kept_s:.0f}"
-    return paragraph(f"what is older than {what} is no longer kept ({why}); `clusterctl cron keep` changes that")
+        cutoff, limit = local_time(oldest), f"launches_kept_s = {settings.launches_kept_s:.0f}"
+    return paragraph(f"history before {cutoff} has been pruned ({limit}); see `clusterctl cron keep`")
 
 
 @cron.command("history")
 @click.argument("job", type=JOB, default="")
-@click.option("--missed", is_flag=True, help="Only what did not run, and why.")
-@click.option("--since", type=MOMENT, help="Only launches scheduled since then: a time, or how long ago, such as 2h.")
-@click.option("--latest", "-n", type=click.IntRange(1, LAUNCHES_MAX), help="How many; 20, or all with --since.")
-@click.option("--output-of-runs", is_flag=True, help="Also the last bytes that each run printed.")
+@click.option("--missed", is_flag=True, help="Show only launches that did not run.")
+@click.option("--since", type=MOMENT, help="Show launches scheduled since a time or a duration ago, such as 2h.")
+@click.option(
+    "--latest",
+    "-n",
+    type=click.IntRange(1, LAUNCHES_MAX),
+    help=("Number of launches to show. Default: 20, or all with --since."),
+)
+@click.option("--output-of-runs", is_flag=True, help="Also show the tail of each run's output.")
 @pass_session
 def history(
     session: Session, job: str, missed: bool, since: int | None, latest: int | None, output_of_runs: bool
 ) -> None:
-    """Show the latest launches of a job, or of all: where, how late, how long, how it ended.
+    """Show recent launches of one job or all jobs.
 
-    Every scheduled time is there: those that did not run say why; of a long outage or pause the earlier ones share
-    a row, which says how many they are. Each attempt has a row, the latest first. Where less is kept than --since asks
-    for, a line after the table says so.
+    Each attempt has a row, newest first. Scheduled times that did not run are listed with a reason. After a long
+    outage or pause, one row summarizes the older times. A notice follows the table if --since reaches past the
+    retained history.
 
     \b
     Examples:
@@ -264,15 +281,15 @@ def history(
         if output_of_runs and answer.output_redacted:
             parts.append("\nrun output is hidden; reading it requires an operator certificate")
         elif output_of_runs:
-            told = len(answer.launches) - answer.without_output
-            for launch in answer.launches[:told]:
+            with_output = len(answer.launches) - answer.without_output
+            for launch in answer.launches[:with_output]:
                 printed = launch.output.decode("utf-8", errors="replace").rstrip()
                 parts.append(f"\n{launch.job_id} at {local_time(launch.scheduled_at_unix_ms)}:\n{printed or NOTHING}")
             if answer.without_output:
-                rest = f"one answer has no room for what earlier runs printed ({answer.without_output} launches)"
-                parts.append("\n" + paragraph(f"{rest}; `clusterctl cron logs JOB --at TIME` shows it"))
-        if since is not None and (missing := no_longer_kept(session.client(), job, since)):
-            parts.append(f"\n{missing}")
+                notice = f"output of {answer.without_output} earlier launches omitted to limit the response size"
+                parts.append("\n" + paragraph(f"{notice}; use `clusterctl cron logs JOB --at TIME`"))
+        if since is not None and (pruned := no_longer_kept(session.client(), job, since)):
+            parts.append(f"\n{pruned}")
         return "\n".join(parts)
 
     session.show(answer, text)

@@ -1,4 +1,4 @@
-"""Jobs, their next times, and their launches, for people. Pure but for the clock of ages."""
+"""Format jobs, upcoming times and launches for the terminal."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ LAUNCH_COLUMNS = (
     Column("WHY", wrap=True),
 )
 NOTE_DAYS = 366
-"""How far ahead `cron show` looks for a change of clocks."""
+"""How far ahead `cron show` searches for a daylight saving transition."""
 _STATES = types_pb2.LaunchState.DESCRIPTOR
 OPEN = (
     types_pb2.LAUNCH_STATE_WAITING,
@@ -51,7 +51,7 @@ OPEN = (
 
 
 def last_text(view: cron_pb2.CronJobView, now_ms: int) -> str:
-    """How the last run ended and how long ago it was due; before the first one has, how the latest launch stands."""
+    """Format the state and age of the last finished run, or of the latest launch if none has finished."""
     if not view.HasField("latest"):
         return NOTHING
     last = view.last_ended if view.HasField("last_ended") else view.latest
@@ -59,33 +59,33 @@ def last_text(view: cron_pb2.CronJobView, now_ms: int) -> str:
 
 
 def now_text(view: cron_pb2.CronJobView, now_ms: int) -> str:
-    """How many of its launches run and wait, and what waits for a worker: "2 run, 1 waits"."""
-    parts = [(view.running, "run"), (view.waiting, "wait")]
-    said = [f"{count} {verb}{'s' if count == 1 else ''}" for count, verb in parts if count]
+    """Summarize unfinished launches, for example "2 running, 1 waiting", and any wait for a worker."""
+    parts = [(view.running, "running"), (view.waiting, "waiting")]
+    text = [f"{count} {state}" for count, state in parts if count]
     if view.HasField("starved_since_unix_ms"):
-        said.append(f"no worker for {age(view.starved_since_unix_ms, now_ms)}: {view.starved_reason}")
-    return ", ".join(said) or NOTHING
+        text.append(f"no worker for {age(view.starved_since_unix_ms, now_ms)}: {view.starved_reason}")
+    return ", ".join(text) or NOTHING
 
 
 def late_text(view: cron_pb2.CronJobView) -> str:
-    """How late the latest launch was that has started; "-" while none has."""
+    """Format the start delay of the most recently started launch."""
     return _late(view.lateness_ms) if view.HasField("lateness_ms") else NOTHING
 
 
 def _late(late_ms: int) -> str:
-    # A run starts on time by the leader's clock: its worker's, which is told, may be some milliseconds behind.
+    # The start time comes from the worker's clock, which may be slightly behind the leader's.
     return duration(max(0, late_ms) / 1_000)
 
 
 def next_text(view: cron_pb2.CronJobView, now_ms: int, cron_paused: bool = False) -> str:
-    """When it is due next."""
+    """Format the time until the next launch."""
     if view.job.paused or cron_paused:
         return "paused"
     return ahead(view.next_unix_ms[0], now_ms) if view.next_unix_ms else NOTHING
 
 
 def jobs_text(answer: cron_pb2.ListJobsResponse) -> str:
-    """Jobs for people."""
+    """Format the job list as a table."""
     now_ms = now_unix_ms()
     rows = [
         [
@@ -101,28 +101,28 @@ def jobs_text(answer: cron_pb2.ListJobsResponse) -> str:
         ]
         for view in answer.jobs
     ]
-    said = table(COLUMNS, rows) if rows else "no job; `clusterctl cron apply FILE` creates some"
+    text = table(COLUMNS, rows) if rows else "no jobs; create them with `clusterctl cron apply FILE`"
     if answer.cron_paused:
-        said = f"all schedules are paused; `clusterctl cron resume --all` resumes them\n\n{said}"
-    return said
+        text = f"all schedules are paused; `clusterctl cron resume --all` resumes them\n\n{text}"
+    return text
 
 
 def job_text(view: cron_pb2.CronJobView, cron_paused: bool = False) -> str:
-    """One job for people: what it is, without what it leaves out, then its next times."""
+    """Format a job's non-empty fields and upcoming times."""
     job, spec = view.job, view.job.spec
     paused = "yes" if job.paused else "no"
     if cron_paused:
-        paused += "; all schedules are, until `clusterctl cron resume --all`"
-    given = [
+        paused += "; all schedules are paused until `clusterctl cron resume --all`"
+    optional = [
         ("description", spec.description),
         *_run_facts(spec),
-        ("only on workers with", _pairs(spec.required_labels)),
+        ("required labels", _pairs(spec.required_labels)),
     ]
     described = facts(
         [
             ("job", f"{spec.id} (P{spec.priority_class}, from {job.source or 'unknown'})"),
             ("schedule", f"{spec.schedule} ({spec.time_zone})"),
-            *[(name, value) for name, value in given if value],
+            *[(name, value) for name, value in optional if value],
             ("owner", job.owner or NOTHING),
             ("backups", names(job.backups)),
             ("paused", paused),
@@ -137,16 +137,16 @@ def job_text(view: cron_pb2.CronJobView, cron_paused: bool = False) -> str:
 
 def _last(view: cron_pb2.CronJobView) -> str:
     now_ms = now_unix_ms()
-    said = last_text(view, now_ms)
+    text = last_text(view, now_ms)
     if view.HasField("last_ended") and view.latest != view.last_ended:
-        said += f"; the latest launch: {word(_STATES, view.latest.state)} {age(due_ms(view.latest), now_ms)} ago"
-    return f"{said}; the last to start did so {late_text(view)} late" if view.HasField("lateness_ms") else said
+        text += f"; the latest launch: {word(_STATES, view.latest.state)} {age(due_ms(view.latest), now_ms)} ago"
+    return f"{text}; last start was {late_text(view)} late" if view.HasField("lateness_ms") else text
 
 
 def _run_facts(spec: types_pb2.CronJobSpec) -> list[tuple[str, str]]:
     limits = [
         ("memory", spec.memory_bytes_max and size(spec.memory_bytes_max)),
-        ("processor", spec.cpu_s_max and duration(spec.cpu_s_max)),
+        ("CPU time", spec.cpu_s_max and duration(spec.cpu_s_max)),
         ("open files", spec.open_files_max and str(spec.open_files_max)),
     ]
     return [
@@ -159,7 +159,7 @@ def _run_facts(spec: types_pb2.CronJobSpec) -> list[tuple[str, str]]:
         ("working directory", spec.working_directory),
         ("user", spec.user),
         ("limits", ", ".join(f"{what} {limit}" for what, limit in limits if limit)),
-        ("time limit", duration(spec.timeout_s)),
+        ("timeout", duration(spec.timeout_s)),
     ]
 
 
@@ -168,22 +168,22 @@ def _policy_facts(spec: types_pb2.CronJobSpec) -> list[tuple[str, str]]:
     if spec.overlap == types_pb2.OVERLAP_POLICY_ALLOW:
         overlap += f", at most {spec.overlap_limit} at once"
     elif spec.overlap == types_pb2.OVERLAP_POLICY_QUEUE:
-        overlap += f", at most {spec.overlap_limit} wait"
+        overlap += f", at most {spec.overlap_limit} queued"
     catch_up = word(types_pb2.CatchUpPolicy.DESCRIPTOR, spec.catch_up)
     if spec.catch_up == types_pb2.CATCH_UP_POLICY_ALL:
-        catch_up += f", back to {duration(spec.catch_up_window_s)}, at most {spec.catch_up_limit}"
+        catch_up += f", within {duration(spec.catch_up_window_s)}, at most {spec.catch_up_limit}"
     retry = word(types_pb2.RetryPolicy.DESCRIPTOR, spec.retry)
     if spec.retry != types_pb2.RETRY_POLICY_NEVER:
-        retry += f", {spec.attempts_max} attempts in all, {duration(spec.retry_backoff_s)} apart at first, doubling"
+        retry += f", at most {spec.attempts_max} attempts, backoff {duration(spec.retry_backoff_s)}, doubling"
         retry += f" up to {duration(spec.retry_backoff_s_max)}"
     jitter = "none"
     if spec.jitter_s:
         jitter_s = job_spec_from_proto(spec).jitter_ms / 1_000
-        jitter = f"starts {duration(jitter_s)} after each scheduled time (of up to {duration(spec.jitter_s)})"
+        jitter = f"starts {duration(jitter_s)} after each scheduled time (at most {duration(spec.jitter_s)})"
     return [
         ("jitter", jitter),
-        ("when it still runs", overlap),
-        ("when it was missed", f"{catch_up}; may start {duration(spec.start_deadline_s)} late"),
+        ("overlap", overlap),
+        ("catch-up", f"{catch_up}; may start {duration(spec.start_deadline_s)} late"),
         ("retry", retry),
     ]
 
@@ -196,7 +196,7 @@ def _pairs(pairs: Mapping[str, str]) -> str:
 
 
 def next_times_text(view: cron_pb2.CronJobView, cron_paused: bool = False) -> str:
-    """The next times in the job's zone and in UTC, with what changes of clocks do to them."""
+    """Format upcoming times in the job's zone and in UTC, with daylight saving notes."""
     if not view.next_unix_ms:
         return "no next time" + (" while it is paused" if view.job.paused or cron_paused else "")
     spec, now_ms = view.job.spec, now_unix_ms()
@@ -214,16 +214,16 @@ def next_times_text(view: cron_pb2.CronJobView, cron_paused: bool = False) -> st
         columns.append(Column("NOTE", wrap=True))
         for row, note in zip(rows, notes, strict=True):
             row.append(note)
-    said = table(columns, rows)
+    text = table(columns, rows)
     last = WallMs(view.next_unix_ms[-1])
     later = next_clock_note(schedule, last, WallMs(last + NOTE_DAYS * DAY_S * 1_000)) if schedule else None
     if later is not None and not any(notes):
-        said += "\n\n" + paragraph(f"{_day_and_time(later[0], zone)}: {later[1]}", "later, ")
-    return said
+        text += "\n\n" + paragraph(f"{_day_and_time(later[0], zone)}: {later[1]}", "later, ")
+    return text
 
 
 def _schedule(spec: types_pb2.CronJobSpec) -> tuple[Schedule | None, tzinfo | None]:
-    """None where this machine knows the schedule's form or its zone less well than the cluster."""
+    """Return the schedule and zone, or (None, None) if this client's parser or time zone database lacks support."""
     try:
         return compile_schedule(spec.schedule, spec.time_zone), zone_of(spec.time_zone)
     except InvalidRequest:
@@ -239,27 +239,27 @@ def _day_and_time(at_unix_ms: int, zone: tzinfo | None) -> str:
 
 
 def due_ms(launch: types_pb2.Launch) -> int:
-    """When it should have started: lateness counts from here."""
+    """Return the intended start time, from which lateness is measured."""
     return launch.due_unix_ms or launch.scheduled_at_unix_ms
 
 
 def launches_table(launches: Iterable[types_pb2.Launch]) -> str:
-    """Launches for people, an attempt a row, those that never ran with their reason."""
+    """Format launches as a table with one row per attempt."""
     rows = [row for launch in launches for row in _launch_rows(launch)]
-    return table(LAUNCH_COLUMNS, rows) if rows else "no launch"
+    return table(LAUNCH_COLUMNS, rows) if rows else "no launches"
 
 
 def _launch_rows(launch: types_pb2.Launch) -> Iterator[list[str]]:
-    """The attempts of a launch, the latest first."""
-    of_launch = [launch.job_id, local_time(launch.scheduled_at_unix_ms)]
+    """Yield one row per attempt, newest first."""
+    key_cells = [launch.job_id, local_time(launch.scheduled_at_unix_ms)]
     attempt = str(launch.attempt) if launch.worker else NOTHING
-    yield [*of_launch, attempt, *_attempt_cells(launch, launch, "; ".join(_why(launch)))]
+    yield [*key_cells, attempt, *_attempt_cells(launch, launch, "; ".join(_reasons(launch)))]
     for earlier in reversed(launch.earlier_attempts):
-        yield [*of_launch, str(earlier.attempt), *_attempt_cells(launch, earlier, _failure(earlier))]
+        yield [*key_cells, str(earlier.attempt), *_attempt_cells(launch, earlier, _failure(earlier))]
 
 
 def _attempt_cells(
-    launch: types_pb2.Launch, attempt: types_pb2.Launch | types_pb2.LaunchAttempt, why: str
+    launch: types_pb2.Launch, attempt: types_pb2.Launch | types_pb2.LaunchAttempt, reason: str
 ) -> list[str]:
     ran = attempt.started_unix_ms != 0
     late_ms = attempt.started_unix_ms - due_ms(launch)
@@ -269,24 +269,24 @@ def _attempt_cells(
         word(_STATES, attempt.state),
         _late(late_ms) if ran else NOTHING,
         duration(took_ms / 1_000) if ran and attempt.finished_unix_ms else NOTHING,
-        why or NOTHING,
+        reason or NOTHING,
     ]
 
 
-def _why(launch: types_pb2.Launch) -> Iterator[str]:
+def _reasons(launch: types_pb2.Launch) -> Iterator[str]:
     if launch.trigger == types_pb2.LAUNCH_TRIGGER_MANUAL:
-        yield "by hand"
-    # Between attempts, and until the next one ends, the reason is still that of the last, which has a row of its own.
-    is_of_earlier = launch.state in OPEN and len(launch.earlier_attempts) > 0
-    failure = "" if is_of_earlier else _failure(launch)
+        yield "manual trigger"
+    # Until a retry ends, `reason` may describe the previous attempt, which has its own row.
+    is_retrying = launch.state in OPEN and len(launch.earlier_attempts) > 0
+    failure = "" if is_retrying else _failure(launch)
     if failure:
         yield failure
     if launch.state == types_pb2.LAUNCH_STATE_WAITING and launch.not_before_unix_ms:
         yield f"attempt {launch.attempt + 1} not before {local_time(launch.not_before_unix_ms)[11:]}"
-    elif launch.state == types_pb2.LAUNCH_STATE_WAITING and is_of_earlier:
-        yield f"attempt {launch.attempt + 1} waits"
+    elif launch.state == types_pb2.LAUNCH_STATE_WAITING and is_retrying:
+        yield f"attempt {launch.attempt + 1} pending"
     if launch.cancel_reason and launch.cancel_reason not in failure:
-        yield f"told to stop: {launch.cancel_reason}"
+        yield f"cancellation requested: {launch.cancel_reason}"
 
 
 def _failure(attempt: types_pb2.Launch | types_pb2.LaunchAttempt) -> str:

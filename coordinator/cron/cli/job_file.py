@@ -1,9 +1,8 @@
-"""Job definitions in a file: TOML, YAML or JSON, in the form that cluster.toml has and `cron show -o yaml` prints.
+"""Load job definitions from TOML, YAML or JSON.
 
-A file has a list `jobs`, also below `cron` as in cluster.toml, or is itself a list of jobs, or one job. What
-`cron show -o yaml` and `cron list -o yaml` print can be applied too. The keys and the rules are those of cluster.toml:
-the same code reads both. Every fault is found and named, with its line in TOML and else with its path, before anything
-is sent.
+A file holds a `jobs` list (optionally under `cron`), a bare list, or a single job. The YAML output of `cron show` and
+`cron list` is also accepted. Validation is shared with cluster.toml. All errors are reported before anything is sent,
+by line for TOML and by key path otherwise.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from coordinator.cron.model import CronJobSpec
 from coordinator.cron.settings import JobList
 from coordinator.model.errors import ConfigError
 
-FORM = "write a list called `jobs`, each with `id`, `schedule`, and `command`, `python` or `task`"
+FORMAT_HINT = "write a list called `jobs`, each with `id`, `schedule`, and `command`, `python` or `task`"
 
 
 class _AmbiguousInput(ValueError):
@@ -60,7 +59,7 @@ def _unique_keys(pairs: list[tuple[str, object]]) -> dict[str, object]:
 
 
 def load_jobs(path: Path) -> list[CronJobSpec]:
-    """The jobs of a file. Raises ConfigError with one line per fault."""
+    """Load the jobs in a file. Raises ConfigError with one line per error."""
     try:
         text = path.read_text(encoding="utf-8")
     except (OSError, UnicodeDecodeError) as error:
@@ -85,39 +84,39 @@ def load_jobs(path: Path) -> list[CronJobSpec]:
 
 
 def jobs_of(data: object, source: str, toml: str | None = None) -> list[CronJobSpec]:
-    """The jobs in what a file holds. Raises ConfigError.
+    """Validate a parsed document and return its jobs. Raises ConfigError.
 
-    `source` names the file in errors; `toml` is its text where it is TOML, for the lines.
+    `source` is the file name for error messages. `toml` is the original TOML text, used to find line numbers.
     """
-    path, entries = _find(data, source)
+    path, entries = _find_jobs(data, source)
     if not isinstance(entries, list):
-        raise ConfigError([f"{source}: has no jobs; {FORM}"])
+        raise ConfigError([f"{source}: has no jobs; {FORMAT_HINT}"])
     report = Report(source, toml or "")
-    table = {"jobs": [_with_keys_of_file(entry) for entry in entries]}
+    table = {"jobs": [_normalize_entry(entry) for entry in entries]}
     jobs = read_settings(JobList, table, report, path).jobs
     report.raise_if_invalid()
     return list(jobs)
 
 
-def _find(data: object, source: str) -> tuple[tuple[str, ...], object]:
-    """Where the list of jobs is, and the list. Raises ConfigError for keys beside it, which would mean nothing."""
+def _find_jobs(data: object, source: str) -> tuple[tuple[str, ...], object]:
+    """Return the key path of the job list's parent, and the list. Raises ConfigError for unknown top-level keys."""
     if isinstance(data, list):
         return (), data
     if not isinstance(data, dict):
         return (), None
     if "jobs" in data:
-        # `cron_paused` is in what `cron list -o yaml` prints.
-        if strange := sorted({str(key) for key in data} - {"jobs", "cron_paused"}):
-            advice = "beside `jobs` there is nothing, set it in each job"
-            raise ConfigError([f"{source}: unknown key {strange[0]}; {advice}"])
+        # The output of `cron list -o yaml` includes `cron_paused`.
+        if unknown := sorted({str(key) for key in data} - {"jobs", "cron_paused"}):
+            advice = "only `jobs` is allowed at the top level, so set it in each job"
+            raise ConfigError([f"{source}: unknown key {unknown[0]}; {advice}"])
         return (), data["jobs"]
     if isinstance(data.get("cron"), dict):
         return ("cron",), data["cron"].get("jobs")
     return (), [data] if data.keys() & {"id", "job", "spec"} else None
 
 
-def _with_keys_of_file(entry: Any) -> Any:
-    """A definition as the API names its fields, with the keys of the file; of a job that was shown, its definition."""
+def _normalize_entry(entry: Any) -> Any:
+    """Unwrap `cron show` output and convert API field names to file keys."""
     for key in ("job", "spec"):
         if isinstance(entry, dict) and isinstance(entry.get(key), dict):
             entry = entry[key]

@@ -1,4 +1,4 @@
-"""clusterctl cron logs: what runs printed, from the workers that ran them."""
+"""`clusterctl cron logs`: read a run's output from its worker."""
 
 from __future__ import annotations
 
@@ -16,30 +16,30 @@ from coordinator.cli.times import MOMENT
 from coordinator.model.errors import CoordinatorError, RefusalReason, Refused, TimedOut, Unreachable
 
 LAUNCHES_MAX = 10_000
-"""As many as a master tells at once."""
+"""The most launches that a master returns per request."""
 
 
 def find_launch(session: Session, job: str, at: int | None) -> types_pb2.Launch:
-    """The launch at a time, to the second as people name it; else the latest that has begun, or else is to begin."""
+    """Find the launch scheduled in the same second as `at`. Default to the latest started, then dispatched, launch."""
     client = session.client()
     if at is None:
         launches = client.cron.history(job_id=job, latest=LAUNCHES_MAX).launches
-        given = [launch for launch in launches if launch.worker or launch.earlier_attempts]
-        # The very latest may be one that its worker holds until it is due (control/ahead.py).
-        found = [it for it in given if it.started_unix_ms or it.output or it.earlier_attempts] or given
-        missing = f"{job} has no launch that ran; `clusterctl cron history {job}` says why"
+        dispatched = [launch for launch in launches if launch.worker or launch.earlier_attempts]
+        # The newest launch may have been dispatched early and not be due yet.
+        found = [it for it in dispatched if it.started_unix_ms or it.output or it.earlier_attempts] or dispatched
+        missing = f"{job} has no launch that ran; see `clusterctl cron history {job}`"
     else:
         since = at // 1_000 * 1_000
         launches = client.cron.history(job_id=job, latest=LAUNCHES_MAX, since_unix_ms=since).launches
         found = [launch for launch in launches if launch.scheduled_at_unix_ms // 1_000 == at // 1_000]
-        missing = f"{job} has no launch scheduled at {local_time(at)}; `clusterctl cron history {job}` names them"
+        missing = f"{job} has no launch scheduled at {local_time(at)}; see `clusterctl cron history {job}`"
     if not found:
         raise Refused(RefusalReason.NOT_FOUND, missing)
     return max(found, key=lambda launch: launch.scheduled_at_unix_ms)
 
 
 class Printer:
-    """Prints pieces as they come: the bytes as they are for people, one document each for scripts."""
+    """Prints output chunks as raw bytes, or as one JSON or YAML document each."""
 
     def __init__(self, output: str) -> None:
         self._output = output
@@ -48,15 +48,15 @@ class Printer:
         self.has_printed = False
 
     def show(self, piece: launch_pb2.ReadOutputResponse) -> None:
-        """Prints a piece, and says where some of the output before it was not kept."""
+        """Print a chunk, noting any discarded output before it."""
         if not piece.data:
             return
-        left_out = piece.offset_bytes - self._end
+        discarded_bytes = piece.offset_bytes - self._end
         self._end = piece.offset_bytes + len(piece.data)
         self.has_printed = True
         if self._output == "table":
-            if left_out:
-                click.echo(f"\n[{left_out:,} bytes were not kept]", err=True)
+            if discarded_bytes:
+                click.echo(f"\n[{discarded_bytes:,} bytes discarded]", err=True)
             click.echo(piece.data, nl=False)
             return
         document = {
@@ -72,15 +72,15 @@ class Printer:
 
 @click.command("logs", cls=Command)
 @click.argument("job", type=JOB)
-@click.option("--at", type=MOMENT, help="The launch scheduled then, as `cron history` shows it; else the latest begun.")
-@click.option("--attempt", type=click.IntRange(min=1), default=None, help="This attempt, else the latest.")
-@click.option("--follow", "-f", is_flag=True, help="Go on until the run has ended.")
+@click.option("--at", type=MOMENT, help="Scheduled time of the launch. Default: the latest that started.")
+@click.option("--attempt", type=click.IntRange(min=1), default=None, help="Attempt number. Default: the latest.")
+@click.option("--follow", "-f", is_flag=True, help="Stream output until the run ends.")
 @pass_session
 def logs(session: Session, job: str, at: int | None, attempt: int | None, follow: bool) -> None:
-    """Show what a run printed, standard output and standard error together.
+    """Show a run's combined standard output and standard error.
 
-    The worker that ran it keeps the beginning and the end, within bounds (worker.run_output_bytes_max). Where it has
-    nothing any more, or is away, the last bytes that the masters keep are shown.
+    The worker keeps the head and tail of the output, up to worker.run_output_bytes_max. If the worker is
+    unreachable or has deleted the output, the shorter tail stored on the masters is shown.
 
     \b
     Examples:
@@ -100,5 +100,5 @@ def logs(session: Session, job: str, at: int | None, attempt: int | None, follow
 
 
 def _show_tail(printer: Printer, launch: types_pb2.Launch, error: CoordinatorError) -> None:
-    click.echo(f"{error}; here are the last {len(launch.output):,} bytes, which the masters keep:", err=True)
+    click.echo(f"{error}; showing the last {len(launch.output):,} bytes, stored on the masters:", err=True)
     printer.show(launch_pb2.ReadOutputResponse(attempt=launch.attempt, data=launch.output))

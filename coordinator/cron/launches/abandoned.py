@@ -1,4 +1,4 @@
-"""Attempts that a leader gave up and that a worker still names: it is told to stop them, each once per session."""
+"""Stop attempts that a leader declared lost but a worker still runs."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from coordinator.machine.state import State
 
 
 class GivenUp:
-    """Who was told what. Soft state of the launch tracker."""
+    """Tracks stop requests so that each is sent once per session. Not replicated."""
 
     def __init__(self) -> None:
-        self._told: dict[str, tuple[int, set[tuple[LaunchKey, int]]]] = {}
-        """By worker: in which session, and what it was told to stop and still names."""
+        self._sent: dict[str, tuple[int, set[tuple[LaunchKey, int]]]] = {}
+        """By worker id: the session, and the attempts that were sent a stop and still appear in heartbeats."""
 
-    def stops(self, state: State, session: int, node_id: str, named: Iterable[tuple[LaunchKey, int]]) -> list[Action]:
-        """What to tell a worker whose heartbeat names these attempts."""
-        told_in, told = self._told.pop(node_id, (session, set()))
-        told = told & set(named) if told_in == session else set()
+    def stops(self, state: State, session: int, node_id: str, listed: Iterable[tuple[LaunchKey, int]]) -> list[Action]:
+        """Return new stop requests for the abandoned attempts listed in a heartbeat."""
+        sent_session, sent = self._sent.pop(node_id, (session, set()))
+        sent = sent & set(listed) if sent_session == session else set()
         launches = LAUNCHES.of(state)
-        new = [(key, attempt) for key, attempt in named if (key, attempt) not in told and key in launches]
+        new = [(key, attempt) for key, attempt in listed if (key, attempt) not in sent and key in launches]
         new = [(key, attempt) for key, attempt in new if was_given_up(launches[key], attempt)]
-        if told or new:
-            self._told[node_id] = (session, told | set(new))
-        return [StopLaunch(node_id, *key, attempt, f"attempt {attempt} was given up") for key, attempt in new]
+        if sent or new:
+            self._sent[node_id] = (session, sent | set(new))
+        return [StopLaunch(node_id, *key, attempt, f"attempt {attempt} was abandoned") for key, attempt in new]

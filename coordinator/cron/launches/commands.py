@@ -1,4 +1,4 @@
-"""The commands with which the leader says what becomes of a launch. Pure."""
+"""Build the Raft commands that change a launch's state."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from coordinator.cron.model import Launch
 
 
 def report(report: Report, retry_at_ms: int) -> command_pb2.Command:
-    """The command that commits a report. `retry_at_ms`: when another attempt follows this end; 0 for never."""
+    """Build the command that commits a report. `retry_at_ms` is the retry time, or 0 for no retry."""
     message = report.message
     if not report.is_final:
         start = command_pb2.StartLaunch(
@@ -34,20 +34,20 @@ def report(report: Report, retry_at_ms: int) -> command_pb2.Command:
 
 
 def decline(report: Report, next_worker: str) -> command_pb2.Command:
-    """The command that commits a decline. `next_worker`: who gets the next attempt at once; empty for nobody."""
+    """Build the command that commits a decline. If `next_worker` is empty, the launch waits."""
     message = report.message
     declined = command_pb2.DeclineLaunch(
         job_id=message.job_id,
         scheduled_at_unix_ms=message.scheduled_at_unix_ms,
         attempt=message.attempt,
         next_worker=next_worker,
-        reason=f"{report.node_id} declined: {message.reason or 'it does not say why'}",
+        reason=f"{report.node_id} declined: {message.reason or 'no reason given'}",
     )
     return command_pb2.Command(decline_launch=declined)
 
 
 def assign(launch: Launch, worker: str) -> command_pb2.Command:
-    """The command that begins the next attempt."""
+    """Build the command that assigns the next attempt to a worker."""
     assigned = command_pb2.AssignLaunch(
         job_id=launch.job_id, scheduled_at_unix_ms=launch.scheduled_at_ms, attempt=launch.attempt, worker=worker
     )
@@ -55,7 +55,7 @@ def assign(launch: Launch, worker: str) -> command_pb2.Command:
 
 
 def lose(launch: Launch, reason: str, next_worker: str = "", retry_at_ms: int = 0) -> command_pb2.Command:
-    """The command that gives up the present attempt, or the wait for one. Without what follows the launch ends."""
+    """Build the command that abandons an attempt or a wait. Without a next worker or retry time, the launch ends."""
     lost = command_pb2.LoseLaunch(
         job_id=launch.job_id,
         scheduled_at_unix_ms=launch.scheduled_at_ms,
@@ -68,7 +68,7 @@ def lose(launch: Launch, reason: str, next_worker: str = "", retry_at_ms: int = 
 
 
 def cancel(launch: Launch, reason: str) -> command_pb2.Command:
-    """The command that tells a launch to stop."""
+    """Build the command that cancels a launch."""
     job_id, scheduled_at_ms = launch.key
     cancelled = command_pb2.CancelLaunch(job_id=job_id, scheduled_at_unix_ms=scheduled_at_ms, reason=reason)
     return command_pb2.Command(cancel_launch=cancelled)

@@ -1,4 +1,4 @@
-"""Which workers can run a job now, and in words why none can. Pure."""
+"""Find the workers that can run a job, or explain why there are none."""
 
 from __future__ import annotations
 
@@ -11,33 +11,33 @@ from coordinator.model import NodeState
 
 
 def serving_workers(state: State, job: CronJob) -> list[str]:
-    """The job's owner and backups that can run something now and have its labels, in this order.
+    """Return the job's available workers that have its labels: the owner first, then the backups.
 
-    One that is to be drained is among them only while no other one serves: what it began would hold the drain up.
+    Draining workers are a last resort, because a new run would delay the drain.
     """
     found: list[str] = []
-    drained: list[str] = []
+    draining: list[str] = []
     for name in (job.owner, *job.backups):
         node = state.nodes.get(name) if name else None
         if node is not None and node.is_serving and node.has_labels(job.spec.required_labels):
-            (drained if node.drain_requested else found).append(name)
-    return found or drained
+            (draining if node.drain_requested else found).append(name)
+    return found or draining
 
 
 def has_moved_on(before: CronJob, after: CronJob) -> bool:
-    """True when something changed that launches on their way depend on: what the job is, and who runs it."""
+    """Return whether the definition, owner or backups changed, which affects unfinished launches."""
     return (before.spec, before.owner, before.backups) != (after.spec, after.owner, after.backups)
 
 
 def waits_without_deadline(state: State, job: CronJob) -> bool:
-    """True while no worker of the job serves, and what is due is made up for once one does."""
+    """Return whether the job has no available worker and will catch up when it gets one."""
     return job.spec.catch_up is not CatchUpPolicy.NONE and not serving_workers(state, job)
 
 
 def why_none_serves(state: State, job: CronJob, unfit: Mapping[str, str] = MappingProxyType({})) -> str:
-    """Why no worker takes a launch: how each is that could run the job, or that there is none.
+    """Explain why each of the job's workers cannot take a launch.
 
-    `unfit`: why workers that serve cannot run it; those that are not named there have no free slot.
+    `unfit` maps workers that rejected the job to their reasons. Other available workers are assumed to be full.
     """
     if job.spec.required_labels:
         labels = ", ".join(f"{name}={value}" for name, value in job.spec.required_labels)
@@ -45,15 +45,15 @@ def why_none_serves(state: State, job: CronJob, unfit: Mapping[str, str] = Mappi
         if not any(node.has_labels(job.spec.required_labels) for node in known):
             return f"no worker has the labels {labels}"
     candidates = [name for name in (job.owner, *job.backups) if name]
-    return ", ".join(_how_it_is(state, job, name, unfit) for name in candidates) or "it has no owner"
+    return ", ".join(_describe_worker(state, job, name, unfit) for name in candidates) or "it has no owner"
 
 
-def _how_it_is(state: State, job: CronJob, name: str, unfit: Mapping[str, str]) -> str:
+def _describe_worker(state: State, job: CronJob, name: str, unfit: Mapping[str, str]) -> str:
     node = state.nodes.get(name)
     if node is None:
-        return f"{name} is gone"
+        return f"{name} was removed"
     if not node.has_labels(job.spec.required_labels):
-        return f"{name} has not the labels"
+        return f"{name} lacks the required labels"
     if node.is_serving:
-        return f"{name} cannot: {unfit[name]}" if name in unfit else f"{name} has no free slot"
-    return f"{name} is {'not heard' if node.is_suspect else node.state.name.lower()}"
+        return f"{name} rejected the job: {unfit[name]}" if name in unfit else f"{name} has no free slot"
+    return f"{name} is {'unresponsive' if node.is_suspect else node.state.name.lower()}"

@@ -1,6 +1,6 @@
-"""The launches that have not ended, by job and by worker: soft state of the launch tracker, made from the state.
+"""In-memory indexes of unfinished launches, derived from the replicated state.
 
-Invariant: a key is in `by_job`, and in exactly one of `by_worker` (a begun attempt) and `waiting` (none at present).
+Invariant: each key is in `_by_job` and in exactly one of `_by_worker` (assigned) and `_waiting` (unassigned).
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from coordinator.machine.state import State
 from coordinator.model import WallMs
 
 Member = TypeVar("Member")
-_Urgency: TypeAlias = tuple[int, WallMs, LaunchKey]
-"""Class of the job, when it was due, and which it is: the smallest is the most urgent."""
+_Priority: TypeAlias = tuple[int, WallMs, LaunchKey]
+"""(priority class, due time, launch key). Smaller values go first."""
 
 
 class OpenLaunches:
-    """An index over launches of the state; whoever changes the state tells it."""
+    """Unfinished launches by job and by worker. The caller keeps the index in sync with the state."""
 
     def __init__(self) -> None:
         self._by_job: dict[str, set[WallMs]] = {}
@@ -29,7 +29,7 @@ class OpenLaunches:
         self._worker_of: dict[LaunchKey, str] = {}
 
     def put(self, launch: Launch) -> None:
-        """Files a launch that has not ended as it is now."""
+        """Insert or update an unfinished launch."""
         key = launch.key
         self.drop(key)
         self._by_job.setdefault(key[0], set()).add(key[1])
@@ -40,7 +40,7 @@ class OpenLaunches:
             self._worker_of[key] = launch.worker
 
     def drop(self, key: LaunchKey) -> None:
-        """Forgets a launch, known or not."""
+        """Remove a launch if present."""
         _discard(self._by_job, key[0], key[1])
         _discard(self._waiting, key[0], key[1])
         worker = self._worker_of.pop(key, None)
@@ -48,60 +48,60 @@ class OpenLaunches:
             _discard(self._by_worker, worker, key)
 
     def of_job(self, job_id: str) -> list[LaunchKey]:
-        """All of a job, by scheduled time."""
+        """Return the job's launch keys, by scheduled time."""
         return [(job_id, scheduled_at_ms) for scheduled_at_ms in sorted(self._by_job.get(job_id, ()))]
 
     def waiting_of_job(self, job_id: str) -> list[LaunchKey]:
-        """Those of a job that wait, by scheduled time."""
+        """Return the keys of the job's WAITING launches, by scheduled time."""
         return [(job_id, scheduled_at_ms) for scheduled_at_ms in sorted(self._waiting.get(job_id, ()))]
 
     def of_worker(self, node_id: str) -> list[LaunchKey]:
-        """Those whose present attempt is a worker's, sorted."""
+        """Return the sorted keys of the launches assigned to a worker."""
         return sorted(self._by_worker.get(node_id, ()))
 
     def launches(self, state: State, job_id: str) -> list[Launch]:
         """Return the job's unfinished launches, by scheduled time."""
-        return list(_found(state, self.of_job(job_id)))
+        return list(_unfinished(state, self.of_job(job_id)))
 
 
 def most_urgent_first(state: State, keys: Iterable[LaunchKey]) -> list[LaunchKey]:
-    """Launches by the class of their jobs, then by when they were due; without those that are gone."""
+    """Sort launches by priority class, then due time, omitting deleted ones."""
     known = [key for key in keys if key[0] in JOBS.of(state) and key in LAUNCHES.of(state)]
     return sorted(known, key=lambda key: _urgency(state, key))
 
 
 class StarvedLaunches:
-    """WAITING launches that only a worker is missing for, kept by their urgency: each free slot asks for the first."""
+    """A priority queue of launches that are ready to start but have no worker slot."""
 
     def __init__(self) -> None:
-        self._in_order: list[_Urgency] = []
-        self._urgencies: dict[LaunchKey, _Urgency] = {}
+        self._in_order: list[_Priority] = []
+        self._priorities: dict[LaunchKey, _Priority] = {}
 
     def __len__(self) -> int:
         return len(self._in_order)
 
     def __iter__(self) -> Iterator[LaunchKey]:
-        """The most urgent first, as they are now, whatever becomes of them meanwhile."""
+        """Iterate over a snapshot in priority order, so that the caller may modify the queue."""
         return (key for _, _, key in tuple(self._in_order))
 
     def add(self, state: State, key: LaunchKey) -> None:
-        """Files one, by what its job is now."""
+        """Insert or reposition a launch using its job's current priority."""
         self.discard(key)
-        urgency = self._urgencies[key] = _urgency(state, key)
-        insort(self._in_order, urgency)
+        priority = self._priorities[key] = _urgency(state, key)
+        insort(self._in_order, priority)
 
     def discard(self, key: LaunchKey) -> None:
-        """Forgets one, known or not."""
-        urgency = self._urgencies.pop(key, None)
-        if urgency is not None:
-            del self._in_order[bisect_left(self._in_order, urgency)]
+        """Remove a launch if present."""
+        priority = self._priorities.pop(key, None)
+        if priority is not None:
+            del self._in_order[bisect_left(self._in_order, priority)]
 
 
-def _urgency(state: State, key: LaunchKey) -> _Urgency:
+def _urgency(state: State, key: LaunchKey) -> _Priority:
     return (JOBS.of(state)[key[0]].spec.priority_class, LAUNCHES.of(state)[key].due_ms, key)
 
 
-def _found(state: State, keys: Iterable[LaunchKey]) -> Iterable[Launch]:
+def _unfinished(state: State, keys: Iterable[LaunchKey]) -> Iterable[Launch]:
     return (
         launch for key in keys if (launch := LAUNCHES.of(state).get(key)) is not None and not launch.state.has_ended
     )

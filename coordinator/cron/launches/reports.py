@@ -1,7 +1,7 @@
-"""What workers say of launches: judged against the state, answered with receipts. Pure.
+"""Validate and acknowledge workers' launch reports.
 
-A report is committed before it gets its receipt. `judge` says what the state already knows: a report that is in it is
-confirmed, one that can no longer count is refused with the reason, any other one must be proposed.
+A report is acknowledged only after it is committed. `evaluate_report` compares it with the replicated state: a
+duplicate is acknowledged, a stale report is refused with a reason, and any other report must be proposed.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ FINAL_STATES = (
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What a worker said of a launch, and on which session it waits for the receipt."""
+    """A worker's launch report and the session that expects the ack."""
 
     session: int
     node_id: str
@@ -32,34 +32,35 @@ class Report:
 
     @property
     def key(self) -> LaunchKey:
-        """The launch that it speaks of."""
+        """The key of the reported launch."""
         return (self.message.job_id, WallMs(self.message.scheduled_at_unix_ms))
 
     @property
     def is_end(self) -> bool:
-        """True when it says how an attempt that the worker had taken ended: its slot is free."""
+        """Whether an accepted attempt finished, freeing its worker slot."""
         return self.message.state in FINAL_STATES
 
     @property
     def is_final(self) -> bool:
-        """True when the worker has nothing more to say: how the run ended, or that there is none."""
+        """Whether this is the attempt's last report: a result or a decline."""
         return self.is_end or self.is_decline
 
     @property
     def is_decline(self) -> bool:
-        """True when it says that the attempt never started, and never will."""
+        """Whether the worker declined the attempt and will never start it."""
         return self.message.decline != session_pb2.LAUNCH_DECLINE_UNSPECIFIED
 
     @property
     def is_loss(self) -> bool:
-        """True when it says that an attempt is over and nobody knows how."""
+        """Whether the attempt ended with an unknown outcome."""
         return self.message.state == types_pb2.LAUNCH_STATE_LOST
 
 
 def never_starts(launch: Launch, report: Report) -> bool:
-    """True when the attempt was declined, or was cancelled although nobody wants that.
+    """Return whether the attempt was declined, or was cancelled without a cancellation request.
 
-    The stop was then for a job that was deleted and made anew before the launch was due: both have the same token.
+    The latter happens when a job is deleted and recreated before the launch is due. The old and new launches have the
+    same token, so the stop for the old one also cancels the new one.
     """
     is_cancelled = report.message.state == types_pb2.LAUNCH_STATE_CANCELLED
     is_unwanted = launch.state is LaunchState.COMMITTED and not launch.cancel_reason
@@ -67,14 +68,14 @@ def never_starts(launch: Launch, report: Report) -> bool:
 
 
 def judge(launch: Launch | None, report: Report) -> str | None:
-    """The refusal for a report's receipt, empty when it is committed already; None when it must be proposed."""
+    """Return None if the report must be proposed, "" if it is already committed, or the reason for refusing it."""
     message = report.message
     if report.is_decline:
-        return _judge_decline(launch, report)
+        return _evaluate_decline(launch, report)
     if launch is None:
-        return "this launch is not known; it was deleted, or is too old to be kept"
+        return "unknown launch; it was deleted or pruned from the history"
     if message.attempt != launch.attempt or launch.state is LaunchState.WAITING:
-        return _judge_earlier(launch, report)
+        return _evaluate_earlier(launch, report)
     if report.node_id != launch.worker:
         return f"this attempt belongs to {launch.worker}"
     if message.state == launch.state.value:
@@ -86,39 +87,39 @@ def judge(launch: Launch | None, report: Report) -> str | None:
     return f"a worker cannot report the state {message.state}"
 
 
-def _judge_decline(launch: Launch | None, report: Report) -> str | None:
-    """The same for an attempt that was declined: of one that is over nothing more need be said."""
+def _evaluate_decline(launch: Launch | None, report: Report) -> str | None:
+    """Evaluate a decline. A decline of a past attempt is simply acknowledged."""
     if launch is None or launch.attempt != report.message.attempt or launch.state is not LaunchState.COMMITTED:
         return ""
     return None if report.node_id == launch.worker else f"this attempt belongs to {launch.worker}"
 
 
-def _judge_earlier(launch: Launch, report: Report) -> str:
-    """The verdict on an attempt that is over, while the launch goes on."""
+def _evaluate_earlier(launch: Launch, report: Report) -> str:
+    """Evaluate a report about an attempt that is no longer current."""
     attempt = report.message.attempt
     for earlier in launch.earlier_attempts:
         if earlier.attempt == attempt and earlier.worker == report.node_id and earlier.state is not LaunchState.LOST:
             is_same = report.message.state == earlier.state.value
             return "" if is_same else f"attempt {attempt} has ended as {earlier.state.name}"
-    counts = launch.attempt + 1 if launch.state is LaunchState.WAITING else launch.attempt
-    return f"attempt {attempt} was given up; attempt {counts} counts"
+    current = launch.attempt + 1 if launch.state is LaunchState.WAITING else launch.attempt
+    return f"attempt {attempt} was abandoned; the current attempt is {current}"
 
 
 def was_given_up(launch: Launch, attempt: int) -> bool:
-    """True when a leader called this attempt lost: whoever still runs it shall stop."""
+    """Return whether a leader declared the attempt lost, so that its worker must stop it."""
     if attempt == launch.attempt and launch.state is LaunchState.LOST:
         return True
     return any(it.attempt == attempt and it.state is LaunchState.LOST for it in launch.earlier_attempts)
 
 
 def receipt(report: Report, refusal: str) -> SendToNode:
-    """The answer to a report."""
+    """Build the ack for a report. An empty `refusal` means that it was accepted."""
     message = report.message
-    answer = session_pb2.LaunchReportAck(
+    ack = session_pb2.LaunchReportAck(
         job_id=message.job_id,
         scheduled_at_unix_ms=message.scheduled_at_unix_ms,
         attempt=message.attempt,
         state=message.state,
         refusal=refusal,
     )
-    return SendToNode(report.session, session_pb2.OpenResponse(launch_report_ack=answer))
+    return SendToNode(report.session, session_pb2.OpenResponse(launch_report_ack=ack))

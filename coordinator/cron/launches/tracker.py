@@ -1,24 +1,24 @@
-"""Launches that have not ended: begun, ordered, confirmed, ended, stopped, lost. A passive machine of CronControl.
+"""Drive committed launches to completion: assign, dispatch, confirm, stop and retry. Performs no I/O.
 
-The intent is in the replicated state before anything leaves this master, so a launch is *ordered* any number of times
-and the worker starts a token `(job, scheduled time, attempt)` once. What the worker reports is committed before it gets
-a receipt; without a receipt it reports again. The order rules:
+A launch is committed before it is dispatched. Dispatches may repeat, because a worker starts each token `(job,
+scheduled time, attempt)` only once. A report is committed before it is acknowledged, and the worker resends it until
+then.
 
-- At most one proposal per launch is on its way; its end is followed by a fresh look at the state. The begin of a
-  WAITING launch and a decision of its job are never on their way at once: both rely on what has not ended (overlap.py).
+- At most one proposal per launch is in flight. When it ends, the launch is reconciled again. The assignment of a
+  WAITING launch and a scheduling decision for the same job are never in flight together, because both depend on the
+  job's unfinished launches (scheduler/overlap.py).
 - An attempt is lost only when it cannot be running: its worker is DOWN or removed (the lease expired), reports the
   loss, or no longer lists a RUNNING attempt in a Hello or heartbeat. retries.py decides what follows.
 - Silence proves nothing, because a slow worker may have started the process. A dispatch that is neither confirmed nor
   listed in a heartbeat for `dispatch_timeout_s` is resent to the same worker. A suspect worker loses an attempt before
   its lease expires only if it has been disconnected since the attempt was committed, and so never received it.
-- An attempt that its worker declines never starts. The next one, which counts for no policy, goes at once to a worker
-  that has a free slot (worker_slots.py) and has not said that it cannot run the job; while there is none it waits.
-- A WAITING launch begins once its time has come, the overlap policy lets it, and a worker serves: on the worker that
-  is the first choice then and has a slot; a free slot goes to the most urgent class. Once only a worker or a slot is
-  missing, it is given up after the job's start deadline: the time before, as in a queue, does not count. One that
-  never started is not given up while no worker of the job serves, if the job catches up.
-- A launch with a `cancel_reason` is never ordered. Its worker is told to stop it, in each of its sessions and every
-  `dispatch_timeout_s` while no start is confirmed, until it reports; so for attempts that were given up and are named.
+- A declined attempt never starts and does not count against the retry policy. The launch moves to a worker that has a
+  free slot and has not rejected the job, or waits for one.
+- A WAITING launch is assigned once its start time has come, the overlap policy allows it, and a worker has a free slot.
+  Slots go to the highest priority class first. The start deadline counts only time spent waiting for a worker or slot.
+  It does not apply to a first attempt while the job has no available worker and catch-up is enabled.
+- A launch with a `cancel_reason` is never dispatched. Until its worker reports, a stop is sent once per session, and
+  every `dispatch_timeout_s` while the start is unconfirmed. Abandoned attempts listed in heartbeats are also stopped.
 """
 
 from __future__ import annotations
@@ -47,15 +47,15 @@ from coordinator.machine.state import State
 from coordinator.model import Monotonic, WallMs
 
 RETRY_S = 0.5
-"""How long a launch or a job waits after a proposal that failed or was refused before it is decided again."""
+"""Delay before reconciling a launch or job again after a failed or refused proposal."""
 BACKLOG_WARN_S = 1.0
 """Status reports a backlog once a launch has waited this long for a worker slot."""
 
 
 class LaunchTracker:
-    """Follows the launches that have not ended; the owner reviews those whose time has come.
+    """Tracks unfinished launches for `CronControl`, which calls `reconcile` when their timers expire.
 
-    `is_deciding` is true for a job that has a decision on its way.
+    `is_deciding(job_id)` tells whether the job has a scheduling decision in flight.
     """
 
     def __init__(
@@ -66,42 +66,42 @@ class LaunchTracker:
         self._ahead_ms = round(settings.commit_ahead_s * 1_000)
         self._is_deciding = is_deciding
         self.in_flight: InFlight[LaunchKey] = InFlight(tokens)
-        """Its proposals, for the owner to sort ProposalEnded events."""
-        self._watches: dict[LaunchKey, Watch] = {}
+        """Pending proposals. The controller uses them to route ProposalEnded events."""
+        self._attempts: dict[LaunchKey, Watch] = {}
         self._open = OpenLaunches()
         self.timers: Timers[LaunchKey] = Timers()
-        """When a launch is to be reviewed at the latest."""
-        self._given_up = GivenUp()
+        """The time by which each launch must be reconciled again."""
+        self._abandoned = GivenUp()
         self._slots = WorkerSlots()
         self._starved = StarvedLaunches()
         self._disconnected: set[str] = set()
         """Workers whose session with this leader closed and has not reopened."""
         for launch in LAUNCHES.of(state).values():
             if not launch.state.has_ended:
-                self._watch(at, launch)
+                self._track(at, launch)
 
-    # What the owner asks
+    # Queries
 
     def open_launches(self, job_id: str) -> list[Launch]:
         """Return the job's unfinished launches, scheduled and manual, by scheduled time."""
         return self._open.launches(self._state, job_id)
 
     def is_beginning(self, job_id: str) -> bool:
-        """True while something about a WAITING launch of the job is on its way."""
+        """Return whether a WAITING launch of the job has a proposal in flight."""
         return any(key in self.in_flight for key in self._open.waiting_of_job(job_id))
 
     def is_ending(self, job_id: str) -> bool:
-        """True while a worker has said how a launch of the job ended, and that is not committed yet."""
-        return any(self._watches[launch.key].has_end for launch in self.open_launches(job_id))
+        """Return whether a launch of the job has a final report that is not yet committed."""
+        return any(self._attempts[launch.key].has_end for launch in self.open_launches(job_id))
 
     @property
     def is_starved(self) -> bool:
-        """True while a WAITING launch only lacks a worker that takes it."""
+        """Whether any launch is ready to start but has no worker slot."""
         return bool(self._starved)
 
     def backlog_warnings(self, now: Monotonic) -> tuple[str, ...]:
         """Describe the launches that wait for a worker slot, once the oldest has waited BACKLOG_WARN_S."""
-        waits_s = [now - since for key in self._starved if (since := self._watches[key].ready_since) is not None]
+        waits_s = [now - since for key in self._starved if (since := self._attempts[key].ready_since) is not None]
         if max(waits_s, default=0.0) < BACKLOG_WARN_S:
             return ()
         launches = "1 launch is" if len(waits_s) == 1 else f"{len(waits_s)} launches are"
@@ -111,7 +111,7 @@ class LaunchTracker:
         )
 
     def choose_worker(self, workers: list[str]) -> str:
-        """The first with a free slot, which the launch takes; empty when none has one."""
+        """Reserve a slot on the first worker that has one. Return its id, or "" if all are full."""
         worker = self._slots.choose(workers)
         self._slots.take(worker)
         return worker
@@ -119,7 +119,7 @@ class LaunchTracker:
     # Events
 
     def on_applied(self, at: Moment, state: State, changes: Iterable[LaunchChanged]) -> list[Action]:
-        """Takes in a new state with what it did to launches."""
+        """Adopt a new state and reconcile the launches that changed."""
         self._state = state
         actions: list[Action] = []
         touched: dict[LaunchKey, None] = dict.fromkeys(self.in_flight.on_state(state.index))
@@ -132,13 +132,13 @@ class LaunchTracker:
                 watch = self._drop(after.key)
                 actions += answer_all(watch, after)
                 if watch is not None:
-                    watch.hand_on(at.now, self._watch(at, after), before, after)
-            self._watch(at, after)
+                    watch.hand_on(at.now, self._track(at, after), before, after)
+            self._track(at, after)
         return actions + self.review(at, touched)
 
     def on_ended(self, at: Moment, ended: Ended[LaunchKey]) -> list[Action]:
-        """The outcome of one of its proposals is known."""
-        watch = self._watches.get(ended.subject)
+        """Handle a proposal's outcome: acknowledge its report, or back off and retry."""
+        watch = self._attempts.get(ended.subject)
         actions: list[Action] = []
         if watch is not None:
             proposed, watch.proposed = watch.proposed, None
@@ -151,18 +151,18 @@ class LaunchTracker:
         return actions + self.review(at, (ended.subject,))
 
     def on_report(self, at: Moment, report: Report) -> list[Action]:
-        """A worker says what became of a launch; the next `review` of it proposes that."""
+        """Handle a worker's report. A new report is held until the launch is next reconciled."""
         launch = LAUNCHES.of(self._state).get(report.key)
-        verdict = judge(launch, report)
-        if verdict is not None or launch is None:
-            answer: list[Action] = [receipt(report, verdict or "")]
-            if not verdict or not report.is_end:
-                return answer
-            self._slots.give_back(report.node_id)  # An attempt that was given up counts no more, but had a slot.
-            return answer + self._feed(at, report.node_id)
-        watch = self._watch(at, launch)
+        refusal = judge(launch, report)
+        if refusal is not None or launch is None:
+            acks: list[Action] = [receipt(report, refusal or "")]
+            if not refusal or not report.is_end:
+                return acks
+            self._slots.give_back(report.node_id)  # An abandoned attempt still occupied a slot.
+            return acks + self._fill_slots(at, report.node_id)
+        watch = self._track(at, launch)
         if report.is_loss:
-            watch.gone = f"{report.node_id} has lost it: {report.message.reason}"
+            watch.loss_reason = f"{report.node_id} lost the run: {report.message.reason}"
             return self.review(at, (report.key,))
         if report.message.decline == session_pb2.LAUNCH_DECLINE_UNFIT:
             watch.unfit[report.node_id] = report.message.reason
@@ -172,31 +172,31 @@ class LaunchTracker:
             self._slots.give_back(report.node_id)
         if watch.report is None or not watch.report.is_final or report.is_final:
             watch.report = report
-        # Another worker shall have what this one declines, at once; what it did can wait for company.
-        return self.review(at, (report.key,) if report.is_decline else ()) + self._feed(at, report.node_id)
+        # Reassign a declined launch immediately. Other reports can wait to be batched.
+        return self.review(at, (report.key,) if report.is_decline else ()) + self._fill_slots(at, report.node_id)
 
     def on_session(self, at: Moment, session: int, hello: session_pb2.Hello) -> list[Action]:
-        """A worker is here: its reports count, what it was not told it is told, what it forgot is lost."""
+        """Resynchronize with a worker: process its reports, resend dispatches, and mark missing runs as lost."""
         node_id = hello.node.id
         known = {(m.job_id, WallMs(m.scheduled_at_unix_ms), m.attempt) for m in hello.launches}
         actions: list[Action] = []
         self._slots.forget(node_id)
         self._disconnected.discard(node_id)
         for key in self._open.of_worker(node_id):
-            self._watches[key].is_undelivered = False
+            self._attempts[key].is_undelivered = False
         for message in hello.launches:
             actions += self.on_report(at, Report(session, node_id, message))
         keys = self._open.of_worker(node_id)
         for key in keys:
-            launch, watch = LAUNCHES.of(self._state)[key], self._watches[key]
+            launch, watch = LAUNCHES.of(self._state)[key], self._attempts[key]
             watch.stop_sent_at = None
             if (*key, launch.attempt) in known:
                 continue
             if launch.state is LaunchState.COMMITTED:
                 watch.ordered_at = None
             elif key not in self.in_flight and watch.report is None:
-                watch.gone = f"{node_id} came back without the run"
-        for watch in self._watches.values():
+                watch.loss_reason = f"{node_id} reconnected without the run"
+        for watch in self._attempts.values():
             watch.unfit.pop(node_id, None)
         return actions + self.review(at, keys)
 
@@ -205,56 +205,56 @@ class LaunchTracker:
         self._disconnected.add(node_id)
 
     def on_heartbeat(self, at: Moment, session: int, node_id: str, heartbeat: session_pb2.Heartbeat) -> list[Action]:
-        """A worker names what it has: a run that it does not name is lost, what was given up shall stop."""
-        named = dict.fromkeys(((t.job_id, WallMs(t.scheduled_at_unix_ms)), t.attempt) for t in heartbeat.launches)
+        """Update the worker's free slots, mark unlisted runs as lost, and stop abandoned attempts."""
+        listed = dict.fromkeys(((t.job_id, WallMs(t.scheduled_at_unix_ms)), t.attempt) for t in heartbeat.launches)
         gone = []
         unseen = 0
         for key in self._open.of_worker(node_id):
-            launch, watch = LAUNCHES.of(self._state)[key], self._watches[key]
-            is_named = (key, launch.attempt) in named
-            if is_named and launch.state is LaunchState.COMMITTED and watch.ordered_at is not None:
+            launch, watch = LAUNCHES.of(self._state)[key], self._attempts[key]
+            is_listed = (key, launch.attempt) in listed
+            if is_listed and launch.state is LaunchState.COMMITTED and watch.ordered_at is not None:
                 watch.ordered_at = max(watch.ordered_at, at.now)
-            unseen += launch.state is LaunchState.COMMITTED and not is_named and not watch.has_end
-            is_gone = launch.state is LaunchState.RUNNING and not is_named
+            unseen += launch.state is LaunchState.COMMITTED and not is_listed and not watch.has_end
+            is_gone = launch.state is LaunchState.RUNNING and not is_listed
             if is_gone and key not in self.in_flight and watch.report is None:
-                watch.gone = f"{node_id} no longer knows the run"
+                watch.loss_reason = f"{node_id} no longer reports the run"
                 gone.append(key)
         if heartbeat.HasField("launch_slots_free"):
             self._slots.put(node_id, heartbeat.launch_slots_free - unseen)
-        stops = self._given_up.stops(self._state, session, node_id, named)
-        return stops + self.review(at, gone) + self._feed(at, node_id)
+        stops = self._abandoned.stops(self._state, session, node_id, listed)
+        return stops + self.review(at, gone) + self._fill_slots(at, node_id)
 
     def review_all(self, at: Moment) -> list[Action]:
-        """Looks at every launch again, as at the start and after a change of a worker."""
+        """Reconcile every launch, after an election or a worker change."""
         self._slots.keep(self._state.nodes)
         self._disconnected.intersection_update(self._state.nodes)
-        return self.review(at, most_urgent_first(self._state, self._watches))
+        return self.review(at, most_urgent_first(self._state, self._attempts))
 
     def review_job(self, at: Moment, job_id: str) -> list[Action]:
-        """Looks at a job's launches again: what the job is, or who runs it, has changed."""
+        """Reconcile a job's launches after its definition or workers changed."""
         keys = self._open.of_job(job_id)
         for key in keys:
-            self._watches[key].unfit.clear()
+            self._attempts[key].unfit.clear()
         return self.review(at, keys)
 
     def review_waiting(self, at: Moment, job_id: str) -> list[Action]:
-        """Begins those of a job's WAITING launches that may; tells those to stop that a later one replaces."""
+        """Assign the job's eligible WAITING launches and cancel superseded ones."""
         keys = self._open.waiting_of_job(job_id)
         job = JOBS.of(self._state).get(job_id)
         if not keys or job is None:
             return []
         open_launches = self.open_launches(job_id)
-        replaced, why = superseded(job.spec, open_launches)
-        actions = [self._propose(it, commands.cancel(it, why)) for it in replaced if self._is_free(at, it.key)]
+        replaced, reason = superseded(job.spec, open_launches)
+        actions = [self._propose(it, commands.cancel(it, reason)) for it in replaced if self._can_propose(at, it.key)]
         if self._is_deciding(job_id):
             return actions
         for launch in may_begin(job.spec, open_launches):
-            if self._is_free(at, launch.key):
-                actions += self._begin(at, job, launch)
+            if self._can_propose(at, launch.key):
+                actions += self._assign(at, job, launch)
         return actions
 
     def forget_job(self, at: Moment, job_id: str) -> list[Action]:
-        """The job was deleted, and its launches with it: those that are not due yet shall not start."""
+        """Stop tracking a deleted job and withdraw its launches that are not yet due."""
         keys = self._open.of_job(job_id)
         early = [launch for key in keys if is_ahead(launch := LAUNCHES.of(self._state)[key], at.wall)]
         for key in keys:
@@ -264,7 +264,7 @@ class LaunchTracker:
     # Decisions
 
     def review(self, at: Moment, keys: Iterable[LaunchKey]) -> list[Action]:
-        """Decides from the state what each of these needs now, then what the waiting ones of their jobs do."""
+        """Reconcile the given launches, then the WAITING launches of their jobs."""
         actions: list[Action] = []
         job_ids: dict[str, None] = {}
         for key in keys:
@@ -275,15 +275,15 @@ class LaunchTracker:
         return actions
 
     def _review_one(self, at: Moment, key: LaunchKey) -> list[Action]:
-        watch = self._watches.get(key)
+        watch = self._attempts.get(key)
         if watch is None:
             return []
         launch = LAUNCHES.of(self._state).get(key)
         job = JOBS.of(self._state).get(key[0])
         if launch is None or job is None or launch.state.has_ended:
-            # Reports that wait are answered from the state that ended the launch.
+            # Acknowledge pending reports against the final state.
             return answer_all(self._drop(key), launch)
-        if launch.state is LaunchState.WAITING or not self._is_free(at, key):
+        if launch.state is LaunchState.WAITING or not self._can_propose(at, key):
             return []
         self.timers.set(key, None)
         if watch.report is not None:
@@ -305,20 +305,20 @@ class LaunchTracker:
         return actions
 
     def _stop(self, at: Moment, launch: Launch, watch: Watch) -> list[Action]:
-        """Tells the worker, once while heartbeats show whether the run goes on, else again until it answers."""
-        again_at = None if watch.stop_sent_at is None else Monotonic(watch.stop_sent_at + self._dispatch_timeout_s)
-        is_due = again_at is None or (launch.state is LaunchState.COMMITTED and at.now >= again_at)
+        """Send a stop request. Repeat it only while the start is unconfirmed; after that, heartbeats track the run."""
+        resend_at = None if watch.stop_sent_at is None else Monotonic(watch.stop_sent_at + self._dispatch_timeout_s)
+        is_due = resend_at is None or (launch.state is LaunchState.COMMITTED and at.now >= resend_at)
         if is_due:
-            watch.stop_sent_at, again_at = at.now, Monotonic(at.now + self._dispatch_timeout_s)
+            watch.stop_sent_at, resend_at = at.now, Monotonic(at.now + self._dispatch_timeout_s)
         if launch.state is LaunchState.COMMITTED:
-            self.timers.set(launch.key, again_at)
+            self.timers.set(launch.key, resend_at)
         return [StopLaunch(launch.worker, *launch.key, launch.attempt, launch.cancel_reason)] if is_due else []
 
-    def _is_free(self, at: Moment, key: LaunchKey) -> bool:
-        """True when something may be proposed for the launch now; sees to a later look when only time is missing."""
+    def _can_propose(self, at: Moment, key: LaunchKey) -> bool:
+        """Return whether the launch can take a proposal now. Set a timer if it is backing off."""
         if key in self.in_flight:
             return False
-        watch = self._watches[key]
+        watch = self._attempts[key]
         if watch.backoff_until is not None and at.now < watch.backoff_until:
             self.timers.set(key, watch.backoff_until)
             return False
@@ -327,26 +327,26 @@ class LaunchTracker:
 
     def _propose_report(self, at: Moment, job: CronJob, launch: Launch, watch: Watch, report: Report) -> list[Action]:
         watch.report = None
-        verdict = judge(launch, report)
-        if verdict is not None:
-            return [receipt(report, verdict), *self._review_one(at, launch.key)]
+        refusal = judge(launch, report)
+        if refusal is not None:
+            return [receipt(report, refusal), *self._review_one(at, launch.key)]
         watch.proposed = report
         if never_starts(launch, report):
             next_worker = "" if launch.cancel_reason else self._next_worker(launch, job)
             self._slots.take(next_worker)
             return [self._propose(launch, commands.decline(report, next_worker))]
-        follows = may_follow_end(job.spec, launch, LaunchState(report.message.state))
-        at_ms = retry_at_ms(job.spec, launch, at.wall) if follows else 0
+        will_retry = may_follow_end(job.spec, launch, LaunchState(report.message.state))
+        at_ms = retry_at_ms(job.spec, launch, at.wall) if will_retry else 0
         return [self._propose(launch, commands.report(report, at_ms))]
 
     def _may_move(self, launch: Launch, job: CronJob) -> bool:
-        """True when the policy wants another attempt, and another worker could make it at once."""
+        """Return whether the policy allows a retry and another worker can take it now."""
         return may_follow_loss(job.spec, launch) and self._next_worker(launch, job) not in ("", launch.worker)
 
     def _lose(self, at: Moment, launch: Launch, job: CronJob, reason: str) -> Action:
         next_worker, at_ms = "", 0
         if launch.cancel_reason:
-            reason += f"; it had been told to stop: {launch.cancel_reason}"
+            reason += f"; cancellation had been requested: {launch.cancel_reason}"
         elif may_follow_loss(job.spec, launch):
             if launch.state is LaunchState.RUNNING:
                 at_ms = retry_at_ms(job.spec, launch, at.wall)
@@ -358,9 +358,9 @@ class LaunchTracker:
             reason += f"; attempt {launch.attempt} was the last"
         return self._propose(launch, commands.lose(launch, reason, next_worker, at_ms))
 
-    def _begin(self, at: Moment, job: CronJob, launch: Launch) -> list[Action]:
-        """The next attempt of a launch that waits, unless it is too early or nobody serves."""
-        key, watch = launch.key, self._watches[launch.key]
+    def _assign(self, at: Moment, job: CronJob, launch: Launch) -> list[Action]:
+        """Assign a WAITING launch to a worker, keep waiting, or abandon it at its start deadline."""
+        key, watch = launch.key, self._attempts[launch.key]
         if at.now < watch.begin_at:
             self.timers.set(key, watch.begin_at)
             return []
@@ -380,29 +380,29 @@ class LaunchTracker:
             self.timers.set(key, deadline)
             return []
         what = "take the next attempt" if launch.attempts_counted else "run it"
-        why = f"no worker could {what}: {why_none_serves(self._state, job, watch.unfit)}"
-        return [self._propose(launch, commands.lose(launch, why))]
+        reason = f"no worker could {what}: {why_none_serves(self._state, job, watch.unfit)}"
+        return [self._propose(launch, commands.lose(launch, reason))]
 
-    def _feed(self, at: Moment, node_id: str) -> list[Action]:
-        """Gives a worker that has free slots the launches that wait for one, the most urgent first."""
+    def _fill_slots(self, at: Moment, node_id: str) -> list[Action]:
+        """Fill a worker's free slots with starved launches, highest priority first."""
         actions: list[Action] = []
-        reviewed: set[str] = set()
+        reconciled: set[str] = set()
         for job_id, _ in self._starved:
             if not self._slots.has_free(node_id):
                 break
-            if job_id not in reviewed and node_id in serving_workers(self._state, JOBS.of(self._state)[job_id]):
-                reviewed.add(job_id)
+            if job_id not in reconciled and node_id in serving_workers(self._state, JOBS.of(self._state)[job_id]):
+                reconciled.add(job_id)
                 actions += self.review_waiting(at, job_id)
         return actions
 
     def _next_worker(self, launch: Launch, job: CronJob) -> str:
-        """The first worker of the job that can run it and has a slot, after a loss another if any; empty for none."""
+        """Return the first eligible worker with a free slot, or "". Avoid the worker that lost the last attempt."""
         lost_on = launch.worker
         if launch.state is LaunchState.WAITING:
             last = launch.earlier_attempts[-1] if launch.earlier_attempts else None
             lost_on = last.worker if last is not None and last.state is LaunchState.LOST else ""
-        fit = [it for it in serving_workers(self._state, job) if it not in self._watches[launch.key].unfit]
-        return self._slots.choose(fit, lost_on)
+        eligible = [it for it in serving_workers(self._state, job) if it not in self._attempts[launch.key].unfit]
+        return self._slots.choose(eligible, lost_on)
 
     # Bookkeeping
 
@@ -410,12 +410,12 @@ class LaunchTracker:
         command.cause = launch.cause or f"cron/{launch.job_id}/{self._state.index}"
         return self.in_flight.propose(launch.key, command)
 
-    def _watch(self, at: Moment, launch: Launch) -> Watch:
+    def _track(self, at: Moment, launch: Launch) -> Watch:
         self._open.put(launch)
-        watch = self._watches.get(launch.key)
+        watch = self._attempts.get(launch.key)
         if watch is None:
             wait_ms = wait_left_ms(JOBS.of(self._state).get(launch.job_id), launch, at.wall)
-            watch = self._watches[launch.key] = Watch(begin_at=Monotonic(at.now + wait_ms / 1_000))
+            watch = self._attempts[launch.key] = Watch(begin_at=Monotonic(at.now + wait_ms / 1_000))
             watch.is_undelivered = launch.worker in self._disconnected
         return watch
 
@@ -423,4 +423,4 @@ class LaunchTracker:
         self._open.drop(key)
         self._starved.discard(key)
         self.timers.set(key, None)
-        return self._watches.pop(key, None)
+        return self._attempts.pop(key, None)

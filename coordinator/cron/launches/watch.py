@@ -1,6 +1,6 @@
-"""What the launch tracker remembers of one attempt, or of the wait for one, and when it counts as lost.
+"""The leader's in-memory state for each attempt, and the rule for declaring an attempt lost.
 
-Soft state: a new leader begins without.
+This state is not replicated. A new leader starts without it.
 """
 
 from __future__ import annotations
@@ -16,40 +16,40 @@ from coordinator.model import Monotonic, Node, NodeState
 
 @dataclass(slots=True)
 class Watch:
-    """Soft state of one attempt, or of the wait for one."""
+    """Delivery and reporting state of a current or pending attempt."""
 
     begin_at: Monotonic
-    """WAITING: nothing begins before; on the monotonic clock, so that a step of the wall clock changes nothing."""
+    """Earliest start of a WAITING launch. Monotonic, so wall clock steps do not affect it."""
     ready_since: Monotonic | None = None
-    """Since when only a worker is, or was, missing."""
+    """When the launch began waiting for a worker. The start deadline counts from here."""
     unfit: dict[str, str] = field(default_factory=dict)
-    """Workers that said that they cannot run it at all, and why."""
+    """Workers that cannot run the job, with their reasons."""
     ordered_at: Monotonic | None = None
-    """When the attempt was to start by its order in the worker's latest session, or was last named; None before."""
+    """Start of the dispatch timeout: the planned start, or the last heartbeat listing the attempt. None if unsent."""
     is_undelivered: bool = False
     """True if the worker has been disconnected since this attempt was committed, so it cannot have started it."""
     stop_sent_at: Monotonic | None = None
-    """When the worker was told to stop it, last in its latest session; None when it was not."""
+    """When a stop was last sent in the worker's current session, or None."""
     report: Report | None = None
-    """The latest report that waits to be proposed."""
+    """The latest report not yet proposed."""
     proposed: Report | None = None
-    """The report whose proposal is on its way."""
-    gone: str = ""
-    """Why the worker does not have this running launch any more; empty while it may."""
+    """The report whose proposal is in flight."""
+    loss_reason: str = ""
+    """Why the worker no longer has the run. Empty while it may still have it."""
     backoff_until: Monotonic | None = None
-    """Nothing is proposed before: the last proposal failed or was refused."""
+    """Earliest time for a new proposal after one failed or was refused."""
 
     @property
     def has_end(self) -> bool:
-        """True once the worker has said its last word of the attempt."""
+        """Whether the attempt's final report has arrived."""
         return any(report is not None and report.is_final for report in (self.report, self.proposed))
 
-    def hand_on(self, now: Monotonic, next_watch: Watch, before: Launch, after: Launch) -> None:
-        """Keeps what is true of the wait for a worker over attempts that are declined."""
+    def hand_on(self, now: Monotonic, successor: Watch, before: Launch, after: Launch) -> None:
+        """Preserve the start deadline and the unfit workers across declined attempts."""
         if before.earlier_attempts == after.earlier_attempts:
             is_declined = before.state is LaunchState.COMMITTED
-            next_watch.unfit = dict(self.unfit)
-            next_watch.ready_since = now if is_declined and self.ready_since is None else self.ready_since
+            successor.unfit = dict(self.unfit)
+            successor.ready_since = now if is_declined and self.ready_since is None else self.ready_since
 
 
 def lost_reason(launch: Launch, watch: Watch, node: Node | None, may_move: Callable[[], bool]) -> str | None:
@@ -58,9 +58,9 @@ def lost_reason(launch: Launch, watch: Watch, node: Node | None, may_move: Calla
     `node` is its worker, or None if that was removed. `may_move` tells whether another worker can take it now.
     """
     if node is None or node.state in (NodeState.DOWN, NodeState.LEFT):
-        return f"{launch.worker} is {'gone' if node is None else node.state.name.lower()}"
-    if watch.gone or launch.state is LaunchState.RUNNING:
-        return watch.gone or None
+        return f"{launch.worker} is {'removed' if node is None else node.state.name.lower()}"
+    if watch.loss_reason or launch.state is LaunchState.RUNNING:
+        return watch.loss_reason or None
     if launch.cancel_reason:
         return None
     if node.is_suspect and watch.is_undelivered and may_move():
@@ -69,11 +69,11 @@ def lost_reason(launch: Launch, watch: Watch, node: Node | None, may_move: Calla
 
 
 def step_of(launch: Launch) -> tuple[int, bool]:
-    """What changes when an attempt begins, and when one is over."""
+    """Return a value that changes when an attempt is assigned or the launch returns to WAITING."""
     return (launch.attempt, launch.state is LaunchState.WAITING)
 
 
 def answer_all(watch: Watch | None, launch: Launch | None) -> list[Action]:
-    """Receipts for the reports that an attempt leaves behind, from the state that ended it."""
+    """Build acks for the pending reports of an attempt that has ended."""
     waiting = () if watch is None else (watch.proposed, watch.report)
     return [receipt(report, judge(launch, report) or "") for report in waiting if report is not None]

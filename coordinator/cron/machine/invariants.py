@@ -13,7 +13,7 @@ from coordinator.machine.state import State
 def validate(state: State) -> None:
     """Assert the invariants of jobs and launches."""
     for (job_id, _), launch in LAUNCHES.of(state).items():
-        assert job_id in JOBS.of(state), f"launch of {job_id}, which is gone"
+        assert job_id in JOBS.of(state), f"launch of deleted job {job_id}"
         if launch.state is LaunchState.WAITING:
             assert not launch.worker, f"{launch.key} waits and has a worker"
             assert not launch.cancel_reason, f"{launch.key} waits although it was cancelled"
@@ -26,14 +26,20 @@ def validate(state: State) -> None:
         assert is_ascending, f"{launch.key} is at {launch.attempt} after {attempts}"
     for job in JOBS.of(state).values():
         assert not job.owner or job.owner in state.nodes, f"{job.id} is owned by {job.owner}, which is unknown"
-        ends = [job.decided_until_ms, *(past.until_ms for past in job.passed)]
-        assert all(first < second for first, second in pairwise(ends)), f"what passed of {job.id} ends at {ends}"
-        assert len(job.passed) <= PASSED_MAX, f"{job.id} has {len(job.passed)} stretches to record"
+        ends = [job.decided_until_ms, *(interval.until_ms for interval in job.passed)]
+        assert all(first < second for first, second in pairwise(ends)), (
+            f"skipped intervals of {job.id} are out of order: {ends}"
+        )
+        assert len(job.passed) <= PASSED_MAX, f"{job.id} has too many skipped intervals: {len(job.passed)}"
 
 
 def validate_step(before: State, after: State) -> None:
     """Assert that no job's watermarks moved backwards."""
     for job_id, job in JOBS.of(after).items():
         earlier = JOBS.of(before).get(job_id)
-        assert earlier is None or job.decided_until_ms >= earlier.decided_until_ms, f"{job_id} is undecided again"
-        assert earlier is None or job.closed_until_ms >= earlier.closed_until_ms, f"{job_id} is open again"
+        assert earlier is None or job.decided_until_ms >= earlier.decided_until_ms, (
+            f"decided_until_ms of {job_id} decreased"
+        )
+        assert earlier is None or job.closed_until_ms >= earlier.closed_until_ms, (
+            f"closed_until_ms of {job_id} decreased"
+        )

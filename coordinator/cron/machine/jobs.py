@@ -1,9 +1,10 @@
-"""Commands about cron jobs: what they are, who owns them. Their launches are launches.py's.
+"""Command handlers for job definitions, pausing and ownership.
 
-`decided_until` is the job's watermark: scheduled times up to it have been decided. A change of the schedule or its zone
-and a resume close what came before their log entry (passed.py): it is recorded and never launched. For the same reason
-a pause ends what the schedule has committed and nobody has begun. Any other edit closes nothing: the times are the
-same, and those that wait for their jitter, for a worker or for a leader are still to be decided, by the new rules.
+`decided_until` is the job's watermark: all scheduled times up to it have been decided. A resume, or a change of
+schedule or time zone, closes all earlier times (skipped.py). They are recorded as skipped and never launched. Likewise,
+a pause cancels scheduled launches that have not started.
+
+Other edits close nothing. Times still waiting for jitter, a worker or a leader are decided under the new definition.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from coordinator.model.errors import RefusalReason, Refused
 
 
 def _check_spec(spec: CronJobSpec) -> None:
-    """Refuses what can be seen without a calendar; schedule and time zone are checked before the proposal."""
+    """Validate a definition. The schedule and time zone need a calendar, so they are validated before the proposal."""
     check_name("job id", spec.id)
     if not spec.schedule:
         raise Refused(RefusalReason.INVALID, f"job {spec.id}: schedule is empty")
@@ -44,7 +45,7 @@ def _check_spec(spec: CronJobSpec) -> None:
 
 
 def apply_job(draft: Draft, command: command_pb2.ApplyJob) -> None:
-    """Creates or replaces a job's definition."""
+    """Create or replace a job's definition."""
     try:
         spec = job_spec_from_proto(command.spec)
     except ValueError as error:
@@ -73,13 +74,13 @@ def apply_job(draft: Draft, command: command_pb2.ApplyJob) -> None:
 
 
 def delete_job(draft: Draft, command: command_pb2.DeleteJob) -> None:
-    """Forgets a job and its history."""
+    """Delete a job and its history."""
     drop_job(draft, require_job(draft, command.job_id))
     draft.record("cron", command.job_id, "deleted")
 
 
 def set_job_paused(draft: Draft, command: command_pb2.SetJobPaused) -> None:
-    """Pauses or resumes a job."""
+    """Pause or resume a job."""
     job = require_job(draft, command.job_id)
     if job.paused == command.paused:
         return
@@ -92,7 +93,7 @@ def set_job_paused(draft: Draft, command: command_pb2.SetJobPaused) -> None:
 
 
 def assign_jobs(draft: Draft, command: command_pb2.AssignJobs) -> None:
-    """Sets owners and backups."""
+    """Set the owners and backups of jobs."""
     for assignment in command.assignments:
         job = JOBS.of(draft).get(assignment.job_id)
         if job is None:
@@ -106,4 +107,4 @@ def assign_jobs(draft: Draft, command: command_pb2.AssignJobs) -> None:
             )
         put_job(draft, replace(job, owner=assignment.owner, backups=backups))
         if job.owner != assignment.owner:
-            draft.record("cron", job.id, f"owner is {assignment.owner or 'nobody'}, was {job.owner or 'nobody'}")
+            draft.record("cron", job.id, f"owner changed from {job.owner or 'none'} to {assignment.owner or 'none'}")

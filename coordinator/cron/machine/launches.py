@@ -1,31 +1,28 @@
-"""Commands about launches: committed, begun, ended, lost, cancelled, or never made and why.
+"""Command handlers for the launch lifecycle.
 
-Invariant: of each job, scheduled times are decided in ascending order, each exactly once. `decided_until` is the
-watermark: a CommitLaunch or RecordNoLaunch at or below it is refused, and moves it up otherwise. A CommitLaunch of what
-has passed in a pause or under another schedule (passed.py) is refused, too; and so is what was decided before the last
-of these stretches closed, unless it is about what was closed already: it may leave times out. Manual launches stand
-beside the schedule and leave it alone.
+Invariant: a job's scheduled times are decided in ascending order, each exactly once. A CommitLaunch or RecordNoLaunch
+at or below the `decided_until` watermark is refused; otherwise it advances the watermark. A CommitLaunch inside a
+skipped interval (skipped.py) is refused. So is a decision made before the latest interval was closed, because it could
+jump over times, unless it concerns a time that was already closed. Manual launches do not affect the watermark.
 
-The fencing token of a run is (job, scheduled time, attempt): a report with another attempt is refused, and so is any
-report once the attempt was given up. What a launch can become:
+A run's fencing token is (job, scheduled time, attempt). Reports for another attempt or an abandoned one are refused.
 
-    (nothing)    -> COMMITTED    CommitLaunch with a worker: attempt 1
-                 -> WAITING      CommitLaunch without: attempt 0, nobody has begun
+    (new)        -> COMMITTED    CommitLaunch with a worker: attempt 1
+                 -> WAITING      CommitLaunch without a worker: attempt 0
                  -> MISSED, SKIPPED    RecordNoLaunch
     WAITING      -> COMMITTED    AssignLaunch: the next attempt
-                 -> CANCELLED    CancelLaunch, or its job is paused before the first attempt or the due time
-                 -> MISSED, or as its last attempt ended    LoseLaunch: nobody can run it
+                 -> CANCELLED    CancelLaunch, or a pause before the first attempt or the due time
+                 -> MISSED, or the last attempt's result    LoseLaunch: no worker is available
     COMMITTED    -> RUNNING      StartLaunch
-                 -> COMMITTED, WAITING, CANCELLED    DeclineLaunch: its worker starts nothing of it
+                 -> COMMITTED, WAITING, CANCELLED    DeclineLaunch
     COMMITTED,   -> SUCCEEDED, FAILED, TIMED_OUT, CANCELLED    FinishLaunch
-    RUNNING      -> WAITING      FinishLaunch or LoseLaunch with a time for the next attempt
+    RUNNING      -> WAITING      FinishLaunch or LoseLaunch with a retry time
                  -> COMMITTED    LoseLaunch with a worker for the next attempt
                  -> LOST         LoseLaunch
-                 -> (the same, with a cancel_reason)    CancelLaunch, or its job is paused before it is due: no further
-                                 attempt, whatever becomes of this one
+                 -> (unchanged, with a cancel_reason)    CancelLaunch, or a pause before the due time
 
-A launch with a cancel_reason makes no further attempt. An attempt that was declined surely never started: it is not
-filed among the earlier ones, so it counts for no retry policy, but its number is used up.
+A launch with a `cancel_reason` is never retried. A declined attempt is known not to have started. It uses up an attempt
+number, but is not added to `earlier_attempts` and does not count against the retry policy.
 """
 
 from __future__ import annotations
@@ -43,17 +40,18 @@ from coordinator.model import WallMs
 from coordinator.model.errors import RefusalReason, Refused
 
 OUTPUT_BYTES_MAX = 64 * 1024
-"""A longer output is cut to its last bytes, whatever the worker's own limit says."""
+"""Longer output is truncated to its tail, regardless of the worker's own limit."""
 AHEAD_MS_MAX = 5_000
-"""No scheduled time is decided earlier than this. Leaders commit a second ahead at most; what one decided while its
-clock was fast may still reach the next one, and an hour of every job would be over before it began."""
+"""How far ahead of log time a decision may be. Leaders commit at most 1 s ahead, but a proposal from a leader with a
+fast clock can reach its successor, and would move the watermark past times that have not come yet.
+"""
 RECORDS_MAX = 100
-"""Times before the last one that one RecordNoLaunch names; a record takes a tenth of a millisecond at most."""
-_RUN_ENDS = (LaunchState.SUCCEEDED, LaunchState.FAILED, LaunchState.TIMED_OUT, LaunchState.CANCELLED)
+"""Maximum length of `RecordNoLaunch.earlier_unix_ms`. Each record takes up to 0.1 ms to apply."""
+_RUN_RESULTS = (LaunchState.SUCCEEDED, LaunchState.FAILED, LaunchState.TIMED_OUT, LaunchState.CANCELLED)
 
 
-def _show_time(time_ms: int) -> str:
-    # Without the datetime module's clock or locale: the story must read the same on every master.
+def _format_time(time_ms: int) -> str:
+    # Avoid the local time zone and locale: the event log must be identical on every master.
     seconds = time_ms % 86_400_000 // 1000
     return f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}Z"
 
@@ -63,14 +61,14 @@ def _require_undecided(draft: Draft, command: command_pb2.CommitLaunch | command
     first_ms = scheduled_at_ms
     if isinstance(command, command_pb2.RecordNoLaunch) and command.earlier_unix_ms:
         first_ms = command.earlier_unix_ms[0]
-    what = f"job {job.id} at {_show_time(first_ms)}"
+    subject = f"job {job.id} at {_format_time(first_ms)}"
     if first_ms <= job.decided_until_ms:
-        raise Refused(RefusalReason.STALE, f"{what} has been decided already")
+        raise Refused(RefusalReason.STALE, f"{subject} has been decided already")
     if scheduled_at_ms > draft.time_ms + AHEAD_MS_MAX:
-        raise Refused(RefusalReason.INVALID, f"{what} was decided long before its time, by a clock that was fast")
+        raise Refused(RefusalReason.INVALID, f"{subject} is too far in the future; the proposer's clock was fast")
     known_ms = command.closed_until_unix_ms
     if command.HasField("closed_until_unix_ms") and known_ms < min(scheduled_at_ms, job.closed_until_ms):
-        raise Refused(RefusalReason.STALE, f"{what} was decided before the job's times changed")
+        raise Refused(RefusalReason.STALE, f"{subject} was decided before the job was resumed or rescheduled")
     return job
 
 
@@ -91,7 +89,7 @@ def _check_overlap(draft: Draft, job: CronJob) -> str:
 
 
 def commit_launch(draft: Draft, command: command_pb2.CommitLaunch) -> None:
-    """Commits the intent to launch: on a worker at once, or later."""
+    """Create a launch: COMMITTED if the command names a worker, otherwise WAITING."""
     if command.worker:
         draft.node(command.worker)
     reason = command.reason
@@ -100,7 +98,7 @@ def commit_launch(draft: Draft, command: command_pb2.CommitLaunch) -> None:
         if command.check_overlap:
             reason = _check_overlap(draft, job)
         scheduled_at_ms = command.scheduled_at_unix_ms or draft.time_ms
-        # Schedules know whole seconds only, so a manual launch beside them never takes the identity of a scheduled one.
+        # Scheduled times are whole seconds. Avoid those so that manual and scheduled launch keys never collide.
         while scheduled_at_ms % 1_000 == 0 or (job.id, WallMs(scheduled_at_ms)) in LAUNCHES.of(draft):
             scheduled_at_ms += 1
         due_ms = command.due_unix_ms or draft.time_ms
@@ -111,7 +109,7 @@ def commit_launch(draft: Draft, command: command_pb2.CommitLaunch) -> None:
         if job.paused or draft.settings.cron_paused:
             raise Refused(RefusalReason.PRECONDITION, f"job {job.id} is paused")
         if scheduled_at_ms <= job.closed_until_ms:
-            when = _show_time(scheduled_at_ms)
+            when = _format_time(scheduled_at_ms)
             raise Refused(RefusalReason.STALE, f"job {job.id} at {when} is not launched: {job.passed[-1].reason}")
         put_job(draft, move_watermark(job, WallMs(scheduled_at_ms)))
     draft.scheduled_at_ms = scheduled_at_ms
@@ -134,10 +132,10 @@ def commit_launch(draft: Draft, command: command_pb2.CommitLaunch) -> None:
 
 
 def assign_launch(draft: Draft, command: command_pb2.AssignLaunch) -> None:
-    """A launch that waits begins its next attempt."""
+    """Assign the next attempt of a WAITING launch to a worker."""
     launch = _require_attempt(draft, command.job_id, command.scheduled_at_unix_ms, command.attempt)
     if launch.state is not LaunchState.WAITING:
-        raise Refused(RefusalReason.STALE, f"{_named(launch)} does not wait: it is {launch.state.name.lower()}")
+        raise Refused(RefusalReason.STALE, f"{_describe(launch)} is {launch.state.name.lower()}, not waiting")
     draft.node(command.worker)
     put_launch(
         draft,
@@ -153,48 +151,48 @@ def assign_launch(draft: Draft, command: command_pb2.AssignLaunch) -> None:
 
 
 def cancel_launch(draft: Draft, command: command_pb2.CancelLaunch) -> None:
-    """A launch shall stop, or never start."""
+    """Cancel a WAITING launch, or mark a dispatched one to be stopped."""
     launch = LAUNCHES.of(draft).get((command.job_id, WallMs(command.scheduled_at_unix_ms)))
     if launch is None or launch.state.has_ended:
-        _require_attempt(draft, command.job_id, command.scheduled_at_unix_ms, 0)  # Says which, and raises.
+        _require_attempt(draft, command.job_id, command.scheduled_at_unix_ms, 0)  # Raises NOT_FOUND or STALE.
         return
     reason = command.reason or "cancelled"
     if launch.state is LaunchState.WAITING:
         _cancel_waiting(draft, launch, reason)
     elif not launch.cancel_reason:
         put_launch(draft, replace(launch, cancel_reason=reason))
-        when = _show_time(launch.scheduled_at_ms)
-        draft.record("launch", launch.job_id, f"told to stop at {when} on {launch.worker}: {reason}")
+        when = _format_time(launch.scheduled_at_ms)
+        draft.record("launch", launch.job_id, f"cancelling the launch at {when} on {launch.worker}: {reason}")
 
 
 def drop_unbegun(draft: Draft, job_id: str, reason: str) -> None:
-    """Ends the launches of a job that its schedule committed and that nobody has begun.
+    """Cancel the job's scheduled launches that have not started.
 
-    One that a worker has and that is not due yet is told to stop, which ends it before it starts.
+    A launch that was dispatched early is marked to be stopped, so its worker drops it before it is due.
     """
     for scheduled_at_ms in LAUNCH_TIMES.of(draft).get(job_id, ()):
         launch = LAUNCHES.of(draft)[(job_id, scheduled_at_ms)]
-        # Before it is due nothing has started, however many attempts were lost with their workers.
+        # No attempt starts before the due time, even if earlier attempts were lost.
         is_early = launch.due_ms > draft.time_ms
-        if launch.state is LaunchState.WAITING and (is_early or _is_unbegun(launch)):
+        if launch.state is LaunchState.WAITING and (is_early or _is_unstarted(launch)):
             _cancel_waiting(draft, launch, reason)
         elif launch.state is LaunchState.COMMITTED and is_early and not launch.cancel_reason:
             put_launch(draft, replace(launch, cancel_reason=reason))
 
 
-def _is_unbegun(launch: Launch) -> bool:
-    """True for a launch of the schedule that no worker has begun: of one that waits."""
+def _is_unstarted(launch: Launch) -> bool:
+    """Return whether a WAITING launch came from the schedule and has no counted attempt."""
     return launch.attempts_counted == 0 and launch.trigger is LaunchTrigger.SCHEDULE
 
 
 def _cancel_waiting(draft: Draft, launch: Launch, reason: str) -> None:
     ended = _end_waiting(draft, launch, reason)
     put_launch(draft, replace(ended, state=LaunchState.CANCELLED, cancel_reason=reason))
-    draft.record("launch", launch.job_id, f"cancelled at {_show_time(launch.scheduled_at_ms)}: {reason}")
+    draft.record("launch", launch.job_id, f"cancelled at {_format_time(launch.scheduled_at_ms)}: {reason}")
 
 
 def record_no_launch(draft: Draft, command: command_pb2.RecordNoLaunch) -> None:
-    """Records scheduled times at which nothing is launched."""
+    """Record scheduled times as MISSED or SKIPPED."""
     job = _require_undecided(draft, command)
     times = [WallMs(time_ms) for time_ms in (*command.earlier_unix_ms, command.scheduled_at_unix_ms)]
     if len(times) > RECORDS_MAX + 1 or any(first >= second for first, second in pairwise(times)):
@@ -219,33 +217,35 @@ def record_no_launch(draft: Draft, command: command_pb2.RecordNoLaunch) -> None:
                 cause=draft.cause,
             ),
         )
-    earlier = f" and {len(times) - 1} times before, from {_show_time(times[0])} on" if len(times) > 1 else ""
-    draft.record("launch", job.id, f"{state.name.lower()} at {_show_time(times[-1])}{earlier}: {command.reason}")
+    earlier = f" and {len(times) - 1} earlier times since {_format_time(times[0])}" if len(times) > 1 else ""
+    draft.record("launch", job.id, f"{state.name.lower()} at {_format_time(times[-1])}{earlier}: {command.reason}")
 
 
 def _require_attempt(draft: Draft, job_id: str, scheduled_at_ms: int, attempt: int) -> Launch:
     launch = LAUNCHES.of(draft).get((job_id, WallMs(scheduled_at_ms)))
     if launch is None:
-        raise Refused(RefusalReason.NOT_FOUND, f"there is no launch of job {job_id!r} at {_show_time(scheduled_at_ms)}")
+        raise Refused(
+            RefusalReason.NOT_FOUND, f"there is no launch of job {job_id!r} at {_format_time(scheduled_at_ms)}"
+        )
     if launch.state.has_ended:
         raise Refused(
             RefusalReason.STALE,
-            f"the launch of {job_id} at {_show_time(scheduled_at_ms)} has ended ({launch.state.name.lower()})",
+            f"the launch of {job_id} at {_format_time(scheduled_at_ms)} has ended ({launch.state.name.lower()})",
         )
     if launch.attempt != attempt:
         raise Refused(
             RefusalReason.STALE,
-            f"the launch of {job_id} at {_show_time(scheduled_at_ms)} is at attempt {launch.attempt}, not {attempt}",
+            f"the launch of {job_id} at {_format_time(scheduled_at_ms)} is at attempt {launch.attempt}, not {attempt}",
         )
     return launch
 
 
-def _named(launch: Launch) -> str:
-    return f"the launch of {launch.job_id} at {_show_time(launch.scheduled_at_ms)}"
+def _describe(launch: Launch) -> str:
+    return f"the launch of {launch.job_id} at {_format_time(launch.scheduled_at_ms)}"
 
 
 def start_launch(draft: Draft, command: command_pb2.StartLaunch) -> None:
-    """The worker started the run."""
+    """Mark an attempt as RUNNING."""
     launch = _require_attempt(draft, command.job_id, command.scheduled_at_unix_ms, command.attempt)
     _refuse_waiting(launch)
     put_launch(
@@ -260,11 +260,11 @@ def start_launch(draft: Draft, command: command_pb2.StartLaunch) -> None:
 
 
 def finish_launch(draft: Draft, command: command_pb2.FinishLaunch) -> None:
-    """The worker reports how the run ended: that is the end of the launch, or of this attempt."""
+    """Record an attempt's result, and end the launch or schedule a retry."""
     launch = _require_attempt(draft, command.job_id, command.scheduled_at_unix_ms, command.attempt)
     _refuse_waiting(launch)
-    if command.state not in {state.value for state in _RUN_ENDS}:
-        raise Refused(RefusalReason.INVALID, f"state {command.state} is no way for a run to end")
+    if command.state not in {state.value for state in _RUN_RESULTS}:
+        raise Refused(RefusalReason.INVALID, f"invalid terminal launch state: {command.state}")
     state = LaunchState(command.state)
     ended = replace(
         launch,
@@ -277,23 +277,23 @@ def finish_launch(draft: Draft, command: command_pb2.FinishLaunch) -> None:
     )
     will_retry = bool(command.retry_at_unix_ms) and not launch.cancel_reason
     if will_retry and state not in (LaunchState.FAILED, LaunchState.TIMED_OUT):
-        raise Refused(RefusalReason.INVALID, f"{_named(launch)} ended as {state.name.lower()}: nothing to try again")
+        raise Refused(RefusalReason.INVALID, f"cannot retry {_describe(launch)}: it ended as {state.name.lower()}")
     put_launch(draft, _wait_for_retry(ended, command.retry_at_unix_ms) if will_retry else ended)
     if state is not LaunchState.SUCCEEDED:
         draft.record(
             "launch",
             launch.job_id,
-            f"{state.name.lower()} at {_show_time(launch.scheduled_at_ms)} on {launch.worker}: "
-            f"{command.reason or f'exit status {command.exit_status}'}{_next_words(ended, will_retry)}",
+            f"{state.name.lower()} at {_format_time(launch.scheduled_at_ms)} on {launch.worker}: "
+            f"{command.reason or f'exit status {command.exit_status}'}{_retry_suffix(ended, will_retry)}",
         )
 
 
 def lose_launch(draft: Draft, command: command_pb2.LoseLaunch) -> None:
-    """The attempt is lost, or a launch that waits finds nobody to run it."""
+    """Record a lost attempt, or end a WAITING launch that found no worker."""
     launch = _require_attempt(draft, command.job_id, command.scheduled_at_unix_ms, command.attempt)
-    when = _show_time(launch.scheduled_at_ms)
+    when = _format_time(launch.scheduled_at_ms)
     if launch.state is LaunchState.WAITING:
-        _give_up_waiting(draft, launch, command.reason)
+        _abandon_waiting(draft, launch, command.reason)
         return
     lost = replace(launch, state=LaunchState.LOST, reason=command.reason, finished_ms=draft.time_ms)
     if command.next_worker and not launch.cancel_reason:
@@ -307,27 +307,27 @@ def lose_launch(draft: Draft, command: command_pb2.LoseLaunch) -> None:
                 state=LaunchState.COMMITTED,
             ),
         )
-        next_words = f"; attempt {launch.attempt + 1} on {command.next_worker}"
+        suffix = f"; attempt {launch.attempt + 1} on {command.next_worker}"
     else:
         will_retry = bool(command.retry_at_unix_ms) and not launch.cancel_reason
         put_launch(draft, _wait_for_retry(lost, command.retry_at_unix_ms) if will_retry else lost)
-        next_words = _next_words(lost, will_retry)
-    lost_words = f"attempt {launch.attempt} at {when} lost on {launch.worker}: {command.reason}"
-    draft.record("launch", launch.job_id, f"{lost_words}{next_words}")
+        suffix = _retry_suffix(lost, will_retry)
+    message = f"attempt {launch.attempt} at {when} lost on {launch.worker}: {command.reason}"
+    draft.record("launch", launch.job_id, f"{message}{suffix}")
 
 
 def decline_launch(draft: Draft, command: command_pb2.DeclineLaunch) -> None:
-    """The worker never starts the attempt: the next one is on another worker, or follows when there is one."""
+    """Reassign a declined launch or return it to WAITING. End it if it was cancelled or paused meanwhile."""
     launch = _require_attempt(draft, command.job_id, command.scheduled_at_unix_ms, command.attempt)
     if launch.state is not LaunchState.COMMITTED:
-        raise Refused(RefusalReason.STALE, f"{_named(launch)} is {launch.state.name.lower()}: it cannot be declined")
+        raise Refused(RefusalReason.STALE, f"{_describe(launch)} is {launch.state.name.lower()}: it cannot be declined")
     declined = replace(launch, worker="", state=LaunchState.WAITING, reason=command.reason)
     if launch.cancel_reason:
         reason = launch.cancel_reason
         ended = replace(declined, state=LaunchState.CANCELLED, reason=reason, finished_ms=draft.time_ms)
         put_launch(draft, ended)
-        draft.record("launch", launch.job_id, f"cancelled at {_show_time(launch.scheduled_at_ms)}: {reason}")
-    elif _is_unbegun(declined) and (reason := why_paused(draft, require_job(draft, launch.job_id))):
+        draft.record("launch", launch.job_id, f"cancelled at {_format_time(launch.scheduled_at_ms)}: {reason}")
+    elif _is_unstarted(declined) and (reason := why_paused(draft, require_job(draft, launch.job_id))):
         _cancel_waiting(draft, declined, reason)
     elif command.next_worker:
         draft.node(command.next_worker)
@@ -340,15 +340,15 @@ def decline_launch(draft: Draft, command: command_pb2.DeclineLaunch) -> None:
 
 def _refuse_waiting(launch: Launch) -> None:
     if launch.state is LaunchState.WAITING:
-        raise Refused(RefusalReason.STALE, f"attempt {launch.attempt} of {_named(launch)} was given up")
+        raise Refused(RefusalReason.STALE, f"attempt {launch.attempt} of {_describe(launch)} was abandoned")
 
 
-def _next_words(ended: Launch, will_retry: bool) -> str:
-    return f"; attempt {ended.attempt + 1} follows" if will_retry else ""
+def _retry_suffix(ended: Launch, will_retry: bool) -> str:
+    return f"; retrying as attempt {ended.attempt + 1}" if will_retry else ""
 
 
 def _wait_for_retry(ended: Launch, retry_at_unix_ms: int) -> Launch:
-    """The launch between an attempt that ended and the next one. The output of the former stays until the latter's."""
+    """Archive the ended attempt and return the launch as WAITING. Its output is kept until the retry ends."""
     attempt = LaunchAttempt(
         attempt=ended.attempt,
         worker=ended.worker,
@@ -370,17 +370,17 @@ def _wait_for_retry(ended: Launch, retry_at_unix_ms: int) -> Launch:
     )
 
 
-def _give_up_waiting(draft: Draft, launch: Launch, reason: str) -> None:
-    """Nobody can run it: it never ran, or ends as its last attempt did."""
-    given_up = _end_waiting(draft, launch, reason)
-    put_launch(draft, given_up)
+def _abandon_waiting(draft: Draft, launch: Launch, reason: str) -> None:
+    """End a WAITING launch that no worker can run, and log an event."""
+    ended = _end_waiting(draft, launch, reason)
+    put_launch(draft, ended)
     draft.record(
-        "launch", launch.job_id, f"{given_up.state.name.lower()} at {_show_time(launch.scheduled_at_ms)}: {reason}"
+        "launch", launch.job_id, f"{ended.state.name.lower()} at {_format_time(launch.scheduled_at_ms)}: {reason}"
     )
 
 
 def _end_waiting(draft: Draft, launch: Launch, reason: str) -> Launch:
-    """A launch that makes no further attempt: as its last one ended, or MISSED when there was none."""
+    """Return the launch ended with its last attempt's result, or as MISSED if it had no attempt."""
     if not launch.earlier_attempts:
         return replace(
             launch, state=LaunchState.MISSED, reason=reason, finished_ms=draft.time_ms, not_before_ms=WallMs(0)

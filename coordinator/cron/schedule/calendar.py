@@ -1,17 +1,15 @@
-"""Cron expressions in a time zone: which seconds they name. Pure.
+"""Evaluate cron expressions in a time zone.
 
-cronsim parses the expression and walks the calendar without a zone; this module maps the local times that it finds to
-moments. Debian's rules where clocks change:
+cronsim parses the expression and iterates over naive local times. This module converts them to Unix times, following
+Debian cron's rules for daylight saving transitions:
 
-- A schedule at **set times** (neither the minute nor the hour field starts with `*`): a local time in the gap is due
-  once, at the moment the gap ends (several of them together, once); a local time that comes twice is due the first
-  time only.
-- A schedule at **intervals** (`*` or `*/n` in the minute or the hour field): each real moment whose local time
-  matches is due. So an hour that comes twice is served twice, and one that does not exist is not served, which keeps
-  "every ten minutes" at ten real minutes.
+- Fixed-time schedules (neither the minute nor the hour starts with `*`): all times in a gap run once, together, when
+  the gap ends. A repeated local time runs only at its first occurrence.
+- Interval schedules (`*` or `*/n` in the minute or hour): every instant whose local time matches is due. A repeated
+  hour runs twice and a skipped hour does not run, so "every ten minutes" stays ten real minutes.
 
-cronsim applies these rules to five fields only, and its zone arithmetic loses times after changes of half an hour or at
-midnight (Lord Howe, Havana); hence the mapping here. Resolution is one second; offsets come from `zoneinfo`.
+cronsim's own zone support is not used. It applies these rules only to five-field expressions, and loses times after
+half-hour or midnight transitions (Lord Howe, Havana). Resolution is one second. Offsets come from `zoneinfo`.
 """
 
 from __future__ import annotations
@@ -30,15 +28,15 @@ _FIELDS = {
     "second": "0 to 59",
     "minute": "0 to 59",
     "hour": "0 to 23",
-    "day-of-month": "1 to 31 as the months have them, or L for the last",
+    "day-of-month": "1 to 31 (a day that the month has), or L for the last day",
     "month": "1 to 12, or JAN to DEC",
     "day-of-week": "0 to 7 (0 and 7 are Sunday), or SUN to SAT",
 }
-"""What each field may be, by cronsim's name of it, in the order of six fields."""
+"""Allowed values by cronsim field name, in six-field order."""
 
 
 class CronCalendar:
-    """A cron expression in a zone. Immutable. Raises ValueError, with what is wrong in one line, when it cannot be."""
+    """An immutable cron expression in a time zone. Raises ValueError if the expression is invalid."""
 
     __slots__ = ("_walker", "is_interval", "zone")
 
@@ -47,31 +45,31 @@ class CronCalendar:
         self._walker = _parse(expression)
         minute, hour = self._walker.parts[1], self._walker.parts[2]
         self.is_interval = minute.startswith("*") or hour.startswith("*")
-        """True for a schedule at intervals, False for one at set times: see above."""
+        """True for an interval schedule, False for a fixed-time one. See the module docstring."""
 
     def next_after_s(self, after_s: int) -> int | None:
-        """The first due second later than `after_s`; None when there is none within about fifty years."""
+        """Return the first scheduled Unix time after `after_s`, or None if there is none within about 50 years."""
         try:
             local = datetime.fromtimestamp(after_s, self.zone)
-            return self._next_interval(local, after_s) if self.is_interval else self._next_set_time(local, after_s)
+            return self._next_interval(local, after_s) if self.is_interval else self._next_fixed_time(local, after_s)
         except (OverflowError, ValueError, OSError):
             return None  # The calendar ends with the year 9999.
 
     def local_matches(self, first: datetime, end: datetime) -> Iterator[datetime]:
-        """The local times that the expression names, from `first` on and before `end`, whether they exist or not."""
+        """Yield matching local times in [first, end), including those that a transition skips."""
         for match in self._walk_from(first - _SECOND):
             if match >= end:
                 return
             yield match
 
-    def _next_set_time(self, local: datetime, after_s: int) -> int | None:
-        """Set times: every local match stands for one moment, and later matches never for earlier moments."""
+    def _next_fixed_time(self, local: datetime, after_s: int) -> int | None:
+        """Return the next time of a fixed-time schedule. Each local match maps to one instant, in order."""
         walker = self._walk_from(_naive(local))
         for match in walker:
             first_offset_s, second_offset_s = self._offsets_s(match)
             match_s = _seconds(match)
-            if first_offset_s < second_offset_s:  # In the gap: as soon as it ends.
-                moment_s = self._change_within(match_s - second_offset_s, match_s - first_offset_s)
+            if first_offset_s < second_offset_s:  # In a gap: run when it ends.
+                moment_s = self._find_transition(match_s - second_offset_s, match_s - first_offset_s)
             else:
                 moment_s = match_s - first_offset_s
             if moment_s > after_s:
@@ -79,13 +77,13 @@ class CronCalendar:
         return None
 
     def _next_interval(self, local: datetime, after_s: int) -> int | None:
-        """Intervals: the first moment whose local time matches."""
+        """Return the next time of an interval schedule."""
         found_s = self._first_matching(_naive(local), after_s)
         first_offset_s, second_offset_s = self._offsets_s(_naive(local))
         if local.fold == 0 and first_offset_s > second_offset_s:
-            # This local time will come again: what matches earlier in the repeated stretch may be next.
+            # The clock is about to go back, so an earlier local time may be the next match.
             local_s = _seconds(_naive(local))
-            change_s = self._change_within(local_s - first_offset_s, local_s - second_offset_s)
+            change_s = self._find_transition(local_s - first_offset_s, local_s - second_offset_s)
             repeat_begins = _EPOCH + timedelta(seconds=change_s + second_offset_s) - _SECOND
             repeated_s = self._first_matching(repeat_begins, change_s - 1)
             if repeated_s is not None and (found_s is None or repeated_s < found_s):
@@ -93,13 +91,13 @@ class CronCalendar:
         return found_s
 
     def _first_matching(self, from_local: datetime, after_s: int) -> int | None:
-        """The first moment later than `after_s` among those of the local matches later than `from_local`."""
+        """Return the first instant after `after_s` among the local matches after `from_local`."""
         walker = self._walk_from(from_local)
         for match in walker:
             first_offset_s, second_offset_s = self._offsets_s(match)
             match_s = _seconds(match)
-            if first_offset_s < second_offset_s:  # Does not exist: go on where the gap ends.
-                change_s = self._change_within(match_s - second_offset_s, match_s - first_offset_s)
+            if first_offset_s < second_offset_s:  # In a gap: continue from its end.
+                change_s = self._find_transition(match_s - second_offset_s, match_s - first_offset_s)
                 walker.dt = _EPOCH + timedelta(seconds=change_s + second_offset_s) - _SECOND
                 continue
             for offset_s in (first_offset_s, second_offset_s):
@@ -108,21 +106,21 @@ class CronCalendar:
         return None
 
     def _walk_from(self, local: datetime) -> CronSim:
-        """The calendar's matches later than `local`, ascending, without a zone."""
+        """Return an iterator over the naive matches after `local`."""
         walker = copy.copy(self._walker)
         walker.dt = local
         return walker
 
     def _offsets_s(self, local: datetime) -> tuple[int, int]:
-        """Seconds east of UTC before and after a change, were `local` in one; equal when it is not."""
+        """Return the UTC offsets before and after the transition containing `local`. They are equal if there is none."""
         first = local.replace(tzinfo=self.zone).utcoffset()
         second = local.replace(tzinfo=self.zone, fold=1).utcoffset()
         assert first is not None
         assert second is not None
         return (first.days * 86_400 + first.seconds, second.days * 86_400 + second.seconds)
 
-    def _change_within(self, before_s: int, after_s: int) -> int:
-        """The first second of the new offset, given a moment before the change and one at or after it."""
+    def _find_transition(self, before_s: int, after_s: int) -> int:
+        """Find the first second of the new offset in (before_s, after_s] by bisection."""
         new_offset = datetime.fromtimestamp(after_s, self.zone).utcoffset()
         while after_s - before_s > 1:
             middle_s = (before_s + after_s) // 2

@@ -1,7 +1,7 @@
-"""What a change of clocks does to the times of a schedule, in words. Pure.
+"""Describe how daylight saving transitions affect a schedule.
 
-The words follow from the rules of cron_calendar.py and are computed beside it, from the zone's offsets alone; a
-property test holds the two together. Intervals of `@every` have no zone and so no note.
+The notes follow the rules in calendar.py but are computed separately from the zone's offsets. A property test checks
+that the two agree. `@every` schedules have no time zone and get no notes.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from coordinator.cron.schedule.parser import Schedule
 from coordinator.model import WallMs
 
 DAY_S = 86_400
-LOOK_AROUND_S = 2 * DAY_S
-"""How far from a time its change of clocks can be: a job of the hour that is left out is due a day later."""
-NAMED_MAX = 3
-"""So many times are named one by one; of more the first and the last."""
+SEARCH_RADIUS_S = 2 * DAY_S
+"""Search radius for transitions. If a job's hour is skipped, its next run is a day later."""
+LISTED_MAX = 3
+"""Longer lists of times are shown as a range."""
 _EPOCH = datetime(1970, 1, 1)
 
 
 @dataclass(frozen=True, slots=True)
 class ClockChange:
-    """The first second with another offset. Offsets are seconds east of UTC."""
+    """A UTC offset transition. `at_s` is the first second of the new offset. Offsets are seconds east of UTC."""
 
     at_s: int
     offset_before_s: int
@@ -33,28 +33,28 @@ class ClockChange:
 
     @property
     def gain_s(self) -> int:
-        """How far clocks go forward; below 0 when they go back."""
+        """The size of the transition: positive if clocks go forward, negative if they go back."""
         return self.offset_after_s - self.offset_before_s
 
     @property
     def local_before(self) -> datetime:
-        """What clocks would show without the change."""
+        """The local time of the transition under the old offset."""
         return _EPOCH + timedelta(seconds=self.at_s + self.offset_before_s)
 
     @property
     def local_after(self) -> datetime:
-        """What they show."""
+        """The local time of the transition under the new offset."""
         return _EPOCH + timedelta(seconds=self.at_s + self.offset_after_s)
 
     @property
-    def words(self) -> str:
-        """For people."""
+    def description(self) -> str:
+        """A human-readable description."""
         direction = "forward" if self.gain_s > 0 else "back"
         return f"clocks go {direction} from {_time(self.local_before)} to {_time(self.local_after)}"
 
 
 def clock_changes(zone: ZoneInfo, after_s: int, until_s: int) -> Iterator[ClockChange]:
-    """The changes later than `after_s` and not later than `until_s`, ascending. None lasts less than a day."""
+    """Yield the transitions in (after_s, until_s] in order. Assumes that they are at least a day apart."""
     before_s, offset_s = after_s, _offset_s(zone, after_s)
     while before_s < until_s:
         next_s = min(before_s + DAY_S, until_s)
@@ -69,24 +69,24 @@ def clock_changes(zone: ZoneInfo, after_s: int, until_s: int) -> Iterator[ClockC
 
 
 def clock_note(schedule: Schedule, moment_ms: WallMs) -> str:
-    """What a change of clocks does to a due moment of the schedule, in one sentence; empty for nothing."""
+    """Describe how a transition affects a scheduled time, or return "" if none does."""
     rule, moment_s = schedule.rule, moment_ms // 1_000
     if not isinstance(rule, CronCalendar):
         return ""
-    for change in clock_changes(rule.zone, moment_s - LOOK_AROUND_S, moment_s + LOOK_AROUND_S):
+    for change in clock_changes(rule.zone, moment_s - SEARCH_RADIUS_S, moment_s + SEARCH_RADIUS_S):
         if change.gain_s < 0 and abs(moment_s - change.at_s + 0.5) < -change.gain_s:
-            return _note_of_repeat(rule, change, moment_s)
+            return _describe_repeat(rule, change, moment_s)
         if change.gain_s > 0 and change.at_s <= moment_s and rule.next_after_s(change.at_s - 1) == moment_s:
-            return _note_of_gap(rule, change, moment_s)
+            return _describe_gap(rule, change, moment_s)
     return ""
 
 
 def next_clock_note(schedule: Schedule, after_ms: WallMs, until_ms: WallMs) -> tuple[WallMs, str] | None:
-    """The first due moment later than `after_ms` to which a change of clocks does something, and what."""
+    """Return the first scheduled time after `after_ms` that a transition affects, with its note, or None."""
     rule, after_s = schedule.rule, after_ms // 1_000
     if not isinstance(rule, CronCalendar):
         return None
-    for change in clock_changes(rule.zone, after_s - LOOK_AROUND_S, until_ms // 1_000):
+    for change in clock_changes(rule.zone, after_s - SEARCH_RADIUS_S, until_ms // 1_000):
         from_s = max(after_s, min(change.at_s, change.at_s + change.gain_s) - 1)
         moment_s = rule.next_after_s(from_s)
         if moment_s is not None and (note := clock_note(schedule, WallMs(moment_s * 1_000))):
@@ -94,17 +94,17 @@ def next_clock_note(schedule: Schedule, after_ms: WallMs, until_ms: WallMs) -> t
     return None
 
 
-def _note_of_repeat(rule: CronCalendar, change: ClockChange, moment_s: int) -> str:
+def _describe_repeat(rule: CronCalendar, change: ClockChange, moment_s: int) -> str:
     is_first = moment_s < change.at_s
     offset_s = change.offset_before_s if is_first else change.offset_after_s
     time = _time(_EPOCH + timedelta(seconds=moment_s + offset_s))
     runs = "runs the first time"
     if rule.is_interval:
         runs = f"runs both times, here the {'first' if is_first else 'second'}"
-    return f"{change.words}: {time} comes twice, {runs}"
+    return f"{change.description}: {time} occurs twice, {runs}"
 
 
-def _note_of_gap(rule: CronCalendar, change: ClockChange, moment_s: int) -> str:
+def _describe_gap(rule: CronCalendar, change: ClockChange, moment_s: int) -> str:
     missing = [_time(local) for local in rule.local_matches(change.local_before, change.local_after)]
     if not missing:
         return ""
@@ -112,13 +112,13 @@ def _note_of_gap(rule: CronCalendar, change: ClockChange, moment_s: int) -> str:
     if not rule.is_interval:
         runs = f"runs once at {at}" if len(missing) == 1 else f"run once together at {at}"
     else:
-        left_out = "is left out" if len(missing) == 1 else "are left out"
-        runs = f"goes on at {at}" if moment_s == change.at_s else left_out
-    if len(missing) > NAMED_MAX:
-        named = f"{len(missing)} times from {missing[0]} to {missing[-1]}"
+        skipped = "is skipped" if len(missing) == 1 else "are skipped"
+        runs = f"resumes at {at}" if moment_s == change.at_s else skipped
+    if len(missing) > LISTED_MAX:
+        listed = f"{len(missing)} times from {missing[0]} to {missing[-1]}"
     else:
-        named = " and ".join(filter(None, (", ".join(missing[:-1]), missing[-1])))
-    return f"{change.words}: {named} {'does' if len(missing) == 1 else 'do'} not exist, {runs}"
+        listed = " and ".join(filter(None, (", ".join(missing[:-1]), missing[-1])))
+    return f"{change.description}: {listed} {'does' if len(missing) == 1 else 'do'} not exist, {runs}"
 
 
 def _offset_s(zone: ZoneInfo, moment_s: int) -> int:

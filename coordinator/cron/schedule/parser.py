@@ -1,14 +1,13 @@
-"""Schedules: which moments a job is due at, whatever form its schedule has. Pure.
+"""Parse schedules and compute their times.
 
-    */5 * * * *, 30 0 9 * * MON-FRI    a cron expression, read in the job's zone: cron_calendar.py has its rules
-    @hourly, @daily, ...               a word for one (WORDS)
-    @every 90s, @every 1h30m           the multiples of the interval, counted from the Unix epoch
+    */5 * * * *, 30 0 9 * * MON-FRI    a cron expression in the job's time zone (calendar.py)
+    @hourly, @daily, ...               a macro for a cron expression
+    @every 90s, @every 1h30m           multiples of the interval since the Unix epoch
 
-The last needs no zone and no beginning, so that all masters and all leaders agree on its moments, and neither a restart
-nor a change of clocks shifts them.
+`@every` needs no time zone or start time, so all masters agree on it and neither restarts nor daylight saving shift it.
 
-Invariants: `next_after(t) > t`; it never decreases with `t`; `between` and `latest` give what repeated `next_after`
-gives. Times are whole seconds.
+Invariants: `next_after(t) > t`, and it never decreases as `t` grows. `between` and `latest` agree with repeated calls
+to `next_after`. Times are whole seconds.
 """
 
 from __future__ import annotations
@@ -35,19 +34,19 @@ WORDS = {
 }
 EVERY = "@every"
 EVERY_S_MAX = 366 * 86_400
-LOOKED_AT_MIN = 60
-"""So many moments are looked at to find the last few: a first window of a minute has no more."""
+SCAN_LIMIT_MIN = 60
+"""Minimum scan limit of `Schedule.latest`. Its first window, one minute, holds at most this many times."""
 _DURATION = re.compile(r"(?:(\d{1,9})h)?(?:(\d{1,9})m)?(?:(\d{1,9})s)?", re.ASCII)
 _EVERY_FORM = f'use "{EVERY} 90s", "{EVERY} 45m" or "{EVERY} 1h30m"'
 _CHECK_FROM_S = 1_704_067_200
-"""2024-01-01T00:00:00Z: from where a first time is looked for, so that the answer is always the same."""
+"""2024-01-01T00:00:00Z. Validation searches from a fixed time so that it is deterministic."""
 
 
 class Rule(Protocol):
-    """What a form of schedule has to know."""
+    """The interface shared by cron expressions and `@every` intervals."""
 
     def next_after_s(self, after_s: int) -> int | None:
-        """The first due second later than `after_s`; None when there is none."""
+        """Return the first scheduled Unix time after `after_s`, or None."""
         ...
 
 
@@ -60,14 +59,14 @@ class Every:
         self.interval_s = interval_s
 
     def next_after_s(self, after_s: int) -> int | None:
-        """The next multiple."""
+        """Return the next multiple of the interval."""
         return (after_s // self.interval_s + 1) * self.interval_s
 
 
 class Schedule:
-    """A compiled schedule. Its answers never change: share it freely, but not between threads.
+    """A compiled schedule. Jobs may share an instance, but it is not thread-safe.
 
-    Raises InvalidRequest with one line when it cannot be.
+    Raises InvalidRequest if the expression or time zone is invalid.
     """
 
     __slots__ = ("_found_s", "_looked_from_s", "expression", "rule", "time_zone")
@@ -80,22 +79,22 @@ class Schedule:
             self.rule: Rule = _parse(expression, zone)
         except ValueError as error:
             raise InvalidRequest(f"schedule {expression!r} {error}") from None
-        # The latest answer holds from the moment asked about to the one found. The controllers ask for a job's next
-        # time whenever anything about the job changes, and a search walks a calendar.
-        self._looked_from_s = self._found_s = 0
+        # Cache the last search, which is valid from its start to its result. Controllers ask for the next time on every
+        # job change, and walking the calendar is slow.
+        self._searched_from_s = self._found_s = 0
 
     def next_after(self, wall_ms: WallMs) -> WallMs | None:
-        """The first due moment later than `wall_ms`; None when there is none within about fifty years."""
+        """Return the first scheduled time after `wall_ms`, or None if there is none within about 50 years."""
         after_s = wall_ms // 1_000
-        if not self._looked_from_s <= after_s < self._found_s:
+        if not self._searched_from_s <= after_s < self._found_s:
             found_s = self.rule.next_after_s(after_s)
             if found_s is None:
                 return None
-            self._looked_from_s, self._found_s = after_s, found_s
+            self._searched_from_s, self._found_s = after_s, found_s
         return WallMs(self._found_s * 1_000)
 
     def between(self, after_ms: WallMs, until_ms: WallMs, limit: int) -> list[WallMs]:
-        """The first `limit` due moments later than `after_ms` and not later than `until_ms`, ascending."""
+        """Return the first `limit` scheduled times in (after_ms, until_ms], ascending."""
         found: list[WallMs] = []
         moment = self.next_after(after_ms)
         while moment is not None and moment <= until_ms and len(found) < limit:
@@ -104,15 +103,15 @@ class Schedule:
         return found
 
     def latest(self, after_ms: WallMs, until_ms: WallMs, count: int) -> list[WallMs]:
-        """The last `count` due moments later than `after_ms` and not later than `until_ms`, ascending.
+        """Return the last `count` scheduled times in (after_ms, until_ms], ascending.
 
-        Looks back in windows that double, so a long stretch of time costs about what it holds near its end. A window
-        that turns out to hold too many (as one of a schedule that rests for a season) is cut in halves.
+        The search window doubles backwards from `until_ms`, so the cost depends little on the length of the range. A
+        window with too many times, as with a seasonal schedule, is bisected.
         """
         if count <= 0:
             return []
-        found_max = 2 * count + LOOKED_AT_MIN
-        short_ms, long_ms = until_ms, None  # From the one on there are too few moments, from the other on too many.
+        found_max = 2 * count + SCAN_LIMIT_MIN
+        short_ms, long_ms = until_ms, None  # Window starts that give too few and too many times.
         from_ms = max(after_ms, WallMs(until_ms - 60_000))
         while True:
             found = self.between(from_ms, until_ms, found_max + 1)
@@ -128,40 +127,40 @@ class Schedule:
                 from_ms = WallMs((long_ms + short_ms) // 2)
 
 
-SCHEDULES_KEPT = 65_536
-"""More than any cluster has: a new leader looks at those of all jobs, and to make one costs some 0.1 ms."""
+SCHEDULE_CACHE_SIZE = 65_536
+"""Large enough for every job: a new leader needs all schedules, and compiling one takes about 0.1 ms."""
 
 
-@lru_cache(maxsize=SCHEDULES_KEPT)
+@lru_cache(maxsize=SCHEDULE_CACHE_SIZE)
 def compile_schedule(expression: str, time_zone: str) -> Schedule:
-    """As `Schedule`, remembered. Raises InvalidRequest."""
+    """Return a cached `Schedule`. Raises InvalidRequest."""
     return Schedule(expression, time_zone)
 
 
 @lru_cache(maxsize=4_096)
 def schedule_fault(expression: str) -> str | None:
-    """What is wrong with a schedule, to be read after its name; None when nothing is.
+    """Return an error message to follow the expression, or None if it is valid.
 
-    The only judge, of the API, of files and of the controllers. Remembered: a search may cross years.
+    The API and configuration files share this check. It is cached because the search may span years.
     """
     try:
         rule = _parse(expression, ZoneInfo("UTC"))
     except ValueError as error:
         return str(error)
     if rule.next_after_s(_CHECK_FROM_S) is None:
-        return "never comes: no day has these fields; check day and month"
+        return "never matches a date; check the day and month fields"
     return None
 
 
 def zone_of(name: str) -> ZoneInfo:
-    """The time zone. Raises InvalidRequest."""
+    """Load a time zone. Raises InvalidRequest if it is unknown."""
     if fault := zone_fault(name):
         raise InvalidRequest(f"time_zone {name!r} {fault}")
     return ZoneInfo(name)
 
 
 def zone_fault(name: str) -> str | None:
-    """What is wrong with the name of a time zone, to be read after it; None when nothing is."""
+    """Return an error message to follow the time zone name, or None if it is valid."""
     try:
         ZoneInfo(name)
     except (KeyError, ValueError, OSError):
@@ -170,32 +169,32 @@ def zone_fault(name: str) -> str | None:
 
 
 def format_wall(wall_ms: WallMs) -> str:
-    """RFC 3339 in UTC, with milliseconds only where there are any."""
+    """Format a time as RFC 3339 in UTC, omitting zero milliseconds."""
     moment = datetime.fromtimestamp(wall_ms // 1_000, UTC).strftime("%Y-%m-%dT%H:%M:%S")
     return f"{moment}.{wall_ms % 1_000:03}Z" if wall_ms % 1_000 else f"{moment}Z"
 
 
 def _parse(expression: str, zone: ZoneInfo) -> Rule:
-    """The rule of an expression. Raises ValueError with what is wrong, to be read after the expression."""
+    """Parse an expression. Raises ValueError with a message that is meant to follow the expression."""
     if len(expression) > EXPRESSION_LENGTH_MAX:
         raise ValueError(f"has {len(expression)} characters; at most {EXPRESSION_LENGTH_MAX} are allowed")
-    words = expression.split()
-    if not words or not words[0].startswith("@"):
+    parts = expression.split()
+    if not parts or not parts[0].startswith("@"):
         return CronCalendar(expression, zone)
-    if words[0] == EVERY:
-        return Every(_interval_s(words[1:]))
-    if words[0] not in WORDS:
+    if parts[0] == EVERY:
+        return Every(_interval_s(parts[1:]))
+    if parts[0] not in WORDS:
         raise ValueError(f"is not known; use {', '.join(WORDS)}, {EVERY} with an interval, or {FORM}")
-    if len(words) > 1:
-        raise ValueError(f"has something behind {words[0]}; write {words[0]} alone")
-    return CronCalendar(WORDS[words[0]], zone)
+    if len(parts) > 1:
+        raise ValueError(f"has extra text after {parts[0]}; write {parts[0]} alone")
+    return CronCalendar(WORDS[parts[0]], zone)
 
 
-def _interval_s(words: list[str]) -> int:
-    """The seconds of `1h30m`. Raises ValueError."""
-    match = _DURATION.fullmatch(words[0]) if len(words) == 1 else None
-    if match is None or not words[0]:
-        raise ValueError(f"has no interval of whole hours, minutes and seconds behind {EVERY}; {_EVERY_FORM}")
+def _interval_s(parts: list[str]) -> int:
+    """Convert a duration such as `1h30m` to seconds. Raises ValueError."""
+    match = _DURATION.fullmatch(parts[0]) if len(parts) == 1 else None
+    if match is None or not parts[0]:
+        raise ValueError(f"has no interval of whole hours, minutes and seconds after {EVERY}; {_EVERY_FORM}")
     hours, minutes, seconds = (int(part or 0) for part in match.groups())
     interval_s = hours * 3_600 + minutes * 60 + seconds
     if not 1 <= interval_s <= EVERY_S_MAX:

@@ -1,20 +1,19 @@
-"""What becomes of scheduled times that passed while nobody could launch: no leader, or no worker of the job. Pure.
+"""Plan catch-up for scheduled times that passed without a leader or an available worker.
 
-A time is *on time* while its lateness, counted from when it is due (the scheduled time and the job's jitter), is at
-most the job's start deadline; it is then simply launched late. Only older ones are a matter of the catch-up policy. The
-plan is made once for a gap, so that times which become old while the leader works through it keep the verdict that they
-had:
+A time within the job's start deadline, counted from the scheduled time plus jitter, is simply launched late. The
+catch-up policy applies to older times:
 
     NONE     all are missed
-    LATEST   the last one is launched, however old it is; the others are missed
+    LATEST   the last one is launched, regardless of age; the others are missed
     ALL      the last `catch_up_limit` within `catch_up_window_s` are launched; the others are missed
 
-Times are decided in ascending order. At most MISSED_RECORDS_MAX of a gap are recorded one by one, the latest ones;
-those before them share one record, which names how many it stands for (counted up to MISSED_COUNT_MAX) and sits at the
-last of them, so that the job's watermark moves over all.
+Each outage is planned once, so decisions do not change as times age while the leader works through the plan.
 
-What is launched is committed WAITING, each with a slot of its own (slots.py), so that an outage does not end in a
-flood. When plans are made for many jobs is catch_up_plans.py's.
+Times are decided in ascending order. The latest MISSED_RECORDS_MAX missed times get individual records. Older ones
+share a summary record with their count, capped at MISSED_COUNT_MAX. It is stored at the last time that it covers, which
+moves the watermark past all of them.
+
+Catch-up launches are committed as WAITING with staggered start times (throttle.py).
 """
 
 from __future__ import annotations
@@ -28,29 +27,29 @@ from coordinator.model import WallMs
 
 MISSED_RECORDS_MAX = 100
 MISSED_COUNT_MAX = 1_000
-"""Counting costs about 20 us each on the leader's event loop: 20 ms."""
-LOOKS_MIN = 20
-"""About so many windows, of one look at least, lie between a minute and the gaps that masters leave."""
+"""Counting takes about 20 us per time, so this blocks the leader's event loop for at most 20 ms."""
+SCAN_COST_MIN = 20
+"""Estimated fixed cost of `Schedule.latest`: the window doublings from one minute to a long outage."""
 
 
 @dataclass(frozen=True, slots=True)
 class CatchUpPlan:
-    """The verdicts on all times up to `until_ms`. Invariant: shared_until_ms < every member of `launch`."""
+    """Decisions for all times up to `until_ms`. Invariant: summary_until_ms < every member of `launch`."""
 
     until_ms: WallMs
     launch: frozenset[WallMs]
     cause: str
-    """Why they passed."""
+    """The cause of the outage."""
     reason: str
-    """Why the other times are missed."""
+    """The reason recorded for missed times."""
     shared_until_ms: WallMs | None = None
-    """Times up to this one share one record."""
+    """Times up to this one share a summary record."""
     shared_reason: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class Shared:
-    """One record that stands for many times; it sits at the last of them."""
+class SummaryRecord:
+    """A single history record for many times, stored at the last of them."""
 
     until_ms: WallMs
     reason: str
@@ -58,8 +57,8 @@ class Shared:
 
 
 @dataclass(frozen=True, slots=True)
-class Count:
-    """The times of a stretch, of which there is one at least: how many, if not more than MISSED_COUNT_MAX."""
+class TimeCount:
+    """The scheduled times in a non-empty interval. Counting stops at MISSED_COUNT_MAX + 1."""
 
     first_ms: WallMs
     last_ms: WallMs
@@ -67,44 +66,44 @@ class Count:
 
 
 class Counts:
-    """Counts times, each stretch once: after an outage most jobs of a schedule have the same one behind them."""
+    """Counts scheduled times with a cache, since jobs that share a schedule usually miss the same interval."""
 
     def __init__(self) -> None:
-        self._known: dict[tuple[Schedule, WallMs, WallMs], Count | None] = {}
+        self._cache: dict[tuple[Schedule, WallMs, WallMs], TimeCount | None] = {}
         self.looked_at = 0
-        """About how many times were looked at, for who divides the work."""
+        """Approximate number of times scanned, for work budgets."""
 
     def latest(self, schedule: Schedule, after_ms: WallMs, until_ms: WallMs, count: int) -> list[WallMs]:
-        """As the schedule's."""
+        """Call `Schedule.latest` and account for its cost."""
         found = schedule.latest(after_ms, until_ms, count)
-        # The windows before the last one hold as many again, and of the last one up to half is left out.
-        self.looked_at += LOOKS_MIN + 3 * len(found)
+        # Earlier windows scan about as many times again, and up to half of the last window is discarded.
+        self.looked_at += SCAN_COST_MIN + 3 * len(found)
         return found
 
-    def count(self, schedule: Schedule, after_ms: WallMs, until_ms: WallMs) -> Count | None:
-        """What is later than `after_ms` and not later than `until_ms`; None when nothing is."""
-        stretch = (schedule, after_ms, until_ms)
-        if stretch not in self._known:
-            self._known[stretch] = self._count(schedule, after_ms, until_ms)
-        return self._known[stretch]
+    def count(self, schedule: Schedule, after_ms: WallMs, until_ms: WallMs) -> TimeCount | None:
+        """Count the scheduled times in (after_ms, until_ms]. Return None if there are none."""
+        interval = (schedule, after_ms, until_ms)
+        if interval not in self._cache:
+            self._cache[interval] = self._count(schedule, after_ms, until_ms)
+        return self._cache[interval]
 
     def forget(self) -> None:
-        """Drops what it knows: nobody will ask for it again."""
-        self._known.clear()
+        """Clear the cache."""
+        self._cache.clear()
 
-    def _count(self, schedule: Schedule, after_ms: WallMs, until_ms: WallMs) -> Count | None:
+    def _count(self, schedule: Schedule, after_ms: WallMs, until_ms: WallMs) -> TimeCount | None:
         times = schedule.between(after_ms, until_ms, MISSED_COUNT_MAX + 1)
         self.looked_at += len(times) + 1
         if not times:
             return None
         is_all = len(times) <= MISSED_COUNT_MAX
-        return Count(times[0], times[-1] if is_all else self.latest(schedule, after_ms, until_ms, 1)[0], len(times))
+        return TimeCount(times[0], times[-1] if is_all else self.latest(schedule, after_ms, until_ms, 1)[0], len(times))
 
 
 def make_plan(
     schedule: Schedule, spec: CronJobSpec, decided_until_ms: WallMs, wall_ms: WallMs, reason: str, counts: Counts
 ) -> CatchUpPlan:
-    """Decides on every time after `decided_until_ms` that is later than its start deadline at `wall_ms`."""
+    """Plan every time after `decided_until_ms` that is past its start deadline at `wall_ms`."""
     until_ms = WallMs(wall_ms - spec.jitter_ms - round(spec.start_deadline_s * 1_000) - 1)
     cause = reason
     launch_max, window_from_ms = 0, decided_until_ms
@@ -123,19 +122,19 @@ def make_plan(
             )
     times = counts.latest(schedule, decided_until_ms, until_ms, MISSED_RECORDS_MAX + launch_max)
     launch = [time_ms for time_ms in times[-launch_max:] if time_ms > window_from_ms] if launch_max else []
-    shared = share_one_record(schedule, decided_until_ms, times[-MISSED_RECORDS_MAX - len(launch) :], reason, counts)
-    if shared is None:
+    summary = share_one_record(schedule, decided_until_ms, times[-MISSED_RECORDS_MAX - len(launch) :], reason, counts)
+    if summary is None:
         return CatchUpPlan(until_ms, frozenset(launch), cause, reason)
-    return CatchUpPlan(until_ms, frozenset(launch), cause, reason, shared.until_ms, shared.reason)
+    return CatchUpPlan(until_ms, frozenset(launch), cause, reason, summary.until_ms, summary.reason)
 
 
 def share_one_record(
     schedule: Schedule, after_ms: WallMs, tail: Sequence[WallMs], reason: str, counts: Counts
-) -> Shared | None:
-    """The record for all times after `after_ms` and before those of `tail`; None when there are none."""
-    stretch = counts.count(schedule, after_ms, WallMs(tail[0] - 1)) if tail else None
-    if stretch is None:
+) -> SummaryRecord | None:
+    """Summarize the times after `after_ms` and before `tail`. Return None if there are none."""
+    interval = counts.count(schedule, after_ms, WallMs(tail[0] - 1)) if tail else None
+    if interval is None:
         return None
-    count = str(stretch.counted) if stretch.counted <= MISSED_COUNT_MAX else f"more than {MISSED_COUNT_MAX}"
-    reason += f"; this record stands for {count} times from {format_wall(stretch.first_ms)} on"
-    return Shared(stretch.last_ms, reason, stretch.counted)
+    count = str(interval.counted) if interval.counted <= MISSED_COUNT_MAX else f"more than {MISSED_COUNT_MAX}"
+    reason += f"; this record covers {count} times since {format_wall(interval.first_ms)}"
+    return SummaryRecord(interval.last_ms, reason, interval.counted)

@@ -1,12 +1,12 @@
-"""The catch-up plans of many jobs, a few at a time. A passive machine.
+"""Spread catch-up planning over time so that it does not block the leader.
 
-After an outage of all masters, or a step of the wall clock, every job needs a plan (catch_up.py) in the same instant.
-One looks at up to some 1,600 scheduled times (5,500 with the largest `catch_up_limit`), 15 to 20 us each, on the
-leader's event loop; while that stands still nobody hears the leader, and after 0.3 s another one is elected. So:
+After a full outage or a wall clock step, every job needs a plan at once. One plan scans up to about 1,600 scheduled
+times (5,500 with the largest `catch_up_limit`) at 15 to 20 us each. Blocking the event loop for 0.3 s would trigger an
+election.
 
-- In TURN_S plans may look at TIMES_PER_TURN times, and the last of them beyond: measured are 25 to 40 ms at once, and
-  on average a third of the event loop. What was looked at beyond is taken off the next turn.
-- Jobs whose plan has to wait take their turns in the order of their coming. A job that needs none waits for nobody.
+- Each turn of TURN_S has a budget of TIMES_PER_TURN. The last plan may overrun it, and the excess is charged to the
+  next turn. Measured: 25 to 40 ms at a time, and a third of the event loop on average.
+- Jobs over the budget wait in FIFO order. Jobs that need no plan are not delayed.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ TURN_S = 0.05
 
 
 class CatchUpPlanner:
-    """Makes plans in turns. `next_turn` is set while jobs wait for theirs."""
+    """Builds catch-up plans within a work budget."""
 
     def __init__(self) -> None:
         self._waiting: dict[str, None] = {}
@@ -34,11 +34,11 @@ class CatchUpPlanner:
 
     @property
     def next_turn(self) -> Monotonic | None:
-        """When plans are made for jobs that wait."""
+        """When planning resumes, or None if no job is queued."""
         return self._turn_at if self._waiting else None
 
     def plan(self, at: Moment, job: CronJob, schedule: Schedule, reason: str) -> CatchUpPlan | None:
-        """The job's plan; None when it has to wait for its turn."""
+        """Return the job's plan, or queue the job and return None if the budget is spent."""
         self._begin_turn(at.now)
         if self._times_left <= 0:
             self._waiting[job.id] = None
@@ -50,7 +50,7 @@ class CatchUpPlanner:
         return plan
 
     def turns(self, now: Monotonic) -> Iterator[str]:
-        """The jobs whose turn it is, at the end of a step."""
+        """Dequeue job ids while budget remains. Call this at the end of a controller step."""
         self._begin_turn(now)
         while self._waiting and self._times_left > 0:
             job_id = next(iter(self._waiting))

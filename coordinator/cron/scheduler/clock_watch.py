@@ -1,4 +1,4 @@
-"""What both clocks did since this master leads, and so why a scheduled time was left undecided. Passive."""
+"""Detect wall clock steps and explain why a scheduled time missed its deadline."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from coordinator.cron.model import CronJob
 from coordinator.model import Monotonic, WallMs
 
 STEP_MS_MIN = 1_000
-"""The wall clock counts as stepped when it gained so much on the monotonic clock between two looks."""
+"""A gain of this much over the monotonic clock between two readings counts as a step."""
 
 
 class ClockWatch:
-    """Remembers when it began, the last look, and over what the wall clock stepped forward last."""
+    """Tracks the start of leadership, the last clock reading and the last forward step."""
 
     def __init__(self, now: Monotonic, wall: WallMs) -> None:
         self.last = Moment(now, wall)
@@ -19,7 +19,7 @@ class ClockWatch:
         self._stepped: tuple[WallMs, WallMs] | None = None
 
     def look(self, now: Monotonic, wall: WallMs) -> Moment:
-        """Takes a reading of both clocks."""
+        """Record a reading of both clocks and return it."""
         gained_ms = (wall - self.last.wall) - (now - self.last.now) * 1_000
         if gained_ms >= STEP_MS_MIN:
             self._stepped = (self.last.wall, wall)
@@ -27,11 +27,11 @@ class ClockWatch:
         return self.last
 
     def why_undecided(self, job: CronJob, due_ms: WallMs, deadline_ms: WallMs) -> str:
-        """Why nobody launched at a time that is older than its deadline."""
+        """Return the reason why a scheduled time was not decided before its deadline."""
         if deadline_ms < self._since_ms:
             return "no leader"
         if self._stepped is not None and self._stepped[0] <= due_ms <= self._stepped[1]:
             return "the wall clock stepped forward over it"
         if deadline_ms < job.updated_ms:
-            return "the job was changed when this was too late by its new jitter or deadline"
-        return "the leader did not come to it in time"
+            return "already past the deadline when the job's jitter or deadline changed"
+        return "the leader did not process it before the deadline"

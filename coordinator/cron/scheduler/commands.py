@@ -1,4 +1,4 @@
-"""The commands with which the leader decides on a scheduled time of a job. Pure."""
+"""Build the Raft commands that decide a scheduled time."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from coordinator.model import WallMs
 
 
 def commit(job: CronJob, scheduled_at_ms: WallMs, worker: str) -> command_pb2.Command:
-    """The command that launches it on a worker."""
+    """Build the command that commits a launch to a worker."""
     commit = command_pb2.CommitLaunch(
         job_id=job.id,
         scheduled_at_unix_ms=scheduled_at_ms,
@@ -22,7 +22,7 @@ def commit(job: CronJob, scheduled_at_ms: WallMs, worker: str) -> command_pb2.Co
 
 
 def commit_waiting(job: CronJob, scheduled_at_ms: WallMs, reason: str, not_before_ms: int = 0) -> command_pb2.Command:
-    """The command that launches it once others have ended, or a time has come."""
+    """Build the command that commits a launch as WAITING."""
     command = commit(job, scheduled_at_ms, "")
     command.commit_launch.reason = reason
     command.commit_launch.not_before_unix_ms = not_before_ms
@@ -32,7 +32,7 @@ def commit_waiting(job: CronJob, scheduled_at_ms: WallMs, reason: str, not_befor
 def no_launch(
     job: CronJob, scheduled_at_ms: WallMs, state: LaunchState, reason: str, earlier_ms: Iterable[WallMs] = ()
 ) -> command_pb2.Command:
-    """The command that records it, and others before it, as MISSED or SKIPPED."""
+    """Build the command that records a time, and any `earlier_ms`, as MISSED or SKIPPED."""
     record = command_pb2.RecordNoLaunch(
         job_id=job.id, scheduled_at_unix_ms=scheduled_at_ms, reason=reason, earlier_unix_ms=earlier_ms
     )

@@ -1,28 +1,26 @@
-"""The leader's cron controller: when a job is due, what is decided, and on which worker it runs. A passive machine.
+"""The leader's cron scheduler: decides whether and where to launch each scheduled time. Performs no I/O.
 
-Invariant, kept by the state machine: the scheduled times of one job are decided in ascending order, each exactly once;
-`decided_until` is the watermark. So whatever this controller proposes twice, late or after another leader did, is
-refused; it only has to see to it that every time *is* decided, with a launch or with a record that says why not.
+Invariant, enforced by the state machine: a job's scheduled times are decided in ascending order, each exactly once,
+with `decided_until` as the watermark. Duplicate and stale proposals are refused. This controller provides liveness:
+every time eventually gets a launch or a record of why it had none.
 
 - At most one decision per job is in flight. Decisions made together share a log entry (server/leader.py).
 - A burst is processed in bounded steps, so that Raft and heartbeats keep running: due jobs wait in a priority queue
-  (REVIEWS_PER_TURN, DECISIONS_IN_FLIGHT_MAX), and a launch without a free worker slot is committed as WAITING.
-- A time is *due* at the scheduled time and the job's jitter. The scheduled time stays the identity and the watermark.
-  Where nothing is in its way, its launch is committed and ordered a little before, and starts on time
-  (commit_ahead.py).
-- A time is on time while `wall - due <= start_deadline_s`: launched, though late. An every-second job loses no
-  second to a change of leader. Older times belong to the catch-up policy (catch_up.py). Those, and what is late by more
-  than a failover takes, take turns (slots.py). Of what is due in one instant the most urgent class is decided first.
-- What an earlier launch that has not ended means for a time that is due is overlap.py's.
-- What workers report gathers for a moment (REPORT_GATHER_S), and any proposal takes along what has gathered.
-- While no worker of the job serves, its due time waits for one. Beyond the deadline it is recorded as missed if the
-  catch-up policy is `none`; else it stays undecided for as long as none serves, and is caught up with then.
-- A wall clock that steps back launches nothing twice: the watermark is ahead of it. One that steps forward makes old
-  times, which the catch-up policy treats. The wall clock is read again every WALL_CHECK_S at the latest.
-- A paused job (or all, by the settings) launches nothing. What passed until it goes on, or until another schedule took
-  the place of the one before, is recorded as skipped first of all (passed.py), also while the job is paused (again).
+  (RECONCILES_PER_TURN, DECISIONS_IN_FLIGHT_MAX), and a launch without a free worker slot is committed as WAITING.
+- The due time is the scheduled time plus the job's jitter. Launch keys and the watermark use the scheduled time.
+  Unblocked launches are committed slightly early (commit_ahead.py). Higher priority classes are decided first.
+- A time is launched while `wall - due <= start_deadline_s`, so a failover loses no launches. Older times follow the
+  catch-up policy (catch_up.py). Launches delayed by more than a failover are throttled (throttle.py).
+- overlap.py decides what happens while an earlier launch is unfinished.
+- Worker reports are batched for REPORT_BATCH_S. Any other proposal flushes the batch.
+- If the job has no available worker, a due time waits. Past the deadline it is recorded as missed if catch-up is
+  `none`. Otherwise it stays undecided until a worker is available, and is then caught up.
+- The watermark prevents duplicates after a backward wall clock step. A forward step is treated like an outage. The wall
+  clock is read at least every WALL_CHECK_S.
+- A paused job launches nothing. Times skipped by a pause or schedule change are recorded before any other decision
+  (skip_recorder.py), even if the job has been paused again.
 
-What follows the commit (waits, orders, reports, stops, lost workers) is launches.py.
+launches/tracker.py takes over once a launch is committed.
 """
 
 from __future__ import annotations
@@ -68,18 +66,19 @@ from coordinator.model import Monotonic, WallMs
 from coordinator.model.errors import InvalidRequest
 
 REPORT_GATHER_S = 0.1
-"""How long a worker's report waits for others, or for a decision, to share a log entry; a run that ends meanwhile needs
-one command for both. Neither the due time of a launch waits, nor an end that another launch of the job waits for."""
+"""How long a report waits to share a log entry. A run that starts and ends within this time needs only one command.
+Batching never delays a due launch, or a result that another launch is waiting for.
+"""
 REVIEWS_PER_TURN = 400
-"""Queued jobs reviewed per TURN_S; about 60 ms if their schedules must be compiled first."""
+"""Queued jobs reconciled per TURN_S; about 60 ms if their schedules must be compiled first."""
 DECISIONS_IN_FLIGHT_MAX = 200
 """Queued jobs wait while this many decisions are uncommitted. This bounds what a master applies without yielding."""
 WALL_CHECK_S = 1.0
-"""A step of the wall clock is noticed within this time."""
+"""Maximum time to detect a wall clock step."""
 
 
 class CronControl:
-    """Implements `Controller`. `now` and `wall` of the constructor are the moment at which this master leads."""
+    """The scheduling `Controller`. Construct it with the time at which this master became leader."""
 
     def __init__(self, state: State, settings: CronSettings, tokens: Tokens, now: Monotonic, wall: WallMs) -> None:
         self._state = state
@@ -89,24 +88,24 @@ class CronControl:
         self._launches = LaunchTracker(
             state, settings, tokens, self._clocks.last, lambda job_id: job_id in self._in_flight
         )
-        late, old = split_late(state)
-        self._catch_up_slots = Slots(old, settings.catch_up_per_s, now, wall)
-        self._late_slots = Slots(late, settings.catch_up_per_s, now, wall)
+        late, catch_up = split_late(state)
+        self._catch_up_throttle = Slots(catch_up, settings.catch_up_per_s, now, wall)
+        self._late_throttle = Slots(late, settings.catch_up_per_s, now, wall)
         self._jobs: dict[str, JobWatch] = {}
         self._due: list[tuple[WallMs, str]] = []
         self._reported: Batcher[LaunchKey] = Batcher(REPORT_GATHER_S)
         self._backing_off: set[str] = set()
-        self._passed = PassedRecorder()
+        self._skips = PassedRecorder()
         self._planner = CatchUpPlanner()
         self._queue: list[tuple[int, Monotonic, str]] = []
-        """Heap of jobs to review: priority class, time queued, job id."""
+        """Heap of jobs to reconcile: priority class, time queued, job id."""
         self._turn_ends_at = now
         self._reviews_left = 0
         self._has_started = False
 
     @property
     def waits_for_workers(self) -> bool:
-        """True while a launch waits for nothing but a worker that takes it."""
+        """Whether any launch is ready to start but has no worker slot."""
         return self._launches.is_starved
 
     def problems(self) -> tuple[str, ...]:
@@ -114,7 +113,7 @@ class CronControl:
         return self._launches.backlog_warnings(self._clocks.last.now)
 
     def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
-        """Takes an event in."""
+        """Handle an event, then run any work that is due."""
         actions: list[Action] = []
         at = self._clocks.look(now, wall)
         match event:
@@ -131,7 +130,7 @@ class CronControl:
                 actions += self._launches.on_report(at, report)
                 self._reported.add(at.now, report.key)
                 waiting = [it for it in self._launches.open_launches(message.job_id) if it.state is LaunchState.WAITING]
-                if report.is_end and (waiting or self._is_held_up(message.job_id)):
+                if report.is_end and (waiting or self._is_blocked(message.job_id)):
                     self._reported.hurry(at.now)
             case ProposalEnded():
                 actions += self._on_proposal_ended(at, event)
@@ -140,11 +139,11 @@ class CronControl:
         return self._step(at, actions)
 
     def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
-        """Takes the passing of time in."""
+        """Run any work that is due."""
         return self._step(self._clocks.look(now, wall), [])
 
     def _step(self, at: Moment, actions: list[Action]) -> Step:
-        """Does what is due, and says when to come again."""
+        """Process timers and queues, and return the actions with the next wake time."""
         if not self._has_started:
             self._has_started = True
             self._enqueue(at, JOBS.of(self._state))
@@ -154,16 +153,16 @@ class CronControl:
         self._enqueue(at, self._take_due(at.wall))
         actions += self._review_queued(at)
         actions += self._review_jobs(at, self._backing_off)
-        for job_id in self._passed.turns():
+        for job_id in self._skips.turns():
             actions += self._review(at, job_id)
         for job_id in self._planner.turns(at.now):
             actions += self._review(at, job_id)
-        is_leaving = any(isinstance(action, Propose) for action in actions)
-        actions += self._review_launches(at, self._reported.take() if is_leaving else self._reported.take_due(at.now))
+        is_proposing = any(isinstance(action, Propose) for action in actions)
+        actions += self._review_launches(at, self._reported.take() if is_proposing else self._reported.take_due(at.now))
         return Step(tuple(actions), self._next_wake(at))
 
     def _take_due(self, wall: WallMs) -> list[str]:
-        """The jobs at which it is time to look."""
+        """Pop the ids of the jobs whose wake time has come."""
         due: list[str] = []
         while self._due and self._due[0][0] <= wall:
             wake_ms, job_id = heapq.heappop(self._due)
@@ -178,7 +177,7 @@ class CronControl:
             heapq.heappush(self._queue, (priority_class, at.now, job_id))
 
     def _review_queued(self, at: Moment) -> list[Action]:
-        """Review queued jobs, highest priority first, until a limit is reached."""
+        """Reconcile queued jobs, highest priority first, until a limit is reached."""
         # The budget is per interval, not per call: the driver delivers many events without yielding.
         if at.now >= self._turn_ends_at:
             self._turn_ends_at, self._reviews_left = Monotonic(at.now + TURN_S), REVIEWS_PER_TURN
@@ -192,7 +191,7 @@ class CronControl:
         return bool(self._queue) and len(self._in_flight) < DECISIONS_IN_FLIGHT_MAX
 
     def _review_jobs(self, at: Moment, job_ids: Iterable[str]) -> list[Action]:
-        """Looks at jobs, the most urgent class first: it gets the free slots of the workers."""
+        """Reconcile jobs in priority order, so that the highest priority gets free worker slots first."""
         actions: list[Action] = []
         for job_id in sorted(set(job_ids), key=self._urgency):
             actions += self._review(at, job_id)
@@ -202,15 +201,15 @@ class CronControl:
         job = JOBS.of(self._state).get(job_id)
         return (job.spec.priority_class if job is not None else 0, job_id)
 
-    def _is_held_up(self, job_id: str) -> bool:
+    def _is_blocked(self, job_id: str) -> bool:
         watch = self._jobs.get(job_id)
         return watch is not None and watch.is_held_up
 
     def _review_launches(self, at: Moment, keys: Sequence[LaunchKey]) -> list[Action]:
-        """Looks at launches for which it is time, then at jobs that wait for what becomes of those."""
+        """Reconcile launches, then the jobs that they block."""
         actions = self._launches.review(at, keys)
         for job_id in dict.fromkeys(key[0] for key in keys):
-            if self._is_held_up(job_id):
+            if self._is_blocked(job_id):
                 actions += self._review(at, job_id)
         return actions
 
@@ -219,7 +218,7 @@ class CronControl:
         times += [at.now + (self._due[0][0] - at.wall) / 1_000] if self._due else []
         moments = (self._launches.timers.next_wake(), self._reported.due_at, self._planner.next_turn)
         times += [moment for moment in moments if moment is not None]
-        times += [at.now + TURN_S] if self._passed.is_waiting or self._can_dequeue() else []
+        times += [at.now + TURN_S] if self._skips.is_waiting or self._can_dequeue() else []
         times += [self._jobs[job_id].backoff_until or at.now for job_id in self._backing_off]
         return Monotonic(max(at.now, min(times)))
 
@@ -234,7 +233,7 @@ class CronControl:
             match change:
                 case LaunchChanged():
                     launch_changes.append(change)
-                    if self._is_held_up(change.after.job_id):
+                    if self._is_blocked(change.after.job_id):
                         touched[change.after.job_id] = None
                 case JobChanged(before, after):
                     job = after or before
@@ -270,24 +269,24 @@ class CronControl:
         if launch_ended is None:
             return []
         actions = self._launches.on_ended(at, launch_ended)
-        if self._is_held_up(launch_ended.subject[0]):
+        if self._is_blocked(launch_ended.subject[0]):
             actions += self._review(at, launch_ended.subject[0])
         return actions
 
     def _review(self, at: Moment, job_id: str) -> list[Action]:
-        """Looks at one job: proposes the next decision, or notes when to look again."""
+        """Propose a job's next decision, or set its next wake time."""
         job = JOBS.of(self._state).get(job_id)
         if job is None:
             self._jobs.pop(job_id, None)
             self._backing_off.discard(job_id)
-            self._passed.forget(job_id)
+            self._skips.forget(job_id)
             return []
-        watch = self._job_watch(job)
+        watch = self._track(job)
         if job_id in self._in_flight or self._is_backing_off(at.now, job_id, watch):
             return []
-        if not self._passed.is_prepared(job):
+        if not self._skips.is_prepared(job):
             return []
-        record = self._passed.next_of(job)
+        record = self._skips.next_of(job)
         if record is not None:
             skipped = LaunchState.SKIPPED
             at_ms, reason = record.scheduled_at_ms, record.reason
@@ -311,7 +310,7 @@ class CronControl:
         return [] if decision is None else self._propose(job, decision)
 
     def _propose(self, job: CronJob, command: command_pb2.Command) -> list[Action]:
-        """Proposes a decision, which holds as long as nothing else of the job is closed."""
+        """Propose a decision, fenced by the job's current `closed_until_ms`."""
         command.cause = f"cron/{job.id}/{self._state.index}"
         if command.HasField("commit_launch"):
             command.commit_launch.closed_until_unix_ms = job.closed_until_ms
@@ -322,7 +321,7 @@ class CronControl:
     def _decide_ahead(
         self, at: Moment, job: CronJob, watch: JobWatch, due_ms: WallMs | None
     ) -> command_pb2.Command | None:
-        """The command that launches what is due soon; None while it is too early, or something is in its way."""
+        """Return the command for an early commit, or None if it is too early or the launch is blocked."""
         ahead_ms = None if due_ms is None else decide_at_ms(due_ms, self._ahead_ms)
         is_early = ahead_ms is None or at.wall < ahead_ms
         self._wake(job.id, watch, ahead_ms if is_early else due_ms)
@@ -331,14 +330,14 @@ class CronControl:
         watch.is_held_up = judge(job.spec, self._launches.open_launches(job.id)).verdict is not Verdict.LAUNCH
         worker = "" if watch.is_held_up else self._launches.choose_worker(serving_workers(self._state, job))
         if not survives_loss(job.spec):
-            watch.kept_on = worker  # Else what is less urgent and decided ahead would take the last slot.
+            watch.kept_on = worker  # Stop lower-priority early commits from taking the last slot.
             return None
         return commands.commit(job, watch.scheduled_ms, worker) if worker else None
 
     def _decide(
         self, at: Moment, job: CronJob, watch: JobWatch, schedule: Schedule, scheduled_ms: WallMs
     ) -> command_pb2.Command | None:
-        """The command for a time that is due; None while it waits for a worker, a plan, or a result to be committed."""
+        """Return the command for a due time, or None while waiting for a worker, a plan or an uncommitted result."""
         due_ms = WallMs(scheduled_ms + watch.jitter_ms)
         deadline_ms = WallMs(due_ms + round(job.spec.start_deadline_s * 1_000))
         if watch.plan is not None and scheduled_ms > watch.plan.until_ms:
@@ -347,7 +346,7 @@ class CronControl:
         if at.wall > deadline_ms or watch.plan is not None:
             if waits_without_deadline(self._state, job):
                 watch.plan = None
-                self._starve(job, watch, due_ms)
+                self._mark_starved(job, watch, due_ms)
                 return None
             is_starved = watch.starved_ms is not None and due_ms >= watch.starved_ms
             if watch.plan is None and (workers or not is_starved):
@@ -358,31 +357,33 @@ class CronControl:
         if workers:
             watch.starved_ms = None
         if watch.plan is not None:
-            return self._by_plan(at, job, watch.plan, scheduled_ms)
-        judgement = judge(job.spec, self._launches.open_launches(job.id))
-        if judgement.verdict is not Verdict.LAUNCH and self._launches.is_ending(job.id):
+            return self._decide_from_plan(at, job, watch.plan, scheduled_ms)
+        overlap = judge(job.spec, self._launches.open_launches(job.id))
+        if overlap.verdict is not Verdict.LAUNCH and self._launches.is_ending(job.id):
             watch.is_held_up = True
             self._reported.hurry(at.now)
             return None
-        if judgement.verdict is Verdict.SKIP:
-            return commands.no_launch(job, scheduled_ms, LaunchState.SKIPPED, judgement.reason)
-        if judgement.verdict is Verdict.WAIT:
-            return commands.commit_waiting(job, scheduled_ms, judgement.reason)
+        if overlap.verdict is Verdict.SKIP:
+            return commands.no_launch(job, scheduled_ms, LaunchState.SKIPPED, overlap.reason)
+        if overlap.verdict is Verdict.WAIT:
+            return commands.commit_waiting(job, scheduled_ms, overlap.reason)
         if workers:
             return self._launch(at, job, scheduled_ms, due_ms, deadline_ms, workers)
         if at.wall > deadline_ms:
             reason = f"no worker can run it: {why_none_serves(self._state, job)}"
             return commands.no_launch(job, scheduled_ms, LaunchState.MISSED, reason)
         self._wake(job.id, watch, WallMs(deadline_ms + 1))
-        self._starve(job, watch, due_ms)
+        self._mark_starved(job, watch, due_ms)
         return None
 
-    def _by_plan(self, at: Moment, job: CronJob, plan: CatchUpPlan, scheduled_ms: WallMs) -> command_pb2.Command:
-        """What the catch-up plan says of a time."""
+    def _decide_from_plan(
+        self, at: Moment, job: CronJob, plan: CatchUpPlan, scheduled_ms: WallMs
+    ) -> command_pb2.Command:
+        """Build the command that the catch-up plan prescribes for a scheduled time."""
         if scheduled_ms in plan.launch:
-            slot_ms = self._catch_up_slots.take(at.now, at.wall)
-            why = f"waits for its turn after an outage: {plan.cause}"
-            return commands.commit_waiting(job, scheduled_ms, why, slot_ms)
+            start_ms = self._catch_up_throttle.take(at.now, at.wall)
+            reason = f"throttled during catch-up: {plan.cause}"
+            return commands.commit_waiting(job, scheduled_ms, reason, start_ms)
         if plan.shared_until_ms is not None and scheduled_ms <= plan.shared_until_ms:
             return commands.no_launch(job, plan.shared_until_ms, LaunchState.MISSED, plan.shared_reason)
         return commands.no_launch(job, scheduled_ms, LaunchState.MISSED, plan.reason)
@@ -392,23 +393,23 @@ class CronControl:
     ) -> command_pb2.Command:
         """Build the command that commits a due launch: to a worker, or as WAITING if it is late or has no slot."""
         if at.wall - due_ms > ON_TIME_MS:
-            slot_ms = self._late_slots.take_before(at.now, at.wall, deadline_ms)
-            if slot_ms > at.wall:
-                return commands.commit_waiting(job, scheduled_ms, "is late and waits for its turn", slot_ms)
+            start_ms = self._late_throttle.take_before(at.now, at.wall, deadline_ms)
+            if start_ms > at.wall:
+                return commands.commit_waiting(job, scheduled_ms, "throttled because it is late", start_ms)
         worker = self._jobs[job.id].take_kept(workers) or self._launches.choose_worker(workers)
         if not worker:
             # With `not_before_ms` set, the overlap policy counts the launch as started (see `is_only_late`).
             return commands.commit_waiting(job, scheduled_ms, "waiting for a free worker slot", due_ms)
         return commands.commit(job, scheduled_ms, worker)
 
-    def _starve(self, job: CronJob, watch: JobWatch, due_ms: WallMs) -> None:
-        """Leaves a time undecided while no worker serves; whatever may change that has the job looked at again."""
+    def _mark_starved(self, job: CronJob, watch: JobWatch, due_ms: WallMs) -> None:
+        """Record when and why the job ran out of workers. A worker or job change triggers reconciliation."""
         if watch.starved_ms is None:
             watch.starved_ms = due_ms
             watch.starved_reason = f"no worker could run it: {why_none_serves(self._state, job)}"
 
-    def _job_watch(self, job: CronJob) -> JobWatch:
-        """The job's soft state, made anew when its definition is another one."""
+    def _track(self, job: CronJob) -> JobWatch:
+        """Return the job's in-memory state, resetting it if the definition changed."""
         before = self._jobs.get(job.id)
         if before is not None and (before.spec is job.spec or before.spec == job.spec):
             return before

@@ -1,4 +1,4 @@
-"""What the cron controller remembers of one job."""
+"""The scheduler's in-memory state for each job."""
 
 from __future__ import annotations
 
@@ -13,30 +13,30 @@ from coordinator.model import Monotonic, WallMs
 
 @dataclass(slots=True)
 class JobWatch:
-    """Soft state of one job."""
+    """A job's cached schedule and scheduling progress. Not replicated."""
 
     spec: CronJobSpec
     schedule: Schedule | None
-    """None for a schedule that cannot be read: checks before the proposal keep those out; it is never due."""
+    """None if the schedule is invalid, which validation normally prevents. Such a job is never due."""
     jitter_ms: int
     wake_ms: WallMs | None = None
-    """Wall time of the next look; the heap's entry that equals it is the valid one."""
+    """When to reconcile next. Heap entries with any other time are stale."""
     closed_ms: WallMs | None = None
     """The job's `closed_until_ms` for which `scheduled_ms` was computed."""
     scheduled_ms: WallMs | None = None
-    """The next time to decide once all that passed is recorded; due `jitter_ms` later."""
+    """The next scheduled time after any skipped intervals. It is due `jitter_ms` later."""
     plan: CatchUpPlan | None = None
     starved_ms: WallMs | None = None
-    """The first due time since when no worker of the job served."""
+    """The first due time for which no worker was available."""
     starved_reason: str = ""
-    """Why none did at that time."""
+    """Why no worker was available at `starved_ms`."""
     backoff_until: Monotonic | None = None
     kept_on: str = ""
-    """The worker with a slot for a time that is due soon and not decided ahead; empty for none."""
+    """The worker with a slot reserved for an upcoming launch that cannot be committed early, or empty."""
     is_held_up: bool = False
-    """True while a time is due, and a launch of the job is just beginning, or one in its way is just ending."""
+    """Whether the next decision is waiting for another launch of the job to be assigned or to end."""
 
     def take_kept(self, workers: Sequence[str]) -> str:
-        """The worker that kept a slot, which is used now; empty when none did that is among `workers`."""
+        """Consume the reservation. Return its worker if it is in `workers`, otherwise an empty string."""
         kept_on, self.kept_on = self.kept_on, ""
         return kept_on if kept_on in workers else ""

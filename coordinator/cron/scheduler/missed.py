@@ -1,15 +1,14 @@
-"""The records of what passed while a job, or all, was paused, or before its schedule was changed. A passive machine.
+"""Expand a job's skipped intervals (machine/skipped.py) into history records.
 
-The state has the stretches, each with its schedule and its reason (machine/passed.py). Of a stretch the latest
-PASSED_RECORDS_MAX times have a record each, all made by one command, so that what is due next does not wait for them;
-those before them share one record, as in a catch-up. These are fewer than there, because one person decided once and
-one reason says it all: a job keeps some 200 launches.
+The latest SKIP_RECORDS_MAX times of an interval get individual records. One command writes them all, so the next launch
+is not delayed. Older times share a summary record. The limit is lower than for catch-up because the skip was
+deliberate, and a job keeps only about 200 launches.
 
-A thousand jobs may go on together. So what is to be recorded is found for some jobs at a time, the others wait:
+Thousands of jobs can resume together, so the work is bounded:
 
-- In one step so many times are counted (TIMES_PER_STEP); then the event loop has its turn.
-- So many jobs record at once (JOBS_AT_ONCE): what piled up while a commit took long becomes one log entry, and a master
-  hears nobody while it applies one.
+- One step counts about TIMES_PER_STEP times, then yields to the event loop.
+- At most JOBS_AT_ONCE jobs record concurrently. Queued proposals merge into one log entry, and a master handles no
+  messages while it applies an entry.
 """
 
 from __future__ import annotations
@@ -26,52 +25,52 @@ from coordinator.model.errors import InvalidRequest
 
 PASSED_RECORDS_MAX = 20
 TIMES_PER_STEP = 1_000
-"""Counting costs about 20 us each on the leader's event loop: 20 ms, and as much for the last job."""
+"""About 20 ms at 20 us per time. The last job of a step can add as much again."""
 TURN_S = 0.005
-"""What is left to the event loop until the next step."""
+"""Time yielded to the event loop between steps."""
 JOBS_AT_ONCE = 50
-"""In an entry 1,000 records, as many as a batch may have commands."""
+"""Limits a log entry to 1,000 records, matching the command limit of a batch."""
 
 
 @dataclass(frozen=True, slots=True)
 class PassedRecord:
-    """What one command records."""
+    """The contents of one RecordNoLaunch command."""
 
     scheduled_at_ms: WallMs
     reason: str
     earlier: tuple[WallMs, ...] = ()
-    """Times before it with a record each, ascending."""
+    """Earlier times that get individual records, ascending."""
     counted: int = 1
-    """How many times were counted to make it."""
+    """The number of times scanned, charged to the work budget."""
 
 
 @dataclass(slots=True)
 class _Prepared:
-    """What is to be recorded of one job."""
+    """A job's pending records."""
 
     closed_ms: WallMs
-    """The job's `closed_until_ms` for which it was found."""
+    """The job's `closed_until_ms` when the records were computed."""
     records: deque[PassedRecord] = field(default_factory=deque)
 
 
 class PassedRecorder:
-    """Finds the next record of each job. `is_waiting` while some jobs have yet to come to their turn."""
+    """Computes each job's skip records within a work budget."""
 
     def __init__(self) -> None:
         self._prepared: dict[str, _Prepared] = {}
         self._recording: set[str] = set()
-        """Jobs that have something to record, as far as it was found."""
+        """Jobs with prepared records that are not yet committed."""
         self._waiting: dict[str, None] = {}
-        """Jobs in the order of their coming."""
+        """Queued job ids in FIFO order."""
         self._times_left = TIMES_PER_STEP
 
     @property
     def is_waiting(self) -> bool:
-        """True while a job waits for its turn."""
+        """Whether any job is queued."""
         return bool(self._waiting)
 
     def is_prepared(self, job: CronJob) -> bool:
-        """True when `next_of` can tell; otherwise the job waits for its turn."""
+        """Prepare the job's records for `next_record`. If the budget is spent, queue the job and return False."""
         prepared = self._prepared.get(job.id)
         if not job.passed or (prepared is not None and prepared.closed_ms == job.closed_until_ms):
             return True
@@ -84,7 +83,7 @@ class PassedRecorder:
         return True
 
     def next_of(self, job: CronJob) -> PassedRecord | None:
-        """What is to be recorded next; None when all is."""
+        """Return the next record to commit, or None if there is none."""
         if not job.passed:
             self.forget(job.id)
             return None
@@ -92,7 +91,7 @@ class PassedRecorder:
         while records and records[0].scheduled_at_ms <= job.decided_until_ms:
             records.popleft()
         if records and records[0].earlier and records[0].earlier[0] <= job.decided_until_ms:
-            # Decided otherwise in part, as by a proposal of before that was in doubt: what is left is another record.
+            # An earlier proposal with an unknown outcome may have decided some of these times. Recompute the rest.
             records.clear()
             records.extend(records_of(job))
         if not records:
@@ -102,12 +101,12 @@ class PassedRecorder:
         return records[0]
 
     def forget(self, job_id: str) -> None:
-        """The job is gone, or all of it is recorded."""
+        """Drop the state of a deleted or fully recorded job."""
         self._prepared.pop(job_id, None)
         self._recording.discard(job_id)
 
     def turns(self) -> Iterator[str]:
-        """The jobs whose turn it is, at the end of a step."""
+        """Dequeue job ids while budget remains, then reset it. Call this at the end of a controller step."""
         while self._waiting and self._has_room():
             job_id = next(iter(self._waiting))
             del self._waiting[job_id]
@@ -119,25 +118,25 @@ class PassedRecorder:
 
 
 def records_of(job: CronJob) -> list[PassedRecord]:
-    """What is to be recorded of the job, by scheduled time. A stretch may have none."""
+    """Return the records for all skipped intervals of the job, by scheduled time."""
     records: list[PassedRecord] = []
     after_ms = job.decided_until_ms
-    for past in job.passed:
-        records += _records_after(after_ms, past)
-        after_ms = past.until_ms
+    for interval in job.passed:
+        records += _records_after(after_ms, interval)
+        after_ms = interval.until_ms
     return records
 
 
-def _records_after(after_ms: WallMs, past: PassedTimes) -> list[PassedRecord]:
+def _records_after(after_ms: WallMs, interval: PassedTimes) -> list[PassedRecord]:
     try:
-        schedule = compile_schedule(past.schedule, past.time_zone)
+        schedule = compile_schedule(interval.schedule, interval.time_zone)
     except InvalidRequest:
-        return []  # It was never due; see cron.py.
-    times = schedule.latest(after_ms, past.until_ms, PASSED_RECORDS_MAX)
+        return []  # An invalid schedule is never due.
+    times = schedule.latest(after_ms, interval.until_ms, PASSED_RECORDS_MAX)
     if not times:
         return []
-    latest = PassedRecord(times[-1], past.reason, tuple(times[:-1]), len(times))
-    shared = share_one_record(schedule, after_ms, times, past.reason, Counts())
-    if shared is None:
+    latest = PassedRecord(times[-1], interval.reason, tuple(times[:-1]), len(times))
+    summary = share_one_record(schedule, after_ms, times, interval.reason, Counts())
+    if summary is None:
         return [latest]
-    return [PassedRecord(shared.until_ms, shared.reason, counted=shared.counted), latest]
+    return [PassedRecord(summary.until_ms, summary.reason, counted=summary.counted), latest]

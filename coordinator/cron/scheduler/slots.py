@@ -1,9 +1,8 @@
-"""When launches that are late may start, so that the end of an outage is no flood. Pure, but for the next slot.
+"""Stagger late launches to avoid a burst after an outage.
 
-Two kinds take turns, each by slots of its own, over all jobs of the cluster: what a catch-up makes up for
-(catch_up.py), and what can still start within its deadline, but is late by more than ON_TIME_MS: of an outage of a
-minute nothing is beyond the usual deadline, and all of it would start at once. The latter does not wait behind the
-former: what has an hour behind it can have another minute, and what is urgent may be late by seconds only.
+There are two cluster-wide throttles. One is for catch-up launches. The other is for launches that are more than
+ON_TIME_MS late but within their start deadline; without it, everything due during a one-minute outage would start at
+once. They are separate so that a launch that is seconds late does not queue behind hours of catch-up.
 """
 
 from __future__ import annotations
@@ -18,43 +17,43 @@ from coordinator.machine.state import State
 from coordinator.model import Monotonic, WallMs
 
 ON_TIME_MS = 5_000
-"""What is not later starts at once. A failover takes one to two seconds, with an election that fails three: that is no
-outage, and 100 jobs per second would need ten times as long to start by slots. What piles up meanwhile is what workers
-would have started in these five seconds anyhow."""
+"""Launches up to this late are not throttled. A failover takes 1 to 3 s, and throttling its backlog at 100 jobs per
+second would take ten times as long. Workers would have started those launches within these 5 s anyway.
+"""
 
 
 def split_late(state: State) -> tuple[list[Launch], list[Launch]]:
-    """The launches that wait for a slot: those that are only late, and those of catch-ups."""
+    """Return the throttled launches as (late but within the deadline, catch-up)."""
     late: list[Launch] = []
-    old: list[Launch] = []
+    catch_up: list[Launch] = []
     for launch in LAUNCHES.of(state).values():
         if is_paced(launch) and launch.job_id in JOBS.of(state):
-            (late if is_only_late(JOBS.of(state)[launch.job_id].spec, launch) else old).append(launch)
-    return late, old
+            (late if is_only_late(JOBS.of(state)[launch.job_id].spec, launch) else catch_up).append(launch)
+    return late, catch_up
 
 
 class Slots:
-    """One slot every 1/`per_s` seconds.
+    """Allocates start times 1/`per_s` seconds apart.
 
-    Kept on the monotonic clock, so that a step of the wall clock neither bunches nor delays them. A new leader goes on
-    after the latest slot among the launches of the kind that still wait.
+    It uses the monotonic clock, so wall clock steps neither bunch nor delay starts. A new leader continues after the
+    latest start time among the launches that are still throttled.
     """
 
     def __init__(self, launches: Iterable[Launch], per_s: float, now: Monotonic, wall: WallMs) -> None:
-        self._apart_s = 1 / per_s
+        self._interval_s = 1 / per_s
         latest_ms = max((launch.not_before_ms for launch in launches if is_paced(launch)), default=None)
         self._next: Monotonic = now
         if latest_ms is not None:
-            self._next = Monotonic(max(now, now + (latest_ms - wall) / 1_000 + self._apart_s))
+            self._next = Monotonic(max(now, now + (latest_ms - wall) / 1_000 + self._interval_s))
 
     def take(self, now: Monotonic, wall: WallMs) -> WallMs:
-        """The next slot, as wall time, rounded up so that slots are never closer than they should be."""
-        slot = max(now, self._next)
-        self._next = Monotonic(slot + self._apart_s)
-        return WallMs(wall + math.ceil(round((slot - now) * 1_000, 3)))
+        """Reserve the next start time. It is rounded up to preserve the spacing."""
+        start = max(now, self._next)
+        self._next = Monotonic(start + self._interval_s)
+        return WallMs(wall + math.ceil(round((start - now) * 1_000, 3)))
 
     def take_before(self, now: Monotonic, wall: WallMs, until_ms: WallMs) -> WallMs:
-        """As `take`, but not later than `until_ms`: where no slot is left until then, it starts without one."""
+        """Reserve the next start time, or return `until_ms` without a reservation if that is earlier."""
         if self._next > now + (until_ms - wall) / 1_000:
             return until_ms
         return self.take(now, wall)
