@@ -367,7 +367,7 @@ class WorkerAgent:
         """Report shard statistics to the leader periodically."""
         while True:
             await asyncio.sleep(STATS_INTERVAL_S)
-            self._driver.report_figures(await self._shards.stats())
+            self._driver.report_stats(await self._shards.stats())
 
     def _node_metrics(self) -> session_pb2.NodeMetrics:
         metrics = session_pb2.NodeMetrics()

@@ -29,7 +29,7 @@ from coordinator.dev import check, quickstart
 from coordinator.dev.consul_agent import DEFAULT_PORTS, ConsulAgent
 from coordinator.dev.daemons import program
 from coordinator.dev.errors import LocalError
-from coordinator.dev.local_cluster import LocalCluster, NotSoInTime
+from coordinator.dev.local_cluster import LocalCluster, WaitTimeout
 from coordinator.model.errors import CoordinatorError
 
 REFRESH_S = 1.0
@@ -81,7 +81,7 @@ def dev(
         if is_check:
             return 0 if _run_check(directory, _read_keys(keys)) else 1
         _run_cluster(directory or quickstart_config().parent, workers, consul)
-    except NotSoInTime as error:
+    except WaitTimeout as error:
         raise LocalError(str(error)) from None
     except OSError as error:
         raise LocalError(f"{error}; choose another directory with --dir" if error.filename else str(error)) from None
@@ -213,7 +213,7 @@ def _run_check(directory: Path | None, keys: Sequence[str]) -> bool:
             step_started_s = time.monotonic()
             try:
                 result, details = "passed", step(run).splitlines()
-            except (LocalError, NotSoInTime, CoordinatorError) as error:
+            except (LocalError, WaitTimeout, CoordinatorError) as error:
                 result, details = "FAILED", [str(error), *cluster.exited()]
                 details.append(f"see {directory / 'logs'}" if directory else "run with --dir DIR to keep the logs")
             click.echo(f"{result}  {title:<84} {time.monotonic() - step_started_s:5.1f} s")

@@ -15,7 +15,7 @@ from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.cli.formatting import local_time
 from coordinator.client import ClusterClient
 from coordinator.cron.codec import job_spec_from_proto, launch_from_proto
-from coordinator.cron.launches.retries import may_follow_loss
+from coordinator.cron.launches.retries import should_retry_loss
 from coordinator.model.errors import RefusalReason, Refused
 
 SETTLE_S = 1.5
@@ -63,7 +63,7 @@ def runs_on(client: ClusterClient, node_id: str) -> list[Run]:
         for launch in client.cron.history(job_id=spec.id, latest=LAUNCHES_MAX).launches:
             if launch.worker == node_id and launch.state in _ON_A_WORKER:
                 since_unix_ms = launch.started_unix_ms or launch.due_unix_ms or launch.scheduled_at_unix_ms
-                found.append(Run(spec.id, since_unix_ms, may_follow_loss(spec, launch_from_proto(launch))))
+                found.append(Run(spec.id, since_unix_ms, should_retry_loss(spec, launch_from_proto(launch))))
     return sorted(found, key=lambda run: run.since_unix_ms)
 
 

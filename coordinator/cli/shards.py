@@ -53,9 +53,9 @@ class HashValue(IntegerType):
         return number
 
 
-def shards_table(shards: Iterable[types_pb2.Shard], figures: Iterable[session_pb2.ShardStats] = ()) -> str:
+def shards_table(shards: Iterable[types_pb2.Shard], all_stats: Iterable[session_pb2.ShardStats] = ()) -> str:
     """Format shards as a table."""
-    by_shard = {figure.shard_id: figure for figure in figures}
+    by_shard = {stats.shard_id: stats for stats in all_stats}
     rows = [
         [
             str(shard.id),
@@ -74,7 +74,7 @@ def shards_table(shards: Iterable[types_pb2.Shard], figures: Iterable[session_pb
     return table(COLUMNS, rows) if rows else "no shards"
 
 
-def shard_text(shard: types_pb2.Shard, figure: session_pb2.ShardStats | None, health: cluster_pb2.ShardHealth) -> str:
+def shard_text(shard: types_pb2.Shard, stats: session_pb2.ShardStats | None, health: cluster_pb2.ShardHealth) -> str:
     """Format the details of a shard."""
     lost = [f"{lost.node_id} {age(lost.at_unix_ms, now_unix_ms())} ago" for lost in shard.lost_primaries]
     moved = f"{local_time(shard.moved_unix_ms)} ({age(shard.moved_unix_ms, now_unix_ms())} ago)"
@@ -82,8 +82,8 @@ def shard_text(shard: types_pb2.Shard, figure: session_pb2.ShardStats | None, he
         [
             ("shard", str(shard.id)),
             ("range", f"{range_text(shard.lo, shard.hi)} ({percent(share(shard.lo, shard.hi))} of the key space)"),
-            ("users", str(figure.users) if figure is not None else "unknown"),
-            ("size", size(figure.bytes) if figure is not None else "unknown"),
+            ("users", str(stats.users) if stats is not None else "unknown"),
+            ("size", size(stats.bytes) if stats is not None else "unknown"),
             ("epoch", str(shard.epoch)),
             ("generation", str(shard.generation)),
             ("primary", shard.primary or NOTHING),
@@ -98,7 +98,7 @@ def shard_text(shard: types_pb2.Shard, figure: session_pb2.ShardStats | None, he
             ),
             ("lost primaries", names(lost)),
             ("quarantine", shard.quarantine or "no"),
-            ("corruption", (figure.corruption if figure is not None else "") or "none detected"),
+            ("corruption", (stats.corruption if stats is not None else "") or "none detected"),
         ]
     )
 
@@ -158,10 +158,10 @@ def show_shard(session: Session, shard: int) -> None:
     found = next((item for item in response.shards if item.id == shard), None)
     if found is None:
         raise Refused(RefusalReason.NOT_FOUND, f"unknown shard {shard}; IDs change after a split or merge")
-    figure = next(iter(response.stats), None)
+    stats = next(iter(response.stats), None)
     health = next(iter(response.health), cluster_pb2.ShardHealth(unavailable_reason="the leader is changing"))
-    plain = {**to_plain(found), "figure": to_plain(figure) if figure is not None else None, "health": to_plain(health)}
-    session.show(plain, lambda: shard_text(found, figure, health))
+    plain = {**to_plain(found), "stats": to_plain(stats) if stats is not None else None, "health": to_plain(health)}
+    session.show(plain, lambda: shard_text(found, stats, health))
 
 
 @shards.command("locate")

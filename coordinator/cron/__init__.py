@@ -1,0 +1,1 @@
+"""Distributed cron: job definitions, scheduling and launch tracking."""

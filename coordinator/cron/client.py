@@ -97,8 +97,8 @@ class AsyncCronClient:
         """
 
         async def find_launch() -> types_pb2.Launch:
-            answer = await self.history(job_id=job_id, latest=10_000, since_unix_ms=scheduled_at_unix_ms)
-            for launch in answer.launches:
+            response = await self.history(job_id=job_id, latest=10_000, since_unix_ms=scheduled_at_unix_ms)
+            for launch in response.launches:
                 if launch.scheduled_at_unix_ms == scheduled_at_unix_ms:
                     return launch
             raise Refused(RefusalReason.NOT_FOUND, f"{job_id} has no launch scheduled at {scheduled_at_unix_ms} ms")
@@ -108,9 +108,9 @@ class AsyncCronClient:
             return nodes[0].node.grpc_address
 
         reader = output_reader.RunOutputReader(self._workers, find_launch, find_address, self._masters.timeout_s)
-        async with aclosing(reader.read(attempt, follow=follow)) as pieces:
-            async for piece in pieces:
-                yield piece
+        async with aclosing(reader.read(attempt, follow=follow)) as chunks:
+            async for chunk in chunks:
+                yield chunk
 
 
 class CronClient(Blocking[AsyncCronClient]):

@@ -12,8 +12,8 @@ from coordinator.cron.model import (
     LaunchState,
     LaunchTrigger,
     OverlapPolicy,
-    PassedTimes,
     RetryPolicy,
+    SkippedInterval,
 )
 from coordinator.machine.codec import sorted_pairs
 from coordinator.model import WallMs
@@ -107,14 +107,14 @@ def job_to_proto(job: CronJob) -> types_pb2.CronJob:
         created_unix_ms=job.created_ms,
         updated_unix_ms=job.updated_ms,
         generation=job.generation,
-        passed=[
-            types_pb2.PassedTimes(
+        skipped_intervals=[
+            types_pb2.SkippedInterval(
                 until_unix_ms=interval.until_ms,
                 schedule=interval.schedule,
                 time_zone=interval.time_zone,
                 reason=interval.reason,
             )
-            for interval in job.passed
+            for interval in job.skipped_intervals
         ],
     )
 
@@ -131,9 +131,9 @@ def job_from_proto(message: types_pb2.CronJob) -> CronJob:
         created_ms=WallMs(message.created_unix_ms),
         updated_ms=WallMs(message.updated_unix_ms),
         generation=message.generation,
-        passed=tuple(
-            PassedTimes(WallMs(interval.until_unix_ms), interval.schedule, interval.time_zone, interval.reason)
-            for interval in message.passed
+        skipped_intervals=tuple(
+            SkippedInterval(WallMs(interval.until_unix_ms), interval.schedule, interval.time_zone, interval.reason)
+            for interval in message.skipped_intervals
         ),
     )
 

@@ -161,7 +161,7 @@ class CronJobSpec:
 
 
 @dataclass(frozen=True, slots=True)
-class PassedTimes:
+class SkippedInterval:
     """An interval whose scheduled times are never launched. See types.proto for the fields."""
 
     until_ms: WallMs
@@ -183,7 +183,7 @@ class CronJob:
     created_ms: WallMs = NEVER_MS
     updated_ms: WallMs = NEVER_MS
     generation: int = 0
-    passed: tuple[PassedTimes, ...] = ()
+    skipped_intervals: tuple[SkippedInterval, ...] = ()
     """Invariant: the end times are ascending and later than `decided_until_ms`."""
 
     @property
@@ -194,7 +194,7 @@ class CronJob:
     @property
     def closed_until_ms(self) -> WallMs:
         """The time up to which every scheduled time is either decided or in a skipped interval."""
-        return self.passed[-1].until_ms if self.passed else self.decided_until_ms
+        return self.skipped_intervals[-1].until_ms if self.skipped_intervals else self.decided_until_ms
 
 
 @dataclass(frozen=True, slots=True)

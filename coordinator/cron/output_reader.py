@@ -12,7 +12,7 @@ from coordinator.client.retry import may_retry
 from coordinator.client.workers import WorkerLinks
 from coordinator.model.errors import CoordinatorError, RefusalReason, Refused, Unreachable, WorkerUnreachable
 
-LOOK_S = 0.3
+POLL_INTERVAL_S = 0.3
 """The polling interval while a followed launch has not started or its worker is unreachable."""
 _UNFINISHED = (types_pb2.LAUNCH_STATE_WAITING, types_pb2.LAUNCH_STATE_COMMITTED, types_pb2.LAUNCH_STATE_RUNNING)
 
@@ -51,10 +51,10 @@ class RunOutputReader:
         """When the stream started failing, or None while it is healthy."""
         while True:
             try:
-                async for piece in self._stream_attempt(worker_of(launch, attempt), request):
+                async for chunk in self._stream_attempt(worker_of(launch, attempt), request):
                     failing_since_s = None
-                    request.offset_bytes = piece.offset_bytes + len(piece.data)
-                    yield piece
+                    request.offset_bytes = chunk.offset_bytes + len(chunk.data)
+                    yield chunk
                 return
             except CoordinatorError as error:
                 # The dispatch may still be in flight, or the worker may be briefly unavailable.
@@ -72,7 +72,7 @@ class RunOutputReader:
                     failing_since_s = None
                 elif launch.state not in _UNFINISHED or launch.attempt != attempt or not launch.worker:
                     raise
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _wait_assigned(self, attempt: int, *, follow: bool) -> types_pb2.Launch:
         """Return the launch once the attempt is assigned to a worker."""
@@ -85,7 +85,7 @@ class RunOutputReader:
                 raise Refused(
                     RefusalReason.NOT_FOUND, f"this {which} of {launch.job_id} did not run: {_describe_state(launch)}"
                 )
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _stream_attempt(
         self, worker_id: str, request: launch_pb2.ReadOutputRequest
@@ -99,8 +99,8 @@ class RunOutputReader:
         stream = link.launches.ReadOutput(request, timeout=None if request.follow else self._timeout_s)
         try:
             with translate_rpc_errors(link.address):
-                async for piece in stream:
-                    yield piece
+                async for chunk in stream:
+                    yield chunk
         finally:
             link.streams -= 1
             stream.cancel()

@@ -15,7 +15,7 @@ from typing import TypeVar
 from coordinator.api.v1 import cluster_pb2, command_pb2, cron_pb2, cron_pb2_grpc, types_pb2
 from coordinator.cron.codec import job_spec_from_proto, job_spec_to_proto, job_to_proto, launch_to_proto
 from coordinator.cron.job_specs import changed_options, check_job_spec
-from coordinator.cron.launches.job_workers import serving_workers, why_none_serves
+from coordinator.cron.launches.job_workers import no_worker_reason, serving_workers
 from coordinator.cron.machine.tables import JOBS, LAUNCH_TIMES, LAUNCHES, require_job
 from coordinator.cron.model import CronJob, CronJobSpec, Launch, LaunchState
 from coordinator.cron.redaction import redact_job, redact_option, restore_redacted
@@ -134,7 +134,7 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
         workers = serving_workers(state, job)
         if not workers:
             raise Refused(
-                RefusalReason.PRECONDITION, f"no worker can run job {job.id!r} now: {why_none_serves(state, job)}"
+                RefusalReason.PRECONDITION, f"no worker can run job {job.id!r} now: {no_worker_reason(state, job)}"
             )
         commit = command_pb2.CommitLaunch(job_id=job.id, trigger=types_pb2.LAUNCH_TRIGGER_MANUAL)
         if request.force:
@@ -288,7 +288,7 @@ def _view(state: State, job: CronJob, wall_ms: WallMs, next_ms: Sequence[WallMs]
     starved_ms = _starved_since(state, job, wall_ms)
     if starved_ms is not None:
         view.starved_since_unix_ms = starved_ms
-        view.starved_reason = why_none_serves(state, job)
+        view.starved_reason = no_worker_reason(state, job)
     lateness_ms: int | None = None
     for launch in _history(state, job.id):
         if is_ahead(launch, wall_ms):  # Show an early dispatch as upcoming.

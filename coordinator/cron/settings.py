@@ -6,7 +6,7 @@ from typing import Annotated
 from coordinator.config.diagnostics import Report
 from coordinator.config.toml import KeyPath
 from coordinator.cron.model import REDACTED, CronJobSpec
-from coordinator.cron.schedule.parser import schedule_fault, zone_fault
+from coordinator.cron.schedule.parser import schedule_error, zone_error
 from coordinator.model.keys import KEY_BYTES_MAX
 from coordinator.model.options import DAY_S, Range, parse_json_object
 
@@ -72,9 +72,9 @@ class JobList:
 
 def check_job(job: CronJobSpec, report: Report, path: KeyPath) -> None:
     """Apply the rules that the annotations of `CronJobSpec` do not express."""
-    if message := schedule_fault(job.schedule):
+    if message := schedule_error(job.schedule):
         report.reject((*path, "schedule"), message)
-    if message := zone_fault(job.time_zone):
+    if message := zone_error(job.time_zone):
         report.reject((*path, "time_zone"), message)
     command, python = (*path, "command"), (*path, "python")
     if job.command and job.python:

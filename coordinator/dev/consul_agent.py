@@ -104,5 +104,5 @@ class ConsulAgent(Daemon):
                 raise LocalError(f"Consul has no leader after {START_TIMEOUT_S:.0f} s; see {self.log}")
             time.sleep(0.05)
         errors = [line for line in self.log.read_text(errors="replace").splitlines() if "error" in line.lower()]
-        reason = errors[-1].strip() if errors else self.last_words()
+        reason = errors[-1].strip() if errors else self.last_log_line()
         raise LocalError(f"Consul exited during startup: {reason}; see {self.log}")

@@ -83,7 +83,7 @@ class Daemon:
                 creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),
             )
 
-    def ask_to_stop(self) -> None:
+    def request_stop(self) -> None:
         """Send SIGTERM without waiting."""
         if self._process is not None and self._process.poll() is None:
             self._process.terminate()
@@ -101,7 +101,7 @@ class Daemon:
 
     def stop(self, timeout_s: float = STOP_TIMEOUT_S) -> bool:
         """Stop the daemon gracefully. Kill it and return False if it times out."""
-        self.ask_to_stop()
+        self.request_stop()
         return self.wait(timeout_s)
 
     def kill(self) -> None:
@@ -110,7 +110,7 @@ class Daemon:
             self._process.kill()
             self._process.wait()
 
-    def last_words(self) -> str:
+    def last_log_line(self) -> str:
         """Return the last line of the log."""
         return last_line(self.log)
 

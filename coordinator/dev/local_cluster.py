@@ -34,7 +34,7 @@ POLL_S = 0.05
 Found = TypeVar("Found")
 
 
-class NotSoInTime(AssertionError):
+class WaitTimeout(AssertionError):
     """A condition did not hold before its deadline."""
 
 
@@ -42,7 +42,7 @@ def wait_until(probe: Callable[[], Found | None], timeout_s: float, what: str) -
     """Poll `probe` until it returns a true value, and return that value. A CoordinatorError is retried.
 
     Raises:
-        NotSoInTime: After `timeout_s`. The message contains `what` and the error of the last attempt, if any.
+        WaitTimeout: After `timeout_s`. The message contains `what` and the error of the last attempt, if any.
     """
     deadline_s = time.monotonic() + timeout_s
     last: CoordinatorError | None = None
@@ -54,7 +54,7 @@ def wait_until(probe: Callable[[], Found | None], timeout_s: float, what: str) -
         except CoordinatorError as error:
             last = error
         if time.monotonic() >= deadline_s:
-            raise NotSoInTime(f"timed out after {timeout_s:g} s: {what}{f' (last error: {last})' if last else ''}")
+            raise WaitTimeout(f"timed out after {timeout_s:g} s: {what}{f' (last error: {last})' if last else ''}")
         time.sleep(POLL_S)
 
 
@@ -159,7 +159,7 @@ class LocalCluster:
         killed = []
         for group in (workers, masters):
             for daemon in group:
-                daemon.ask_to_stop()
+                daemon.request_stop()
             killed += [daemon.id for daemon in group if not daemon.wait()]
         return killed
 
@@ -226,7 +226,7 @@ class LocalCluster:
 
             return wait_until(ready, timeout_s, f"a leader, {len(running)} active workers, all shards replicated")
 
-    def wait_back(self, master_id: str, timeout_s: float = READY_TIMEOUT_S) -> None:
+    def wait_rejoined(self, master_id: str, timeout_s: float = READY_TIMEOUT_S) -> None:
         """Wait until a restarted master leads or follows a leader."""
         with self._short_client() as client:
 
@@ -239,7 +239,8 @@ class LocalCluster:
     def exited(self) -> list[str]:
         """Describe each daemon that was started and has exited, one line each."""
         return [
-            f"{daemon.id} exited with status {daemon.exit_status}: {daemon.last_words() or 'no output'} ({daemon.log})"
+            f"{daemon.id} exited with status {daemon.exit_status}: "
+            f"{daemon.last_log_line() or 'no output'} ({daemon.log})"
             for daemon in self._daemons.values()
             if daemon.exit_status is not None
         ]
@@ -248,7 +249,7 @@ class LocalCluster:
         """Raise AssertionError if a daemon has crashed, as opposed to being stopped or killed."""
         for daemon in self._daemons.values():
             if daemon.exit_status not in (None, 0, -9, -15):
-                raise AssertionError(f"{daemon.id} exited with status {daemon.exit_status}: {daemon.last_words()}")
+                raise AssertionError(f"{daemon.id} exited with status {daemon.exit_status}: {daemon.last_log_line()}")
 
     def _short_client(self) -> ClusterClient:
         """Create a client for polling, with a short timeout."""

@@ -122,7 +122,7 @@ def check_worker_has_to_accept(cluster: LocalCluster, new_id: str, split_later: 
     """The worker ends with one line until it is told the new cluster's id, once; then it carries its shards again."""
     cluster.start(["w1"])
     wait_until(lambda: cluster.process("w1").exit_status == 1, 20.0, "the worker refuses the new cluster")
-    assert "--accept-cluster" in cluster.process("w1").last_words()
+    assert "--accept-cluster" in cluster.process("w1").last_log_line()
     cluster.restart_with("w1", "--accept-cluster", new_id)
     wait_until(
         lambda: [view.node.state for view in cluster.client().nodes.list().nodes] == [types_pb2.NODE_STATE_ACTIVE],

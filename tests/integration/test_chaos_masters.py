@@ -102,7 +102,7 @@ class Faults:
         leader = await self.leader()
         await asyncio.to_thread(self._cluster.stop, [leader])
         stopped = self._cluster.process(leader)
-        assert stopped.exit_status == 0, f"{leader} ended with {stopped.exit_status}: {stopped.last_words()}"
+        assert stopped.exit_status == 0, f"{leader} ended with {stopped.exit_status}: {stopped.last_log_line()}"
         self._cluster.start([leader])
 
     async def transfer(self) -> None:
@@ -158,7 +158,7 @@ class Faults:
 
     async def _pause(self, master_id: str, seconds: float) -> None:
         process_id = self._cluster.process(master_id).process_id
-        assert process_id is not None, f"{master_id} ended: {self._cluster.process(master_id).last_words()}"
+        assert process_id is not None, f"{master_id} ended: {self._cluster.process(master_id).last_log_line()}"
         address = next(one.grpc_address for one in self._cluster.config.masters if one.id == master_id)
         os.kill(process_id, signal.SIGSTOP)
         try:
@@ -190,7 +190,7 @@ async def wait_equal(cluster: LocalCluster) -> None:
     """Returns once all masters show the same state; controllers may be at work for a moment."""
     for master_id in cluster.master_ids:
         # The last fault may have started one, without which the others went on.
-        await asyncio.to_thread(cluster.wait_back, master_id)
+        await asyncio.to_thread(cluster.wait_rejoined, master_id)
     addresses, credentials = [master.grpc_address for master in cluster.config.masters], cluster.credentials()
     async with asyncio.timeout(20.0):
         while len(set(await asyncio.gather(*(shown_by(one, credentials) for one in addresses)))) > 1:  # noqa: ASYNC110

@@ -203,7 +203,7 @@ class Faults:
         leader = await self.leader()
         await asyncio.to_thread(self._cluster.stop, [leader])
         self._cluster.start([leader])
-        await asyncio.to_thread(self._cluster.wait_back, leader)
+        await asyncio.to_thread(self._cluster.wait_rejoined, leader)
 
     async def _kill(self, daemon_id: str) -> None:
         self._cluster.kill(daemon_id)
@@ -212,7 +212,7 @@ class Faults:
 
     async def _pause(self, daemon_id: str, seconds: float) -> None:
         process_id = self._cluster.process(daemon_id).process_id
-        assert process_id is not None, f"{daemon_id} ended: {self._cluster.process(daemon_id).last_words()}"
+        assert process_id is not None, f"{daemon_id} ended: {self._cluster.process(daemon_id).last_log_line()}"
         os.kill(process_id, signal.SIGSTOP)
         try:
             await asyncio.sleep(seconds)

@@ -188,7 +188,7 @@ def test_rubbish_from_a_master_that_is_known_is_cut_off_and_named(cluster: Local
             wait_until(lambda named=named: named in leaders_log(cluster), 5.0, named)  # type: ignore[misc]
     finally:
         cluster.start([id])
-        cluster.wait_back(id)
+        cluster.wait_rejoined(id)
 
 
 def framed(body: bytes) -> bytes:

@@ -107,7 +107,7 @@ def test_the_newest_launch_wins_and_its_output_is_followed(tmp_path: Path) -> No
         with follow(cluster, "--at", local_time(at_ms)) as reading:
             printed, errors = reading.communicate(timeout=30)
         assert printed == f"begin {tokens[0]}\nend {tokens[0]}\n"
-        assert "here are the last" in errors
+        assert "showing the last" in errors
 
 
 def short_lease(config: ClusterConfig) -> ClusterConfig:

@@ -212,7 +212,7 @@ def test_health_is_told_over_http_and_grpc(cluster: LocalCluster) -> None:
     status, document = get_json(alive.http_address)
     assert (status, document["status"], document["instance_id"]) == (200, "healthy", "m3")
     assert document["leader"] == cluster.wait_leader()
-    # The form of SPECIFICATION.md 4.3, which is that of the workers too.
+    # Masters and workers share this health format.
     assert set(document["metrics"]) == {
         "cpu_percent", "memory_percent", "disk_percent", "active_connections", "queue_depth"
     }  # fmt: skip

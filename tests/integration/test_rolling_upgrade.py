@@ -48,7 +48,7 @@ def test_a_new_command_is_enabled_only_after_the_last_master_is_upgraded(
         cluster.stop(["m3"])
         wait_until(lambda: client.masters.transfer("m1"), WAIT_S, "another leader checks the versions")
         cluster.start(["m3"])
-        cluster.wait_back("m3")
+        cluster.wait_rejoined("m3")
         assert client.status().cluster_version < NEW_VERSION
 
         releases["m3"] = "new"

@@ -331,8 +331,8 @@ def test_a_daemon_without_its_certificate_says_what_it_needs(tmp_path: Path) -> 
         issue(cluster.certificates, Identity("local", Role.MASTER, "m1"), NOW - datetime.timedelta(days=9), 3)
         cluster.start(["m1"])
         assert cluster.process("m1").wait(TIMEOUT_S)
-        assert "expired on" in cluster.process("m1").last_words()
-        assert "certs issue --role master --id m1" in cluster.process("m1").last_words()
+        assert "expired on" in cluster.process("m1").last_log_line()
+        assert "certs issue --role master --id m1" in cluster.process("m1").last_log_line()
 
 
 def cluster_operator(cluster: LocalCluster) -> Credentials:

@@ -20,7 +20,7 @@ from tests.support.cron_harness import START_MS, CronHarness, every_second, repo
 
 SCHEDULES = ("* * * * * *", "*/1 * * * * *", "0-59 * * * * *", "@every 1s")
 """All with the same times."""
-STANDS_FOR = re.compile(r"this record stands for (\d+) times")
+SUMMARY_COUNT = re.compile(r"this record covers (\d+) times")
 ENDS = (LaunchState.SUCCEEDED, LaunchState.SUCCEEDED, LaunchState.FAILED, LaunchState.TIMED_OUT)
 
 
@@ -129,7 +129,7 @@ def _resume(harness: CronHarness) -> None:
 
 def _times_of(record: Launch) -> list[WallMs]:
     """The scheduled seconds that a new launch or record stands for."""
-    shared = STANDS_FOR.search(record.reason)
+    shared = SUMMARY_COUNT.search(record.reason)
     count = int(shared[1]) if shared else 1
     return [WallMs(record.scheduled_at_ms - 1_000 * back) for back in reversed(range(count))]
 

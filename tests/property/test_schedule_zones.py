@@ -110,7 +110,7 @@ def compare(change: Change, walk: Walk, expression: str, start_s: int, end_s: in
     for second in expected if len(expected) <= 40 else ():
         note = clock_note(schedule, WallMs(second * 1_000))
         if local_at[second] in twice:
-            assert "comes twice" in note, where
+            assert "occurs twice" in note, where
         elif second in touched and not fields.match(local_at[second]):
             assert "not exist" in note, where
         elif not fields.is_interval and second not in touched:

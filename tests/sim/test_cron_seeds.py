@@ -19,8 +19,8 @@ import pytest
 
 from coordinator.control import interface
 from coordinator.cron.actions import SendLaunch
+from coordinator.cron.launches import tracked_attempt as launch_watch
 from coordinator.cron.launches import tracker
-from coordinator.cron.launches import watch as launch_watch
 from coordinator.cron.machine import jobs as machine_cron
 from coordinator.cron.machine import pause
 from coordinator.cron.machine.tables import JOBS, put_job
@@ -170,7 +170,7 @@ def _order_before_commit(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def _retry_never(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every lost attempt is followed by another one, whatever the policy says."""
-    monkeypatch.setattr(tracker, "may_follow_loss", lambda spec, launch: launch.attempt < spec.attempts_max)
+    monkeypatch.setattr(tracker, "should_retry_loss", lambda spec, launch: launch.attempt < spec.attempts_max)
 
 
 def _decide_twice(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -207,17 +207,17 @@ def _begin_all(monkeypatch: pytest.MonkeyPatch) -> None:
 def _leave_pauses_open(monkeypatch: pytest.MonkeyPatch) -> None:
     """A resume and an edit close nothing: what passed looks as if nobody had come to it in time."""
     for module in (machine_cron, pause):
-        monkeypatch.setattr(module, "pass_over", lambda draft, job, reason: job)
+        monkeypatch.setattr(module, "skip_until_now", lambda draft, job, reason: job)
 
 
 def _forget_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """A resume and an edit count all as decided, and nobody says why it was not launched."""
 
-    def pass_over(draft: Draft, job: CronJob, reason: str) -> CronJob:
+    def skip_until_now(draft: Draft, job: CronJob, reason: str) -> CronJob:
         return replace(job, decided_until_ms=max(job.decided_until_ms, draft.time_ms))
 
     for module in (machine_cron, pause):
-        monkeypatch.setattr(module, "pass_over", pass_over)
+        monkeypatch.setattr(module, "skip_until_now", skip_until_now)
 
 
 def _ignore_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -227,7 +227,7 @@ def _ignore_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def _feed_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader does not look who waits when a slot is free again."""
-    monkeypatch.setattr(tracker.LaunchTracker, "_feed", lambda *arguments: [])
+    monkeypatch.setattr(tracker.LaunchTracker, "_fill_slots", lambda *arguments: [])
 
 
 def _one_slot(monkeypatch: pytest.MonkeyPatch) -> None:

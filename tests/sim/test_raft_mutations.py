@@ -1,29 +1,29 @@
 """What each protection is for: without it some seed of a short list fails, with it all of them pass.
 
-Row of DESIGN.md, section 4 -> where it is shown:
+Each hazard or protection, and the test that covers it:
 
-    a journal that is never synced, no checksums        WITHOUT["sync_of_the_log"], unit/test_bare_pysyncobj.py
+    a journal that is never synced, no checksums        WITHOUT["sync_of_the_log"], raft/test_bare_pysyncobj.py
     term and vote durable before they are shown         WITHOUT["sync_of_the_vote"]
     names synced too                                    WITHOUT["sync_of_the_names"]
     acknowledged only when durable                      WITHOUT["sync_before_answering"]
     also after a sync that failed                       WITHOUT["second_write_after_a_failed_sync"]
-    the log is cut on conflict only                     test_a_log_is_cut_on_conflict_only, unit/test_bare_pysyncobj.py
+    the log is cut on conflict only                     test_a_log_is_cut_on_conflict_only, raft/test_bare_pysyncobj.py
     what follows from that for the commit index         WITHOUT["clamp_of_the_commit_index"]
     answers carry the term                              test_answers_of_another_term_count_for_nothing
     a refusal names the place to resume                 test_a_refusal_names_the_place_to_resume
     voters that hear a leader ignore candidates         WITHOUT["steady_voters"]
     the lease counts from the sending                   WITHOUT["lease_from_sending"]
-    also while the machine sleeps                       WITHOUT["clock_that_counts_sleep"], unit/test_clock.py
-    a replicated method that raises                     unit/test_bare_pysyncobj.py, unit/test_raft_consensus.py
-    a snapshot that does not load                       unit/test_bare_pysyncobj.py, unit/test_raft_snapshot.py
-    snapshots fork                                      unit/test_bare_pysyncobj.py
-    pickle from anybody                                 unit/test_bare_pysyncobj.py, unit/test_raft_engine.py
+    also while the machine sleeps                       WITHOUT["clock_that_counts_sleep"], test_clock.py
+    a replicated method that raises                     raft/test_bare_pysyncobj.py, raft/test_consensus.py
+    a snapshot that does not load                       raft/test_bare_pysyncobj.py, raft/test_snapshot.py
+    snapshots fork                                      raft/test_bare_pysyncobj.py
+    pickle from anybody                                 raft/test_bare_pysyncobj.py, raft/test_engine.py
     LEADER_CHANGED means "not committed"                WITHOUT["doubt_about_leader_changed"]
-    attributes that are left out of snapshots           unit/test_bare_pysyncobj.py
+    attributes that are left out of snapshots           raft/test_bare_pysyncobj.py
     an election that comes due within a tick            WITHOUT["one_look_at_the_clock"]
     a disk that was lost does not vote                  WITHOUT["silence_of_empty_disks"]
     a read shares no barrier that is on its way         WITHOUT["barrier_of_its_own"]
-    a journal that is cut without a durable snapshot    WITHOUT["sync_of_the_snapshot"], unit/test_bare_pysyncobj.py
+    a journal that is cut without a durable snapshot    WITHOUT["sync_of_the_snapshot"], raft/test_bare_pysyncobj.py
 
 Each row has a plan of its own, with the faults that matter to it and no others, so that few seeds are needed.
 """

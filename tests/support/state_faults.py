@@ -16,7 +16,7 @@ from dataclasses import replace
 from coordinator.api.v1 import types_pb2
 from coordinator.client import AsyncClusterClient
 from coordinator.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster, NotSoInTime, wait_until
+from coordinator.dev.local_cluster import LocalCluster, WaitTimeout, wait_until
 from coordinator.model.errors import CoordinatorError
 
 WHOLE_S_MAX = 45.0
@@ -138,7 +138,7 @@ class Faults:
         leader = await asyncio.to_thread(self._cluster.wait_leader)
         await asyncio.to_thread(self._cluster.stop, [leader])
         self._cluster.start([leader])
-        await asyncio.to_thread(self._cluster.wait_back, leader)
+        await asyncio.to_thread(self._cluster.wait_rejoined, leader)
 
     async def kill_worker_and_leader(self) -> None:
         """Both at once."""
@@ -239,7 +239,7 @@ class Operator:
         for name in self._cluster.master_ids:
             self._cluster.stop([name])
             self._cluster.start([name])
-            self._cluster.wait_back(name)
+            self._cluster.wait_rejoined(name)
 
     def has_a_worker_leave(self) -> None:
         """The further worker is emptied, stopped and let go."""
@@ -298,6 +298,6 @@ def wait_whole(cluster: LocalCluster) -> None:
 
     try:
         wait_until(look, WHOLE_S_MAX, "every shard has its replicas")
-    except NotSoInTime as error:
+    except WaitTimeout as error:
         nodes = [str(node).replace("\n", " ") for node in cluster.client().nodes.list().nodes]
         raise AssertionError("\n".join([str(error), *left, *nodes])) from None

@@ -76,7 +76,7 @@ class CelerySystem:
     def _lives(self) -> bool:
         for process in (self._broker, self._worker, self._beat):
             if process.process_id is None:
-                raise RuntimeError(f"{process.id} of Celery ended: {process.last_words()}")
+                raise RuntimeError(f"{process.id} of Celery ended: {process.last_log_line()}")
         return True
 
     def runs(self) -> list[Run]:

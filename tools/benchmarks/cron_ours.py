@@ -19,7 +19,7 @@ import psutil
 from coordinator.api.v1 import types_pb2
 from coordinator.client import ClusterClient
 from coordinator.config.settings import ClusterConfig
-from coordinator.dev.local_cluster import LocalCluster, NotSoInTime, wait_until
+from coordinator.dev.local_cluster import LocalCluster, WaitTimeout, wait_until
 from tools.benchmarks.cron_runs import NS_PER_MS, Run, parse_ours
 
 MASTERS, WORKERS = 3, 3
@@ -131,7 +131,7 @@ class OurCron:
                 launch.finished_unix_ms for launch in status if launch.scheduled_at_unix_ms < until_s * 1_000
             )
 
-        with contextlib.suppress(NotSoInTime):
+        with contextlib.suppress(WaitTimeout):
             wait_until(is_over, timeout_s, "every launch of the window has ended")
 
     def processor_s(self) -> dict[str, float]:
@@ -154,7 +154,7 @@ class OurCron:
     def bring_back(self, master_id: str) -> None:
         """Starts a master that was killed, and waits until it takes part."""
         self.cluster.start([master_id])
-        self.cluster.wait_back(master_id)
+        self.cluster.wait_rejoined(master_id)
 
 
 def small(config: ClusterConfig) -> ClusterConfig:

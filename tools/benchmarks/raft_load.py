@@ -102,7 +102,7 @@ class Load:
             except OSError:
                 process = self.system.process(member_id)
                 if process.exit_status is not None or time.monotonic() > give_up_at_s:
-                    raise RuntimeError(f"{member_id} does not answer: {process.last_words()}") from None
+                    raise RuntimeError(f"{member_id} does not answer: {process.last_log_line()}") from None
                 await asyncio.sleep(POLL_S)
         self._writers[member_id] = await self.system.connect(member_id)
 
@@ -217,7 +217,7 @@ class Load:
             await attempts.first()
             await asyncio.sleep(QUIET_AFTER_S)
             begun_s = time.perf_counter()
-            process.ask_to_stop()
+            process.request_stop()
             if not await asyncio.to_thread(process.wait):
                 raise RuntimeError(f"{leader} of {self.system.name} had to be killed")
             ended_s = time.perf_counter()

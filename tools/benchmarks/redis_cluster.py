@@ -26,7 +26,7 @@ from redis.crc import key_slot
 from redis.exceptions import RedisClusterException, RedisError
 
 from coordinator.dev.daemons import Daemon
-from coordinator.dev.local_cluster import NotSoInTime, wait_until
+from coordinator.dev.local_cluster import WaitTimeout, wait_until
 from coordinator.dev.ports import free_ports
 from tools.benchmarks.state_systems import ATTEMPT_EVERY_S, NotAcknowledged, Store, key_of, user_of
 from tools.dev import debian_package
@@ -254,7 +254,7 @@ class RedisSystem:
         for port in self.ports:
             if self._processes[port].process_id is not None and (text := _text(self._ask(port, "CLUSTER", "NODES"))):
                 return text
-        raise NotSoInTime("no process of Redis Cluster answers")
+        raise WaitTimeout("no process of Redis Cluster answers")
 
     def masters(self) -> list[ClusterNode]:
         """Those that hold slots."""
@@ -309,7 +309,7 @@ class RedisSystem:
         give_up_at_s = time.monotonic() + READY_TIMEOUT_S
         while self._ask(int(victim), "PING") is None:
             if time.monotonic() > give_up_at_s:
-                raise NotSoInTime(f"redis on port {victim} does not come back")
+                raise WaitTimeout(f"redis on port {victim} does not come back")
             time.sleep(ATTEMPT_EVERY_S)
 
 

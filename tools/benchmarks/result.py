@@ -14,7 +14,7 @@ Params = Mapping[str, str | int | float]
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """One line of `tools/bench NAME --json`; the fields are those of DESIGN.md section 11."""
+    """One line of `tools/bench NAME --json`."""
 
     name: str
     system: str

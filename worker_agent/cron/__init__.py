@@ -1,0 +1,1 @@
+"""Run cron launches on a worker and report their results."""

@@ -1,0 +1,1 @@
+"""Example code that runs on a worker."""

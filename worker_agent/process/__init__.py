@@ -1,0 +1,1 @@
+"""Start, limit and supervise child processes."""

@@ -1,0 +1,1 @@
+"""The worker's session with the leader: registration, heartbeats and lease."""

@@ -182,9 +182,9 @@ class SessionDriver:
         reports, self._reports = tuple(self._reports.values()), {}
         self._feed(interface.ReportsReady(replicas=reports))
 
-    def report_figures(self, figures: session_pb2.ShardStatsReport) -> None:
+    def report_stats(self, stats: session_pb2.ShardStatsReport) -> None:
         """Send shard statistics if a session is open."""
-        self._feed(interface.ReportsReady(figures=figures))
+        self._feed(interface.ReportsReady(stats=stats))
 
     async def close(self) -> None:
         """Cancel all tasks and close all connections."""

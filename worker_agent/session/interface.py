@@ -91,7 +91,7 @@ class ReportsReady:
 
     replicas: tuple[session_pb2.ReplicaReport, ...] = ()
     launches: tuple[session_pb2.LaunchReport, ...] = ()
-    figures: session_pb2.ShardStatsReport | None = None
+    stats: session_pb2.ShardStatsReport | None = None
 
     def requests(self) -> Iterator[session_pb2.OpenRequest]:
         """Yield the messages that carry these reports."""
@@ -99,8 +99,8 @@ class ReportsReady:
             yield session_pb2.OpenRequest(replica_reports=session_pb2.ReplicaReports(reports=self.replicas))
         for launch in self.launches:
             yield session_pb2.OpenRequest(launch_report=launch)
-        if self.figures is not None:
-            yield session_pb2.OpenRequest(shard_stats=self.figures)
+        if self.stats is not None:
+            yield session_pb2.OpenRequest(shard_stats=self.stats)
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class CronJobView(_message.Message):
-    """A job with what follows from it."""
+    """A job with its upcoming times and launch status."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -36,15 +36,15 @@ class CronJobView(_message.Message):
     STARVED_SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     STARVED_REASON_FIELD_NUMBER: _builtins.int
     running: _builtins.int
-    """How many of its launches are on a worker: running, or due and not confirmed."""
+    """Number of launches that are running, or due and dispatched."""
     waiting: _builtins.int
-    """How many of its launches wait."""
+    """Number of waiting launches."""
     lateness_ms: _builtins.int
-    """How long after it was due the latest launch started that has started; absent when none has."""
+    """Start delay of the most recently started launch, if any."""
     starved_since_unix_ms: _builtins.int
-    """Since when a scheduled time of it is due that waits for a worker; absent while none does."""
+    """The oldest due time that is waiting for an available worker, if any."""
     starved_reason: _builtins.str
-    """Why no worker takes it, for people; empty while none waits for one."""
+    """Why no worker is available. Set only with starved_since_unix_ms."""
     @_builtins.property
     def job(self) -> _types_pb2.CronJob:
         """The job."""
@@ -55,13 +55,11 @@ class CronJobView(_message.Message):
 
     @_builtins.property
     def latest(self) -> _types_pb2.Launch:
-        """Its latest launch that is due, without its output; absent when there is none."""
+        """The latest launch that is due, if any, without its output."""
 
     @_builtins.property
     def last_ended(self) -> _types_pb2.Launch:
-        """Its latest launch that ran and has ended, with how but without its output; absent when there is none. What runs,
-        waits or never ran is not.
-        """
+        """The latest launch that ran and ended, if any, without its output."""
 
     def __init__(
         self,
@@ -101,7 +99,7 @@ Global___CronJobView: _TypeAlias = CronJobView  # noqa: Y015
 
 @_typing.final
 class ListJobsRequest(_message.Message):
-    """Asks for jobs."""
+    """Selects the jobs to list."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -109,11 +107,11 @@ class ListJobsRequest(_message.Message):
     JOB_ID_FIELD_NUMBER: _builtins.int
     NEXT_FIELD_NUMBER: _builtins.int
     consistency: _cluster_pb2.Consistency.ValueType
-    """How fresh the answer must be."""
+    """Read consistency."""
     job_id: _builtins.str
     """Only this job; empty for all."""
     next: _builtins.int
-    """How many of the next scheduled times to tell; 0 means 1."""
+    """Number of upcoming times per job; 0 means 1."""
     def __init__(
         self,
         *,
@@ -168,11 +166,11 @@ class ApplyJobsRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     PRUNE_FIELD_NUMBER: _builtins.int
     dry_run: _builtins.bool
-    """True to only say what would change."""
+    """Report the changes without applying them."""
     request_id: _builtins.str
-    """Name of the request, for safe retries."""
+    """Idempotency key."""
     prune: _builtins.bool
-    """True to forget every job that came through the API before and is not among these."""
+    """Delete all other jobs that were created through the API."""
     @_builtins.property
     def jobs(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.CronJobSpec]:
         """The definitions; all are checked before the first is applied."""
@@ -206,11 +204,11 @@ class JobFieldChange(_message.Message):
     job_id: _builtins.str
     """The job."""
     field: _builtins.str
-    """The field, by its key in a file."""
+    """The field's key in a job file."""
     before: _builtins.str
-    """Its value before, as a file has it; empty for a new job."""
+    """The old value as TOML; empty for a new job."""
     after: _builtins.str
-    """Its value after."""
+    """The new value as TOML."""
     def __init__(
         self,
         *,
@@ -229,7 +227,7 @@ Global___JobFieldChange: _TypeAlias = JobFieldChange  # noqa: Y015
 
 @_typing.final
 class ApplyJobsResponse(_message.Message):
-    """What changed."""
+    """The applied changes, or the planned ones for a dry run."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -240,7 +238,7 @@ class ApplyJobsResponse(_message.Message):
     CHANGES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def created(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Jobs that are new."""
+        """Created jobs."""
 
     @_builtins.property
     def changed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -248,15 +246,15 @@ class ApplyJobsResponse(_message.Message):
 
     @_builtins.property
     def unchanged(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Jobs that were already so."""
+        """Jobs that already matched their definition."""
 
     @_builtins.property
     def deleted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Jobs that are forgotten."""
+        """Pruned jobs."""
 
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobFieldChange]:
-        """Every field that changed, of the changed jobs."""
+        """Field-level changes of the created and changed jobs."""
 
     def __init__(
         self,
@@ -277,7 +275,7 @@ Global___ApplyJobsResponse: _TypeAlias = ApplyJobsResponse  # noqa: Y015
 
 @_typing.final
 class DeleteJobRequest(_message.Message):
-    """Forgets a job."""
+    """Deletes a job."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -286,7 +284,7 @@ class DeleteJobRequest(_message.Message):
     job_id: _builtins.str
     """The job."""
     request_id: _builtins.str
-    """Name of the request, for safe retries."""
+    """Idempotency key."""
     def __init__(
         self,
         *,
@@ -303,7 +301,7 @@ Global___DeleteJobRequest: _TypeAlias = DeleteJobRequest  # noqa: Y015
 
 @_typing.final
 class DeleteJobResponse(_message.Message):
-    """The job is forgotten."""
+    """The job was deleted."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -332,7 +330,7 @@ class SetJobPausedRequest(_message.Message):
     paused: _builtins.bool
     """True to pause."""
     request_id: _builtins.str
-    """Name of the request, for safe retries."""
+    """Idempotency key."""
     def __init__(
         self,
         *,
@@ -377,7 +375,7 @@ class TriggerJobRequest(_message.Message):
     job_id: _builtins.str
     """The job."""
     request_id: _builtins.str
-    """Name of the request, for safe retries."""
+    """Idempotency key."""
     force: _builtins.bool
     """Start even if the job's overlap policy would skip or delay the launch."""
     def __init__(
@@ -403,7 +401,7 @@ class TriggerJobResponse(_message.Message):
 
     SCHEDULED_AT_UNIX_MS_FIELD_NUMBER: _builtins.int
     scheduled_at_unix_ms: _builtins.int
-    """Its identity."""
+    """Identifies the launch within its job."""
     def __init__(
         self,
         *,
@@ -432,9 +430,9 @@ class CancelLaunchesRequest(_message.Message):
     scheduled_at_unix_ms: _builtins.int
     """Only the launch of this scheduled time; 0 for all that are due and have not ended."""
     reason: _builtins.str
-    """Why, for people."""
+    """The reason to record in the history."""
     request_id: _builtins.str
-    """Name of the request, for safe retries."""
+    """Idempotency key."""
     def __init__(
         self,
         *,
@@ -453,14 +451,14 @@ Global___CancelLaunchesRequest: _TypeAlias = CancelLaunchesRequest  # noqa: Y015
 
 @_typing.final
 class CancelLaunchesResponse(_message.Message):
-    """The launches have been told to stop; they end with their workers' reports."""
+    """Cancellation is committed. A dispatched launch ends when its worker reports that it stopped."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     LAUNCHES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def launches(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Launch]:
-        """How they stand."""
+        """The affected launches in their current state."""
 
     def __init__(
         self,
@@ -477,7 +475,7 @@ Global___CancelLaunchesResponse: _TypeAlias = CancelLaunchesResponse  # noqa: Y0
 
 @_typing.final
 class ListLaunchesRequest(_message.Message):
-    """Asks for launches."""
+    """Selects the launches to list."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -487,13 +485,13 @@ class ListLaunchesRequest(_message.Message):
     MISSED_FIELD_NUMBER: _builtins.int
     SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
     consistency: _cluster_pb2.Consistency.ValueType
-    """How fresh the answer must be."""
+    """Read consistency."""
     job_id: _builtins.str
     """Only this job; empty for all."""
     latest: _builtins.int
-    """How many, the latest first; 0 means 100."""
+    """Maximum number of launches, newest first; 0 means 100."""
     missed: _builtins.bool
-    """True for only those that did not run: missed, skipped, or cancelled before their first attempt."""
+    """List only launches that did not run: missed, skipped, or cancelled before their first attempt."""
     since_unix_ms: _builtins.int
     """Only launches scheduled at this time or later; 0 for all."""
     def __init__(
@@ -523,12 +521,12 @@ class ListLaunchesResponse(_message.Message):
     WITHOUT_OUTPUT_FIELD_NUMBER: _builtins.int
     OUTPUT_REDACTED_FIELD_NUMBER: _builtins.int
     without_output: _builtins.int
-    """So many of them, the last ones, come without their outputs: those before them have about 8 MiB, and no more fits."""
+    """Number of trailing launches whose output was omitted because the response reached 8 MiB of output."""
     output_redacted: _builtins.bool
     """True if all output was omitted because the caller's role may not read it."""
     @_builtins.property
     def launches(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Launch]:
-        """The latest scheduled time first."""
+        """Sorted by scheduled time, newest first."""
 
     def __init__(
         self,

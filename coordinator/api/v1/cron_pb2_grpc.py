@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class CronServiceStub:
-    """Cron jobs.
+    """Manages cron jobs and their launches.
     """
 
     def __init__(self, channel):
@@ -73,11 +73,11 @@ class CronServiceStub:
 
 
 class CronServiceServicer:
-    """Cron jobs.
+    """Manages cron jobs and their launches.
     """
 
     def ListJobs(self, request, context):
-        """The jobs.
+        """List jobs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -91,14 +91,14 @@ class CronServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def DeleteJob(self, request, context):
-        """Forget a job.
+        """Delete a job and its history.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetJobPaused(self, request, context):
-        """Pause or resume a job. What was due during the pause is never launched, and recorded after it.
+        """Pause or resume a job. Times due during the pause are recorded as skipped on resume.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -112,14 +112,14 @@ class CronServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CancelLaunches(self, request, context):
-        """Stop launches that run, and drop those that wait.
+        """Cancel running and waiting launches.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListLaunches(self, request, context):
-        """The launches that are kept, and the reasons for those that were not made.
+        """List the launch history, including missed and skipped times.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -172,7 +172,7 @@ def add_CronServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class CronService:
-    """Cron jobs.
+    """Manages cron jobs and their launches.
     """
 
     @staticmethod

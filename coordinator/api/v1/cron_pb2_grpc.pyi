@@ -27,49 +27,49 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class CronServiceStub:
-    """Cron jobs."""
+    """Manages cron jobs and their launches."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> CronServiceAsyncStub: ...
     ListJobs: _grpc.UnaryUnaryMultiCallable[_cron_pb2.ListJobsRequest, _cron_pb2.ListJobsResponse]
-    """The jobs."""
+    """List jobs."""
     ApplyJobs: _grpc.UnaryUnaryMultiCallable[_cron_pb2.ApplyJobsRequest, _cron_pb2.ApplyJobsResponse]
     """Create or replace jobs."""
     DeleteJob: _grpc.UnaryUnaryMultiCallable[_cron_pb2.DeleteJobRequest, _cron_pb2.DeleteJobResponse]
-    """Forget a job."""
+    """Delete a job and its history."""
     SetJobPaused: _grpc.UnaryUnaryMultiCallable[_cron_pb2.SetJobPausedRequest, _cron_pb2.SetJobPausedResponse]
-    """Pause or resume a job. What was due during the pause is never launched, and recorded after it."""
+    """Pause or resume a job. Times due during the pause are recorded as skipped on resume."""
     TriggerJob: _grpc.UnaryUnaryMultiCallable[_cron_pb2.TriggerJobRequest, _cron_pb2.TriggerJobResponse]
     """Launch a job now, subject to its overlap policy."""
     CancelLaunches: _grpc.UnaryUnaryMultiCallable[_cron_pb2.CancelLaunchesRequest, _cron_pb2.CancelLaunchesResponse]
-    """Stop launches that run, and drop those that wait."""
+    """Cancel running and waiting launches."""
     ListLaunches: _grpc.UnaryUnaryMultiCallable[_cron_pb2.ListLaunchesRequest, _cron_pb2.ListLaunchesResponse]
-    """The launches that are kept, and the reasons for those that were not made."""
+    """List the launch history, including missed and skipped times."""
 
 @_typing.type_check_only
 class CronServiceAsyncStub(CronServiceStub):
-    """Cron jobs."""
+    """Manages cron jobs and their launches."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     ListJobs: _aio.UnaryUnaryMultiCallable[_cron_pb2.ListJobsRequest, _cron_pb2.ListJobsResponse]  # type: ignore[assignment]
-    """The jobs."""
+    """List jobs."""
     ApplyJobs: _aio.UnaryUnaryMultiCallable[_cron_pb2.ApplyJobsRequest, _cron_pb2.ApplyJobsResponse]  # type: ignore[assignment]
     """Create or replace jobs."""
     DeleteJob: _aio.UnaryUnaryMultiCallable[_cron_pb2.DeleteJobRequest, _cron_pb2.DeleteJobResponse]  # type: ignore[assignment]
-    """Forget a job."""
+    """Delete a job and its history."""
     SetJobPaused: _aio.UnaryUnaryMultiCallable[_cron_pb2.SetJobPausedRequest, _cron_pb2.SetJobPausedResponse]  # type: ignore[assignment]
-    """Pause or resume a job. What was due during the pause is never launched, and recorded after it."""
+    """Pause or resume a job. Times due during the pause are recorded as skipped on resume."""
     TriggerJob: _aio.UnaryUnaryMultiCallable[_cron_pb2.TriggerJobRequest, _cron_pb2.TriggerJobResponse]  # type: ignore[assignment]
     """Launch a job now, subject to its overlap policy."""
     CancelLaunches: _aio.UnaryUnaryMultiCallable[_cron_pb2.CancelLaunchesRequest, _cron_pb2.CancelLaunchesResponse]  # type: ignore[assignment]
-    """Stop launches that run, and drop those that wait."""
+    """Cancel running and waiting launches."""
     ListLaunches: _aio.UnaryUnaryMultiCallable[_cron_pb2.ListLaunchesRequest, _cron_pb2.ListLaunchesResponse]  # type: ignore[assignment]
-    """The launches that are kept, and the reasons for those that were not made."""
+    """List the launch history, including missed and skipped times."""
 
 class CronServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Cron jobs."""
+    """Manages cron jobs and their launches."""
 
     @_abc_1.abstractmethod
     def ListJobs(
@@ -77,7 +77,7 @@ class CronServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cron_pb2.ListJobsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cron_pb2.ListJobsResponse, _abc.Awaitable[_cron_pb2.ListJobsResponse]]:
-        """The jobs."""
+        """List jobs."""
 
     @_abc_1.abstractmethod
     def ApplyJobs(
@@ -93,7 +93,7 @@ class CronServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cron_pb2.DeleteJobRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cron_pb2.DeleteJobResponse, _abc.Awaitable[_cron_pb2.DeleteJobResponse]]:
-        """Forget a job."""
+        """Delete a job and its history."""
 
     @_abc_1.abstractmethod
     def SetJobPaused(
@@ -101,7 +101,7 @@ class CronServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cron_pb2.SetJobPausedRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cron_pb2.SetJobPausedResponse, _abc.Awaitable[_cron_pb2.SetJobPausedResponse]]:
-        """Pause or resume a job. What was due during the pause is never launched, and recorded after it."""
+        """Pause or resume a job. Times due during the pause are recorded as skipped on resume."""
 
     @_abc_1.abstractmethod
     def TriggerJob(
@@ -117,7 +117,7 @@ class CronServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cron_pb2.CancelLaunchesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cron_pb2.CancelLaunchesResponse, _abc.Awaitable[_cron_pb2.CancelLaunchesResponse]]:
-        """Stop launches that run, and drop those that wait."""
+        """Cancel running and waiting launches."""
 
     @_abc_1.abstractmethod
     def ListLaunches(
@@ -125,6 +125,6 @@ class CronServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cron_pb2.ListLaunchesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cron_pb2.ListLaunchesResponse, _abc.Awaitable[_cron_pb2.ListLaunchesResponse]]:
-        """The launches that are kept, and the reasons for those that were not made."""
+        """List the launch history, including missed and skipped times."""
 
 def add_CronServiceServicer_to_server(servicer: CronServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class LaunchServiceStub:
-    """The output of runs.
+    """Serves the output of runs.
     """
 
     def __init__(self, channel):
@@ -43,11 +43,11 @@ class LaunchServiceStub:
 
 
 class LaunchServiceServicer:
-    """The output of runs.
+    """Serves the output of runs.
     """
 
     def ReadOutput(self, request, context):
-        """What one attempt of one launch printed, from its beginning or from where the caller is, until its end when asked to follow.
+        """Stream an attempt's output from an offset, optionally following it until the run ends.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -70,7 +70,7 @@ def add_LaunchServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class LaunchService:
-    """The output of runs.
+    """Serves the output of runs.
     """
 
     @staticmethod

@@ -884,7 +884,7 @@ class CronJob(_message.Message):
     CREATED_UNIX_MS_FIELD_NUMBER: _builtins.int
     UPDATED_UNIX_MS_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
-    PASSED_FIELD_NUMBER: _builtins.int
+    SKIPPED_INTERVALS_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     """Worker that launches it; empty while no worker can."""
     paused: _builtins.bool
@@ -908,7 +908,7 @@ class CronJob(_message.Message):
         """Workers that take over, in this order."""
 
     @_builtins.property
-    def passed(self) -> _containers.RepeatedCompositeFieldContainer[Global___PassedTimes]:
+    def skipped_intervals(self) -> _containers.RepeatedCompositeFieldContainer[Global___SkippedInterval]:
         """Skipped intervals that the leader has not yet recorded in the history, ascending."""
 
     def __init__(
@@ -923,18 +923,18 @@ class CronJob(_message.Message):
         created_unix_ms: _builtins.int = ...,
         updated_unix_ms: _builtins.int = ...,
         generation: _builtins.int = ...,
-        passed: _abc.Iterable[Global___PassedTimes] | None = ...,
+        skipped_intervals: _abc.Iterable[Global___SkippedInterval] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backups", b"backups", "created_unix_ms", b"created_unix_ms", "decided_until_unix_ms", b"decided_until_unix_ms", "generation", b"generation", "owner", b"owner", "passed", b"passed", "paused", b"paused", "source", b"source", "spec", b"spec", "updated_unix_ms", b"updated_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backups", b"backups", "created_unix_ms", b"created_unix_ms", "decided_until_unix_ms", b"decided_until_unix_ms", "generation", b"generation", "owner", b"owner", "paused", b"paused", "skipped_intervals", b"skipped_intervals", "source", b"source", "spec", b"spec", "updated_unix_ms", b"updated_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CronJob: _TypeAlias = CronJob  # noqa: Y015
 
 @_typing.final
-class PassedTimes(_message.Message):
+class SkippedInterval(_message.Message):
     """An interval that ended with a resume or a schedule change. Its scheduled times are never launched. They are recorded
     individually or in a summary record.
     """
@@ -967,7 +967,7 @@ class PassedTimes(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PassedTimes: _TypeAlias = PassedTimes  # noqa: Y015
+Global___SkippedInterval: _TypeAlias = SkippedInterval  # noqa: Y015
 
 @_typing.final
 class LaunchAttempt(_message.Message):

@@ -1,0 +1,1 @@
+"""Leader controllers for shard assignment and movement."""

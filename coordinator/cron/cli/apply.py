@@ -17,22 +17,22 @@ INDENT = "    "
 ABSENT = "(none)"
 
 
-def applied_text(answer: cron_pb2.ApplyJobsResponse, dry_run: bool) -> str:
+def applied_text(response: cron_pb2.ApplyJobsResponse, dry_run: bool) -> str:
     """Format the applied or planned changes as a per-field diff."""
     changes: dict[str, list[str]] = {}
-    created = set(answer.created)
-    for change in answer.changes:
+    created = set(response.created)
+    for change in response.changes:
         changes.setdefault(change.job_id, []).append(_change_text(change, change.job_id in created))
     lines: list[str] = []
     for verb, dry_run_verb, job_ids in (
-        ("created", "would create", answer.created),
-        ("changed", "would change", answer.changed),
-        ("deleted", "would delete", answer.deleted),
+        ("created", "would create", response.created),
+        ("changed", "would change", response.changed),
+        ("deleted", "would delete", response.deleted),
     ):
         for job_id in job_ids:
             lines += [f"{dry_run_verb if dry_run else verb} {job_id}", *changes.get(job_id, [])]
-    if answer.unchanged:
-        lines.append(paragraph(names(answer.unchanged), "unchanged: "))
+    if response.unchanged:
+        lines.append(paragraph(names(response.unchanged), "unchanged: "))
     return "\n".join(lines) or "nothing to do: the file defines no jobs"
 
 
@@ -77,5 +77,5 @@ def apply(session: Session, file: Path, dry_run: bool, prune: bool) -> None:
       clusterctl cron apply jobs.toml --prune --dry-run
     """
     jobs = [job_spec_to_proto(job) for job in load_jobs(file)]
-    answer = session.client().cron.apply(jobs, dry_run=dry_run, prune=prune)
-    session.show(answer, lambda: applied_text(answer, dry_run))
+    response = session.client().cron.apply(jobs, dry_run=dry_run, prune=prune)
+    session.show(response, lambda: applied_text(response, dry_run))

@@ -40,8 +40,8 @@ def list_jobs(session: Session) -> None:
       clusterctl cron list
       clusterctl cron list -o json | jq -r '.jobs[] | select(.job.owner == "") | .job.spec.id'
     """
-    answer = session.client().cron.list()
-    session.show(answer, lambda: jobs_text(answer))
+    response = session.client().cron.list()
+    session.show(response, lambda: jobs_text(response))
 
 
 @cron.command("show")
@@ -65,11 +65,11 @@ def show_job(session: Session, job: str, next_count: int) -> None:
       clusterctl cron show loop_01
       clusterctl cron show loop_01 -o yaml > loop_01.yaml    export for `cron apply`
     """
-    answer = session.client().cron.list(job_id=job, next=next_count)
-    view = next((item for item in answer.jobs if item.job.spec.id == job), None)
+    response = session.client().cron.list(job_id=job, next=next_count)
+    view = next((item for item in response.jobs if item.job.spec.id == job), None)
     if view is None:
         raise Refused(RefusalReason.NOT_FOUND, f"cron job {job!r} not found; see `clusterctl cron list`")
-    session.show(view, lambda: job_text(view, answer.cron_paused))
+    session.show(view, lambda: job_text(view, response.cron_paused))
 
 
 cron.add_command(apply)
@@ -88,8 +88,8 @@ def delete(session: Session, job: str) -> None:
     Example:
       clusterctl cron delete nightly_report
     """
-    answer = session.client().cron.delete(job)
-    session.show(answer, lambda: f"{job} deleted")
+    response = session.client().cron.delete(job)
+    session.show(response, lambda: f"{job} deleted")
 
 
 def _set_paused(session: Session, job: str, all_jobs: bool, paused: bool) -> None:
@@ -97,9 +97,9 @@ def _set_paused(session: Session, job: str, all_jobs: bool, paused: bool) -> Non
     if bool(job) == all_jobs:
         raise click.UsageError("specify either a job or --all")
     if all_jobs:
-        answer = session.client().change_settings(cron_paused=paused)
+        response = session.client().change_settings(cron_paused=paused)
         message = "all schedules are paused" if paused else "schedules resumed; individually paused jobs stay paused"
-        session.show(answer, lambda: message)
+        session.show(response, lambda: message)
         return
     changed = session.client().cron.set_paused(job, paused)
     session.show(changed, lambda: f"{job} is paused" if paused else f"{job} resumed")
@@ -158,7 +158,7 @@ def cancel(session: Session, job: str, at: int | None, reason: str) -> None:
     """
     client = session.client()
     if at is None:
-        answer = client.cron.cancel(job, reason=reason)
+        response = client.cron.cancel(job, reason=reason)
     else:
         # Match by second: the history does not display the milliseconds of a manual launch.
         kept = client.cron.history(job_id=job, latest=LAUNCHES_MAX, since_unix_ms=at // 1_000 * 1_000).launches
@@ -168,11 +168,11 @@ def cancel(session: Session, job: str, at: int | None, reason: str) -> None:
                 RefusalReason.NOT_FOUND,
                 f"{job} has no launch scheduled at {local_time(at)}; see `clusterctl cron history {job}`",
             )
-        answer = cron_pb2.CancelLaunchesResponse()
+        response = cron_pb2.CancelLaunchesResponse()
         for launch in [launch for launch in exact if launch.state in OPEN] or exact[:1]:
             cancelled = client.cron.cancel(job, scheduled_at_unix_ms=launch.scheduled_at_unix_ms, reason=reason)
-            answer.launches.extend(cancelled.launches)
-    session.show(answer, lambda: f"cancellation requested:\n{launches_table(answer.launches)}")
+            response.launches.extend(cancelled.launches)
+    session.show(response, lambda: f"cancellation requested:\n{launches_table(response.launches)}")
 
 
 @cron.command("trigger")
@@ -189,9 +189,9 @@ def trigger(session: Session, job: str, force: bool) -> None:
     Example:
       clusterctl cron trigger loop_01 && clusterctl cron history loop_01
     """
-    answer = session.client().cron.trigger(job, force=force)
-    at = answer.scheduled_at_unix_ms
-    session.show(answer, lambda: f"{job} triggered at {local_time(at)}; see `clusterctl cron history {job}`")
+    response = session.client().cron.trigger(job, force=force)
+    at = response.scheduled_at_unix_ms
+    session.show(response, lambda: f"{job} triggered at {local_time(at)}; see `clusterctl cron history {job}`")
 
 
 @cron.command("keep")
@@ -223,7 +223,7 @@ def keep(session: Session, launches: int | None, days: float | None) -> None:
     session.show(settings, lambda: kept)
 
 
-def no_longer_kept(client: ClusterClient, job: str, since_unix_ms: int) -> str:
+def retention_notice(client: ClusterClient, job: str, since_unix_ms: int) -> str:
     """Return a notice if retention may have pruned launches after `since_unix_ms`, otherwise an empty string."""
     settings = client.status().settings
     kept = settings.launches_kept
@@ -274,22 +274,22 @@ def history(
       clusterctl cron history loop_01 -n 1 --output-of-runs
     """
     latest = latest or (LATEST_DEFAULT if since is None else LAUNCHES_MAX)
-    answer = session.client().cron.history(job_id=job, latest=latest, missed=missed, since_unix_ms=since or 0)
+    response = session.client().cron.history(job_id=job, latest=latest, missed=missed, since_unix_ms=since or 0)
 
     def text() -> str:
-        parts = [launches_table(answer.launches)]
-        if output_of_runs and answer.output_redacted:
+        parts = [launches_table(response.launches)]
+        if output_of_runs and response.output_redacted:
             parts.append("\nrun output is hidden; reading it requires an operator certificate")
         elif output_of_runs:
-            with_output = len(answer.launches) - answer.without_output
-            for launch in answer.launches[:with_output]:
+            with_output = len(response.launches) - response.without_output
+            for launch in response.launches[:with_output]:
                 printed = launch.output.decode("utf-8", errors="replace").rstrip()
                 parts.append(f"\n{launch.job_id} at {local_time(launch.scheduled_at_unix_ms)}:\n{printed or NOTHING}")
-            if answer.without_output:
-                notice = f"output of {answer.without_output} earlier launches omitted to limit the response size"
+            if response.without_output:
+                notice = f"output of {response.without_output} earlier launches omitted to limit the response size"
                 parts.append("\n" + paragraph(f"{notice}; use `clusterctl cron logs JOB --at TIME`"))
-        if since is not None and (pruned := no_longer_kept(session.client(), job, since)):
+        if since is not None and (pruned := retention_notice(session.client(), job, since)):
             parts.append(f"\n{pruned}")
         return "\n".join(parts)
 
-    session.show(answer, text)
+    session.show(response, text)

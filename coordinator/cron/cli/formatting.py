@@ -12,7 +12,7 @@ from coordinator.cli.session import now_unix_ms
 from coordinator.cli.table import Column, facts, paragraph, table
 from coordinator.cron.codec import job_spec_from_proto
 from coordinator.cron.schedule.daylight_saving import DAY_S, clock_note, next_clock_note
-from coordinator.cron.schedule.parser import Schedule, compile_schedule, zone_of
+from coordinator.cron.schedule.parser import Schedule, compile_schedule, load_zone
 from coordinator.model import WallMs
 from coordinator.model.errors import InvalidRequest
 
@@ -84,7 +84,7 @@ def next_text(view: cron_pb2.CronJobView, now_ms: int, cron_paused: bool = False
     return ahead(view.next_unix_ms[0], now_ms) if view.next_unix_ms else NOTHING
 
 
-def jobs_text(answer: cron_pb2.ListJobsResponse) -> str:
+def jobs_text(response: cron_pb2.ListJobsResponse) -> str:
     """Format the job list as a table."""
     now_ms = now_unix_ms()
     rows = [
@@ -94,15 +94,15 @@ def jobs_text(answer: cron_pb2.ListJobsResponse) -> str:
             f"P{view.job.spec.priority_class}",
             view.job.owner or NOTHING,
             names(view.job.backups),
-            next_text(view, now_ms, answer.cron_paused),
+            next_text(view, now_ms, response.cron_paused),
             now_text(view, now_ms),
             last_text(view, now_ms),
             late_text(view),
         ]
-        for view in answer.jobs
+        for view in response.jobs
     ]
     text = table(COLUMNS, rows) if rows else "no jobs; create them with `clusterctl cron apply FILE`"
-    if answer.cron_paused:
+    if response.cron_paused:
         text = f"all schedules are paused; `clusterctl cron resume --all` resumes them\n\n{text}"
     return text
 
@@ -225,7 +225,7 @@ def next_times_text(view: cron_pb2.CronJobView, cron_paused: bool = False) -> st
 def _schedule(spec: types_pb2.CronJobSpec) -> tuple[Schedule | None, tzinfo | None]:
     """Return the schedule and zone, or (None, None) if this client's parser or time zone database lacks support."""
     try:
-        return compile_schedule(spec.schedule, spec.time_zone), zone_of(spec.time_zone)
+        return compile_schedule(spec.schedule, spec.time_zone), load_zone(spec.time_zone)
     except InvalidRequest:
         return None, None
 

@@ -67,11 +67,11 @@ def load_jobs(path: Path) -> list[CronJobSpec]:
     try:
         match path.suffix.lower():
             case ".toml":
-                return jobs_of(tomllib.loads(text), str(path), toml=text)
+                return parse_jobs(tomllib.loads(text), str(path), toml=text)
             case ".json":
-                return jobs_of(json.loads(text, object_pairs_hook=_unique_keys), str(path))
+                return parse_jobs(json.loads(text, object_pairs_hook=_unique_keys), str(path))
             case _:
-                return jobs_of(yaml.load(text, _StrictLoader), str(path))
+                return parse_jobs(yaml.load(text, _StrictLoader), str(path))
     except yaml.MarkedYAMLError as error:
         # str(error) quotes the line, which may hold a secret. An unquoted secret can also parse as an alias or a tag.
         problem = ", ".join(filter(None, (error.context, error.problem)))
@@ -83,7 +83,7 @@ def load_jobs(path: Path) -> list[CronJobSpec]:
         raise ConfigError([f"{path}: {' '.join(str(error).split())}"]) from None
 
 
-def jobs_of(data: object, source: str, toml: str | None = None) -> list[CronJobSpec]:
+def parse_jobs(data: object, source: str, toml: str | None = None) -> list[CronJobSpec]:
     """Validate a parsed document and return its jobs. Raises ConfigError.
 
     `source` is the file name for error messages. `toml` is the original TOML text, used to find line numbers.

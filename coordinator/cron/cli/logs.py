@@ -47,22 +47,22 @@ class Printer:
         self._end = 0
         self.has_printed = False
 
-    def show(self, piece: launch_pb2.ReadOutputResponse) -> None:
+    def show(self, chunk: launch_pb2.ReadOutputResponse) -> None:
         """Print a chunk, noting any discarded output before it."""
-        if not piece.data:
+        if not chunk.data:
             return
-        discarded_bytes = piece.offset_bytes - self._end
-        self._end = piece.offset_bytes + len(piece.data)
+        discarded_bytes = chunk.offset_bytes - self._end
+        self._end = chunk.offset_bytes + len(chunk.data)
         self.has_printed = True
         if self._output == "table":
             if discarded_bytes:
                 click.echo(f"\n[{discarded_bytes:,} bytes discarded]", err=True)
-            click.echo(piece.data, nl=False)
+            click.echo(chunk.data, nl=False)
             return
         document = {
-            "attempt": piece.attempt,
-            "offset_bytes": piece.offset_bytes,
-            "text": self._decoder.decode(piece.data),
+            "attempt": chunk.attempt,
+            "offset_bytes": chunk.offset_bytes,
+            "text": self._decoder.decode(chunk.data),
         }
         if self._output == "json":
             click.echo(json.dumps(document, ensure_ascii=False))
@@ -89,10 +89,10 @@ def logs(session: Session, job: str, at: int | None, attempt: int | None, follow
       clusterctl cron logs loop_01 --at "2026-11-23 19:55:00+00:00" --attempt 1
     """
     launch, printer = find_launch(session, job, at), Printer(session.output)
-    pieces = session.client().cron.logs(job, launch.scheduled_at_unix_ms, attempt=attempt or 0, follow=follow)
+    chunks = session.client().cron.logs(job, launch.scheduled_at_unix_ms, attempt=attempt or 0, follow=follow)
     try:
-        for piece in pieces:
-            printer.show(piece)
+        for chunk in chunks:
+            printer.show(chunk)
     except (Refused, Unreachable, TimedOut) as error:
         if printer.has_printed or not launch.output or attempt not in (None, launch.attempt):
             raise

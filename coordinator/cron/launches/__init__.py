@@ -1,0 +1,1 @@
+"""Leader-side tracking of committed launches: dispatch, reports and retries."""

@@ -6,12 +6,12 @@ from collections.abc import Iterable
 
 from coordinator.control.interface import Action
 from coordinator.cron.actions import StopLaunch
-from coordinator.cron.launches.reports import was_given_up
+from coordinator.cron.launches.reports import was_abandoned
 from coordinator.cron.machine.tables import LAUNCHES, LaunchKey
 from coordinator.machine.state import State
 
 
-class GivenUp:
+class AbandonedAttempts:
     """Tracks stop requests so that each is sent once per session. Not replicated."""
 
     def __init__(self) -> None:
@@ -24,7 +24,7 @@ class GivenUp:
         sent = sent & set(listed) if sent_session == session else set()
         launches = LAUNCHES.of(state)
         new = [(key, attempt) for key, attempt in listed if (key, attempt) not in sent and key in launches]
-        new = [(key, attempt) for key, attempt in new if was_given_up(launches[key], attempt)]
+        new = [(key, attempt) for key, attempt in new if was_abandoned(launches[key], attempt)]
         if sent or new:
             self._sent[node_id] = (session, sent | set(new))
         return [StopLaunch(node_id, *key, attempt, f"attempt {attempt} was abandoned") for key, attempt in new]

@@ -24,7 +24,7 @@ def serving_workers(state: State, job: CronJob) -> list[str]:
     return found or draining
 
 
-def has_moved_on(before: CronJob, after: CronJob) -> bool:
+def affects_launches(before: CronJob, after: CronJob) -> bool:
     """Return whether the definition, owner or backups changed, which affects unfinished launches."""
     return (before.spec, before.owner, before.backups) != (after.spec, after.owner, after.backups)
 
@@ -34,7 +34,7 @@ def waits_without_deadline(state: State, job: CronJob) -> bool:
     return job.spec.catch_up is not CatchUpPolicy.NONE and not serving_workers(state, job)
 
 
-def why_none_serves(state: State, job: CronJob, unfit: Mapping[str, str] = MappingProxyType({})) -> str:
+def no_worker_reason(state: State, job: CronJob, unfit: Mapping[str, str] = MappingProxyType({})) -> str:
     """Explain why each of the job's workers cannot take a launch.
 
     `unfit` maps workers that rejected the job to their reasons. Other available workers are assumed to be full.

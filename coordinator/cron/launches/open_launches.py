@@ -64,10 +64,10 @@ class OpenLaunches:
         return list(_unfinished(state, self.of_job(job_id)))
 
 
-def most_urgent_first(state: State, keys: Iterable[LaunchKey]) -> list[LaunchKey]:
+def sort_by_priority(state: State, keys: Iterable[LaunchKey]) -> list[LaunchKey]:
     """Sort launches by priority class, then due time, omitting deleted ones."""
     known = [key for key in keys if key[0] in JOBS.of(state) and key in LAUNCHES.of(state)]
-    return sorted(known, key=lambda key: _urgency(state, key))
+    return sorted(known, key=lambda key: _priority(state, key))
 
 
 class StarvedLaunches:
@@ -87,7 +87,7 @@ class StarvedLaunches:
     def add(self, state: State, key: LaunchKey) -> None:
         """Insert or reposition a launch using its job's current priority."""
         self.discard(key)
-        priority = self._priorities[key] = _urgency(state, key)
+        priority = self._priorities[key] = _priority(state, key)
         insort(self._in_order, priority)
 
     def discard(self, key: LaunchKey) -> None:
@@ -97,7 +97,7 @@ class StarvedLaunches:
             del self._in_order[bisect_left(self._in_order, priority)]
 
 
-def _urgency(state: State, key: LaunchKey) -> _Priority:
+def _priority(state: State, key: LaunchKey) -> _Priority:
     return (JOBS.of(state)[key[0]].spec.priority_class, LAUNCHES.of(state)[key].due_ms, key)
 
 

@@ -67,7 +67,7 @@ def never_starts(launch: Launch, report: Report) -> bool:
     return report.is_decline or (is_cancelled and is_unwanted)
 
 
-def judge(launch: Launch | None, report: Report) -> str | None:
+def evaluate_report(launch: Launch | None, report: Report) -> str | None:
     """Return None if the report must be proposed, "" if it is already committed, or the reason for refusing it."""
     message = report.message
     if report.is_decline:
@@ -105,14 +105,14 @@ def _evaluate_earlier(launch: Launch, report: Report) -> str:
     return f"attempt {attempt} was abandoned; the current attempt is {current}"
 
 
-def was_given_up(launch: Launch, attempt: int) -> bool:
+def was_abandoned(launch: Launch, attempt: int) -> bool:
     """Return whether a leader declared the attempt lost, so that its worker must stop it."""
     if attempt == launch.attempt and launch.state is LaunchState.LOST:
         return True
     return any(it.attempt == attempt and it.state is LaunchState.LOST for it in launch.earlier_attempts)
 
 
-def receipt(report: Report, refusal: str) -> SendToNode:
+def build_ack(report: Report, refusal: str) -> SendToNode:
     """Build the ack for a report. An empty `refusal` means that it was accepted."""
     message = report.message
     ack = session_pb2.LaunchReportAck(

@@ -19,12 +19,12 @@ from coordinator.cron.model import CronJob, CronJobSpec, Launch, LaunchState, Re
 from coordinator.model import HASH_SPACE, WallMs, key_hash
 from coordinator.runtime.backoff import backoff_s
 
-SPREAD = 0.1
+JITTER_FRACTION = 0.1
 """Maximum jitter, as a fraction of the retry delay."""
 _FAILURES = (LaunchState.FAILED, LaunchState.TIMED_OUT)
 
 
-def may_follow_loss(spec: CronJobSpec, launch: Launch) -> bool:
+def should_retry_loss(spec: CronJobSpec, launch: Launch) -> bool:
     """Return whether to retry if the current attempt is lost."""
     return spec.retry is not RetryPolicy.NEVER and _has_attempts_left(spec, launch)
 
@@ -34,33 +34,33 @@ def survives_loss(spec: CronJobSpec) -> bool:
     return spec.retry is not RetryPolicy.NEVER and spec.attempts_max > 1
 
 
-def may_follow_end(spec: CronJobSpec, launch: Launch, state: LaunchState) -> bool:
+def should_retry_result(spec: CronJobSpec, launch: Launch, state: LaunchState) -> bool:
     """Return whether to retry an attempt that ended in `state`."""
     return spec.retry is RetryPolicy.ON_FAILURE and state in _FAILURES and _has_attempts_left(spec, launch)
 
 
-def is_last(spec: CronJobSpec, launch: Launch) -> bool:
+def attempts_exhausted(spec: CronJobSpec, launch: Launch) -> bool:
     """Return whether retries are enabled but `attempts_max` has been reached."""
     return spec.retry is not RetryPolicy.NEVER and launch.attempts_counted >= spec.attempts_max
 
 
-def pause_ms(spec: CronJobSpec, launch: Launch) -> int:
+def retry_delay_ms(spec: CronJobSpec, launch: Launch) -> int:
     """Return the backoff after the current attempt, at least 1 ms."""
     delay_s = backoff_s(launch.attempts_counted, spec.retry_backoff_s, spec.retry_backoff_s_max)
     token = f"{launch.job_id}/{launch.scheduled_at_ms}/{launch.attempt}"
     fraction = key_hash(token) / HASH_SPACE
-    return max(1, round(delay_s * 1_000 * (1 - SPREAD + 2 * SPREAD * fraction)))
+    return max(1, round(delay_s * 1_000 * (1 - JITTER_FRACTION + 2 * JITTER_FRACTION * fraction)))
 
 
 def retry_at_ms(spec: CronJobSpec, launch: Launch, wall: WallMs) -> WallMs:
     """Return the earliest retry time for an attempt that ends now."""
-    return WallMs(wall + pause_ms(spec, launch))
+    return WallMs(wall + retry_delay_ms(spec, launch))
 
 
 def wait_left_ms(job: CronJob | None, launch: Launch, wall: WallMs) -> int:
     """Return the remaining wait. For a retry it is capped at one backoff, in case the wall clock stepped back."""
     left_ms = max(0, launch.not_before_ms - wall)
-    return min(left_ms, pause_ms(job.spec, launch)) if job is not None and launch.attempt else left_ms
+    return min(left_ms, retry_delay_ms(job.spec, launch)) if job is not None and launch.attempt else left_ms
 
 
 def _has_attempts_left(spec: CronJobSpec, launch: Launch) -> bool:

@@ -31,12 +31,18 @@ from coordinator.control.proposals import Ended, InFlight
 from coordinator.control.timers import Moment, Timers
 from coordinator.cron.actions import SendLaunch, StopLaunch
 from coordinator.cron.launches import commands
-from coordinator.cron.launches.abandoned import GivenUp
-from coordinator.cron.launches.job_workers import serving_workers, waits_without_deadline, why_none_serves
-from coordinator.cron.launches.open_launches import OpenLaunches, StarvedLaunches, most_urgent_first
-from coordinator.cron.launches.reports import Report, judge, never_starts, receipt
-from coordinator.cron.launches.retries import is_last, may_follow_end, may_follow_loss, retry_at_ms, wait_left_ms
-from coordinator.cron.launches.watch import Watch, answer_all, lost_reason, step_of
+from coordinator.cron.launches.abandoned import AbandonedAttempts
+from coordinator.cron.launches.job_workers import no_worker_reason, serving_workers, waits_without_deadline
+from coordinator.cron.launches.open_launches import OpenLaunches, StarvedLaunches, sort_by_priority
+from coordinator.cron.launches.reports import Report, build_ack, evaluate_report, never_starts
+from coordinator.cron.launches.retries import (
+    attempts_exhausted,
+    retry_at_ms,
+    should_retry_loss,
+    should_retry_result,
+    wait_left_ms,
+)
+from coordinator.cron.launches.tracked_attempt import TrackedAttempt, ack_pending, attempt_phase, lost_reason
 from coordinator.cron.launches.worker_slots import WorkerSlots
 from coordinator.cron.machine.tables import JOBS, LAUNCHES, LaunchChanged, LaunchKey
 from coordinator.cron.model import CronJob, Launch, LaunchState
@@ -67,11 +73,11 @@ class LaunchTracker:
         self._is_deciding = is_deciding
         self.in_flight: InFlight[LaunchKey] = InFlight(tokens)
         """Pending proposals. The controller uses them to route ProposalEnded events."""
-        self._attempts: dict[LaunchKey, Watch] = {}
+        self._attempts: dict[LaunchKey, TrackedAttempt] = {}
         self._open = OpenLaunches()
         self.timers: Timers[LaunchKey] = Timers()
         """The time by which each launch must be reconciled again."""
-        self._abandoned = GivenUp()
+        self._abandoned = AbandonedAttempts()
         self._slots = WorkerSlots()
         self._starved = StarvedLaunches()
         self._disconnected: set[str] = set()
@@ -86,13 +92,13 @@ class LaunchTracker:
         """Return the job's unfinished launches, scheduled and manual, by scheduled time."""
         return self._open.launches(self._state, job_id)
 
-    def is_beginning(self, job_id: str) -> bool:
+    def is_assigning(self, job_id: str) -> bool:
         """Return whether a WAITING launch of the job has a proposal in flight."""
         return any(key in self.in_flight for key in self._open.waiting_of_job(job_id))
 
     def is_ending(self, job_id: str) -> bool:
         """Return whether a launch of the job has a final report that is not yet committed."""
-        return any(self._attempts[launch.key].has_end for launch in self.open_launches(job_id))
+        return any(self._attempts[launch.key].has_final_report for launch in self.open_launches(job_id))
 
     @property
     def is_starved(self) -> bool:
@@ -128,52 +134,52 @@ class LaunchTracker:
             touched[after.key] = None
             if after.state.has_ended:
                 continue
-            if before is not None and step_of(before) != step_of(after):
-                watch = self._drop(after.key)
-                actions += answer_all(watch, after)
-                if watch is not None:
-                    watch.hand_on(at.now, self._track(at, after), before, after)
+            if before is not None and attempt_phase(before) != attempt_phase(after):
+                tracked = self._drop(after.key)
+                actions += ack_pending(tracked, after)
+                if tracked is not None:
+                    tracked.carry_over(at.now, self._track(at, after), before, after)
             self._track(at, after)
-        return actions + self.review(at, touched)
+        return actions + self.reconcile(at, touched)
 
     def on_ended(self, at: Moment, ended: Ended[LaunchKey]) -> list[Action]:
         """Handle a proposal's outcome: acknowledge its report, or back off and retry."""
-        watch = self._attempts.get(ended.subject)
+        tracked = self._attempts.get(ended.subject)
         actions: list[Action] = []
-        if watch is not None:
-            proposed, watch.proposed = watch.proposed, None
+        if tracked is not None:
+            proposed, tracked.proposed = tracked.proposed, None
             if proposed is not None and (ended.applied or ended.refusal):
-                actions.append(receipt(proposed, ended.refusal))
-            elif proposed is not None and watch.report is None:
-                watch.report = proposed
+                actions.append(build_ack(proposed, ended.refusal))
+            elif proposed is not None and tracked.report is None:
+                tracked.report = proposed
             if not ended.applied:
-                watch.backoff_until = Monotonic(at.now + RETRY_S)
-        return actions + self.review(at, (ended.subject,))
+                tracked.backoff_until = Monotonic(at.now + RETRY_S)
+        return actions + self.reconcile(at, (ended.subject,))
 
     def on_report(self, at: Moment, report: Report) -> list[Action]:
         """Handle a worker's report. A new report is held until the launch is next reconciled."""
         launch = LAUNCHES.of(self._state).get(report.key)
-        refusal = judge(launch, report)
+        refusal = evaluate_report(launch, report)
         if refusal is not None or launch is None:
-            acks: list[Action] = [receipt(report, refusal or "")]
+            acks: list[Action] = [build_ack(report, refusal or "")]
             if not refusal or not report.is_end:
                 return acks
-            self._slots.give_back(report.node_id)  # An abandoned attempt still occupied a slot.
+            self._slots.release(report.node_id)  # An abandoned attempt still occupied a slot.
             return acks + self._fill_slots(at, report.node_id)
-        watch = self._track(at, launch)
+        tracked = self._track(at, launch)
         if report.is_loss:
-            watch.loss_reason = f"{report.node_id} lost the run: {report.message.reason}"
-            return self.review(at, (report.key,))
+            tracked.loss_reason = f"{report.node_id} lost the run: {report.message.reason}"
+            return self.reconcile(at, (report.key,))
         if report.message.decline == session_pb2.LAUNCH_DECLINE_UNFIT:
-            watch.unfit[report.node_id] = report.message.reason
+            tracked.unfit[report.node_id] = report.message.reason
         elif report.is_decline:
             self._slots.put(report.node_id, 0)
-        elif report.is_final and not watch.has_end:
-            self._slots.give_back(report.node_id)
-        if watch.report is None or not watch.report.is_final or report.is_final:
-            watch.report = report
+        elif report.is_final and not tracked.has_final_report:
+            self._slots.release(report.node_id)
+        if tracked.report is None or not tracked.report.is_final or report.is_final:
+            tracked.report = report
         # Reassign a declined launch immediately. Other reports can wait to be batched.
-        return self.review(at, (report.key,) if report.is_decline else ()) + self._fill_slots(at, report.node_id)
+        return self.reconcile(at, (report.key,) if report.is_decline else ()) + self._fill_slots(at, report.node_id)
 
     def on_session(self, at: Moment, session: int, hello: session_pb2.Hello) -> list[Action]:
         """Resynchronize with a worker: process its reports, resend dispatches, and mark missing runs as lost."""
@@ -188,17 +194,17 @@ class LaunchTracker:
             actions += self.on_report(at, Report(session, node_id, message))
         keys = self._open.of_worker(node_id)
         for key in keys:
-            launch, watch = LAUNCHES.of(self._state)[key], self._attempts[key]
-            watch.stop_sent_at = None
+            launch, tracked = LAUNCHES.of(self._state)[key], self._attempts[key]
+            tracked.stop_sent_at = None
             if (*key, launch.attempt) in known:
                 continue
             if launch.state is LaunchState.COMMITTED:
-                watch.ordered_at = None
-            elif key not in self.in_flight and watch.report is None:
-                watch.loss_reason = f"{node_id} reconnected without the run"
-        for watch in self._attempts.values():
-            watch.unfit.pop(node_id, None)
-        return actions + self.review(at, keys)
+                tracked.dispatched_at = None
+            elif key not in self.in_flight and tracked.report is None:
+                tracked.loss_reason = f"{node_id} reconnected without the run"
+        for tracked in self._attempts.values():
+            tracked.unfit.pop(node_id, None)
+        return actions + self.reconcile(at, keys)
 
     def on_session_closed(self, node_id: str) -> None:
         """Record that dispatches cannot reach the worker until its next session."""
@@ -210,34 +216,34 @@ class LaunchTracker:
         gone = []
         unseen = 0
         for key in self._open.of_worker(node_id):
-            launch, watch = LAUNCHES.of(self._state)[key], self._attempts[key]
+            launch, tracked = LAUNCHES.of(self._state)[key], self._attempts[key]
             is_listed = (key, launch.attempt) in listed
-            if is_listed and launch.state is LaunchState.COMMITTED and watch.ordered_at is not None:
-                watch.ordered_at = max(watch.ordered_at, at.now)
-            unseen += launch.state is LaunchState.COMMITTED and not is_listed and not watch.has_end
+            if is_listed and launch.state is LaunchState.COMMITTED and tracked.dispatched_at is not None:
+                tracked.dispatched_at = max(tracked.dispatched_at, at.now)
+            unseen += launch.state is LaunchState.COMMITTED and not is_listed and not tracked.has_final_report
             is_gone = launch.state is LaunchState.RUNNING and not is_listed
-            if is_gone and key not in self.in_flight and watch.report is None:
-                watch.loss_reason = f"{node_id} no longer reports the run"
+            if is_gone and key not in self.in_flight and tracked.report is None:
+                tracked.loss_reason = f"{node_id} no longer reports the run"
                 gone.append(key)
         if heartbeat.HasField("launch_slots_free"):
             self._slots.put(node_id, heartbeat.launch_slots_free - unseen)
         stops = self._abandoned.stops(self._state, session, node_id, listed)
-        return stops + self.review(at, gone) + self._fill_slots(at, node_id)
+        return stops + self.reconcile(at, gone) + self._fill_slots(at, node_id)
 
-    def review_all(self, at: Moment) -> list[Action]:
+    def reconcile_all(self, at: Moment) -> list[Action]:
         """Reconcile every launch, after an election or a worker change."""
         self._slots.keep(self._state.nodes)
         self._disconnected.intersection_update(self._state.nodes)
-        return self.review(at, most_urgent_first(self._state, self._attempts))
+        return self.reconcile(at, sort_by_priority(self._state, self._attempts))
 
-    def review_job(self, at: Moment, job_id: str) -> list[Action]:
+    def reconcile_job(self, at: Moment, job_id: str) -> list[Action]:
         """Reconcile a job's launches after its definition or workers changed."""
         keys = self._open.of_job(job_id)
         for key in keys:
             self._attempts[key].unfit.clear()
-        return self.review(at, keys)
+        return self.reconcile(at, keys)
 
-    def review_waiting(self, at: Moment, job_id: str) -> list[Action]:
+    def reconcile_waiting(self, at: Moment, job_id: str) -> list[Action]:
         """Assign the job's eligible WAITING launches and cancel superseded ones."""
         keys = self._open.waiting_of_job(job_id)
         job = JOBS.of(self._state).get(job_id)
@@ -263,53 +269,53 @@ class LaunchTracker:
 
     # Decisions
 
-    def review(self, at: Moment, keys: Iterable[LaunchKey]) -> list[Action]:
+    def reconcile(self, at: Moment, keys: Iterable[LaunchKey]) -> list[Action]:
         """Reconcile the given launches, then the WAITING launches of their jobs."""
         actions: list[Action] = []
         job_ids: dict[str, None] = {}
         for key in keys:
             job_ids[key[0]] = None
-            actions += self._review_one(at, key)
+            actions += self._reconcile_one(at, key)
         for job_id in job_ids:
-            actions += self.review_waiting(at, job_id)
+            actions += self.reconcile_waiting(at, job_id)
         return actions
 
-    def _review_one(self, at: Moment, key: LaunchKey) -> list[Action]:
-        watch = self._attempts.get(key)
-        if watch is None:
+    def _reconcile_one(self, at: Moment, key: LaunchKey) -> list[Action]:
+        tracked = self._attempts.get(key)
+        if tracked is None:
             return []
         launch = LAUNCHES.of(self._state).get(key)
         job = JOBS.of(self._state).get(key[0])
         if launch is None or job is None or launch.state.has_ended:
             # Acknowledge pending reports against the final state.
-            return answer_all(self._drop(key), launch)
+            return ack_pending(self._drop(key), launch)
         if launch.state is LaunchState.WAITING or not self._can_propose(at, key):
             return []
         self.timers.set(key, None)
-        if watch.report is not None:
-            return self._propose_report(at, job, launch, watch, watch.report)
+        if tracked.report is not None:
+            return self._propose_report(at, job, launch, tracked, tracked.report)
         node = self._state.nodes.get(launch.worker)
-        reason = lost_reason(launch, watch, node, lambda: self._may_move(launch, job))
+        reason = lost_reason(launch, tracked, node, lambda: self._may_move(launch, job))
         if reason is not None:
             return [self._lose(at, launch, job, reason)]
         if launch.cancel_reason:
-            return self._stop(at, launch, watch)
+            return self._stop(at, launch, tracked)
         if launch.state is not LaunchState.COMMITTED:
             return []
         actions: list[Action] = []
-        if watch.ordered_at is None or at.now >= watch.ordered_at + self._dispatch_timeout_s:
+        if tracked.dispatched_at is None or at.now >= tracked.dispatched_at + self._dispatch_timeout_s:
             wait_ms = start_in_ms(launch, at.wall, self._ahead_ms)
-            watch.ordered_at = Monotonic(at.now + wait_ms / 1_000)
+            tracked.dispatched_at = Monotonic(at.now + wait_ms / 1_000)
             actions.append(SendLaunch(launch.worker, launch, job.spec, wait_ms))
-        self.timers.set(key, Monotonic(watch.ordered_at + self._dispatch_timeout_s))
+        self.timers.set(key, Monotonic(tracked.dispatched_at + self._dispatch_timeout_s))
         return actions
 
-    def _stop(self, at: Moment, launch: Launch, watch: Watch) -> list[Action]:
+    def _stop(self, at: Moment, launch: Launch, tracked: TrackedAttempt) -> list[Action]:
         """Send a stop request. Repeat it only while the start is unconfirmed; after that, heartbeats track the run."""
-        resend_at = None if watch.stop_sent_at is None else Monotonic(watch.stop_sent_at + self._dispatch_timeout_s)
+        resend_at = None if tracked.stop_sent_at is None else Monotonic(tracked.stop_sent_at + self._dispatch_timeout_s)
         is_due = resend_at is None or (launch.state is LaunchState.COMMITTED and at.now >= resend_at)
         if is_due:
-            watch.stop_sent_at, resend_at = at.now, Monotonic(at.now + self._dispatch_timeout_s)
+            tracked.stop_sent_at, resend_at = at.now, Monotonic(at.now + self._dispatch_timeout_s)
         if launch.state is LaunchState.COMMITTED:
             self.timers.set(launch.key, resend_at)
         return [StopLaunch(launch.worker, *launch.key, launch.attempt, launch.cancel_reason)] if is_due else []
@@ -318,51 +324,53 @@ class LaunchTracker:
         """Return whether the launch can take a proposal now. Set a timer if it is backing off."""
         if key in self.in_flight:
             return False
-        watch = self._attempts[key]
-        if watch.backoff_until is not None and at.now < watch.backoff_until:
-            self.timers.set(key, watch.backoff_until)
+        tracked = self._attempts[key]
+        if tracked.backoff_until is not None and at.now < tracked.backoff_until:
+            self.timers.set(key, tracked.backoff_until)
             return False
-        watch.backoff_until = None
+        tracked.backoff_until = None
         return True
 
-    def _propose_report(self, at: Moment, job: CronJob, launch: Launch, watch: Watch, report: Report) -> list[Action]:
-        watch.report = None
-        refusal = judge(launch, report)
+    def _propose_report(
+        self, at: Moment, job: CronJob, launch: Launch, tracked: TrackedAttempt, report: Report
+    ) -> list[Action]:
+        tracked.report = None
+        refusal = evaluate_report(launch, report)
         if refusal is not None:
-            return [receipt(report, refusal), *self._review_one(at, launch.key)]
-        watch.proposed = report
+            return [build_ack(report, refusal), *self._reconcile_one(at, launch.key)]
+        tracked.proposed = report
         if never_starts(launch, report):
             next_worker = "" if launch.cancel_reason else self._next_worker(launch, job)
             self._slots.take(next_worker)
             return [self._propose(launch, commands.decline(report, next_worker))]
-        will_retry = may_follow_end(job.spec, launch, LaunchState(report.message.state))
+        will_retry = should_retry_result(job.spec, launch, LaunchState(report.message.state))
         at_ms = retry_at_ms(job.spec, launch, at.wall) if will_retry else 0
         return [self._propose(launch, commands.report(report, at_ms))]
 
     def _may_move(self, launch: Launch, job: CronJob) -> bool:
         """Return whether the policy allows a retry and another worker can take it now."""
-        return may_follow_loss(job.spec, launch) and self._next_worker(launch, job) not in ("", launch.worker)
+        return should_retry_loss(job.spec, launch) and self._next_worker(launch, job) not in ("", launch.worker)
 
     def _lose(self, at: Moment, launch: Launch, job: CronJob, reason: str) -> Action:
         next_worker, at_ms = "", 0
         if launch.cancel_reason:
             reason += f"; cancellation had been requested: {launch.cancel_reason}"
-        elif may_follow_loss(job.spec, launch):
+        elif should_retry_loss(job.spec, launch):
             if launch.state is LaunchState.RUNNING:
                 at_ms = retry_at_ms(job.spec, launch, at.wall)
             else:
                 next_worker = self._next_worker(launch, job)
                 self._slots.take(next_worker)
                 at_ms = 0 if next_worker else at.wall
-        elif is_last(job.spec, launch):
+        elif attempts_exhausted(job.spec, launch):
             reason += f"; attempt {launch.attempt} was the last"
         return self._propose(launch, commands.lose(launch, reason, next_worker, at_ms))
 
     def _assign(self, at: Moment, job: CronJob, launch: Launch) -> list[Action]:
         """Assign a WAITING launch to a worker, keep waiting, or abandon it at its start deadline."""
-        key, watch = launch.key, self._attempts[launch.key]
-        if at.now < watch.begin_at:
-            self.timers.set(key, watch.begin_at)
+        key, tracked = launch.key, self._attempts[launch.key]
+        if at.now < tracked.begin_at:
+            self.timers.set(key, tracked.begin_at)
             return []
         worker = self._next_worker(launch, job)
         if worker:
@@ -371,16 +379,16 @@ class LaunchTracker:
             return [self._propose(launch, commands.assign(launch, worker))]
         self._starved.add(self._state, key)
         if not launch.attempts_counted and waits_without_deadline(self._state, job):
-            watch.ready_since = None
+            tracked.ready_since = None
             return []
-        if watch.ready_since is None:
-            watch.ready_since = at.now
-        deadline = Monotonic(watch.ready_since + job.spec.start_deadline_s)
+        if tracked.ready_since is None:
+            tracked.ready_since = at.now
+        deadline = Monotonic(tracked.ready_since + job.spec.start_deadline_s)
         if at.now < deadline:
             self.timers.set(key, deadline)
             return []
         what = "take the next attempt" if launch.attempts_counted else "run it"
-        reason = f"no worker could {what}: {why_none_serves(self._state, job, watch.unfit)}"
+        reason = f"no worker could {what}: {no_worker_reason(self._state, job, tracked.unfit)}"
         return [self._propose(launch, commands.lose(launch, reason))]
 
     def _fill_slots(self, at: Moment, node_id: str) -> list[Action]:
@@ -392,7 +400,7 @@ class LaunchTracker:
                 break
             if job_id not in reconciled and node_id in serving_workers(self._state, JOBS.of(self._state)[job_id]):
                 reconciled.add(job_id)
-                actions += self.review_waiting(at, job_id)
+                actions += self.reconcile_waiting(at, job_id)
         return actions
 
     def _next_worker(self, launch: Launch, job: CronJob) -> str:
@@ -410,16 +418,16 @@ class LaunchTracker:
         command.cause = launch.cause or f"cron/{launch.job_id}/{self._state.index}"
         return self.in_flight.propose(launch.key, command)
 
-    def _track(self, at: Moment, launch: Launch) -> Watch:
+    def _track(self, at: Moment, launch: Launch) -> TrackedAttempt:
         self._open.put(launch)
-        watch = self._attempts.get(launch.key)
-        if watch is None:
+        tracked = self._attempts.get(launch.key)
+        if tracked is None:
             wait_ms = wait_left_ms(JOBS.of(self._state).get(launch.job_id), launch, at.wall)
-            watch = self._attempts[launch.key] = Watch(begin_at=Monotonic(at.now + wait_ms / 1_000))
-            watch.is_undelivered = launch.worker in self._disconnected
-        return watch
+            tracked = self._attempts[launch.key] = TrackedAttempt(begin_at=Monotonic(at.now + wait_ms / 1_000))
+            tracked.is_undelivered = launch.worker in self._disconnected
+        return tracked
 
-    def _drop(self, key: LaunchKey) -> Watch | None:
+    def _drop(self, key: LaunchKey) -> TrackedAttempt | None:
         self._open.drop(key)
         self._starved.discard(key)
         self.timers.set(key, None)

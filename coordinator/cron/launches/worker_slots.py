@@ -45,7 +45,7 @@ class WorkerSlots:
         if node_id:
             self._add(node_id, -1)
 
-    def give_back(self, node_id: str) -> None:
+    def release(self, node_id: str) -> None:
         """Free a slot after an attempt ends."""
         self._add(node_id, 1)
 

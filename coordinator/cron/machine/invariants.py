@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from coordinator.cron.machine.passed import PASSED_MAX
+from coordinator.cron.machine.skipped import SKIPPED_INTERVALS_MAX
 from coordinator.cron.machine.tables import JOBS, LAUNCHES
 from coordinator.cron.model import LaunchState
 from coordinator.machine.state import State
@@ -26,11 +26,13 @@ def validate(state: State) -> None:
         assert is_ascending, f"{launch.key} is at {launch.attempt} after {attempts}"
     for job in JOBS.of(state).values():
         assert not job.owner or job.owner in state.nodes, f"{job.id} is owned by {job.owner}, which is unknown"
-        ends = [job.decided_until_ms, *(interval.until_ms for interval in job.passed)]
+        ends = [job.decided_until_ms, *(interval.until_ms for interval in job.skipped_intervals)]
         assert all(first < second for first, second in pairwise(ends)), (
             f"skipped intervals of {job.id} are out of order: {ends}"
         )
-        assert len(job.passed) <= PASSED_MAX, f"{job.id} has too many skipped intervals: {len(job.passed)}"
+        assert len(job.skipped_intervals) <= SKIPPED_INTERVALS_MAX, (
+            f"{job.id} has too many skipped intervals: {len(job.skipped_intervals)}"
+        )
 
 
 def validate_step(before: State, after: State) -> None:

@@ -13,8 +13,8 @@ from dataclasses import replace
 
 from coordinator.api.v1 import command_pb2
 from coordinator.cron.codec import job_spec_from_proto
-from coordinator.cron.machine.launches import drop_unbegun
-from coordinator.cron.machine.passed import JOB_PAUSED, pass_over, why_not_launched
+from coordinator.cron.machine.launches import cancel_unstarted
+from coordinator.cron.machine.skipped import JOB_PAUSED, skip_reason, skip_until_now
 from coordinator.cron.machine.tables import JOBS, drop_job, put_job, require_job
 from coordinator.cron.model import CronJob, CronJobSpec
 from coordinator.machine.draft import Draft
@@ -67,7 +67,7 @@ def apply_job(draft: Draft, command: command_pb2.ApplyJob) -> None:
         draft.record("cron", spec.id, f"created: {spec.schedule} ({spec.time_zone})")
     elif before.spec != spec:
         if (before.spec.schedule, before.spec.time_zone) != (spec.schedule, spec.time_zone):
-            before = pass_over(draft, before, why_not_launched(draft, before))
+            before = skip_until_now(draft, before, skip_reason(draft, before))
         source, now_ms = command.source or "api", draft.time_ms
         put_job(draft, replace(before, spec=spec, source=source, updated_ms=now_ms, generation=draft.index))
         draft.record("cron", spec.id, f"changed: {spec.schedule} ({spec.time_zone})")
@@ -85,10 +85,10 @@ def set_job_paused(draft: Draft, command: command_pb2.SetJobPaused) -> None:
     if job.paused == command.paused:
         return
     if not command.paused:
-        job = pass_over(draft, job, JOB_PAUSED)
+        job = skip_until_now(draft, job, JOB_PAUSED)
     put_job(draft, replace(job, paused=command.paused, generation=draft.index))
     if command.paused:
-        drop_unbegun(draft, job.id, JOB_PAUSED)
+        cancel_unstarted(draft, job.id, JOB_PAUSED)
     draft.record("cron", job.id, "paused" if command.paused else "resumed")
 
 

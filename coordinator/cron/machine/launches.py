@@ -31,10 +31,10 @@ from dataclasses import replace
 from itertools import pairwise
 
 from coordinator.api.v1 import command_pb2
-from coordinator.cron.machine.passed import move_watermark, why_paused
+from coordinator.cron.machine.skipped import move_watermark, pause_reason
 from coordinator.cron.machine.tables import LAUNCH_TIMES, LAUNCHES, put_job, put_launch, require_job
 from coordinator.cron.model import CronJob, Launch, LaunchAttempt, LaunchState, LaunchTrigger
-from coordinator.cron.scheduler.overlap import Verdict, judge
+from coordinator.cron.scheduler.overlap import OverlapAction, evaluate_overlap
 from coordinator.machine.draft import Draft
 from coordinator.model import WallMs
 from coordinator.model.errors import RefusalReason, Refused
@@ -78,8 +78,8 @@ def _check_overlap(draft: Draft, job: CronJob) -> str:
     The check runs in the state machine so that concurrent triggers see each other.
     """
     launches = (LAUNCHES.of(draft)[(job.id, time_ms)] for time_ms in LAUNCH_TIMES.of(draft).get(job.id, ()))
-    result = judge(job.spec, [launch for launch in launches if not launch.state.has_ended])
-    if result.verdict is Verdict.SKIP:
+    result = evaluate_overlap(job.spec, [launch for launch in launches if not launch.state.has_ended])
+    if result.action is OverlapAction.SKIP:
         raise Refused(
             RefusalReason.PRECONDITION,
             f'job {job.id} was not triggered (overlap = "{job.spec.overlap.name.lower()}"): {result.reason}; '
@@ -110,7 +110,9 @@ def commit_launch(draft: Draft, command: command_pb2.CommitLaunch) -> None:
             raise Refused(RefusalReason.PRECONDITION, f"job {job.id} is paused")
         if scheduled_at_ms <= job.closed_until_ms:
             when = _format_time(scheduled_at_ms)
-            raise Refused(RefusalReason.STALE, f"job {job.id} at {when} is not launched: {job.passed[-1].reason}")
+            raise Refused(
+                RefusalReason.STALE, f"job {job.id} at {when} is not launched: {job.skipped_intervals[-1].reason}"
+            )
         put_job(draft, move_watermark(job, WallMs(scheduled_at_ms)))
     draft.scheduled_at_ms = scheduled_at_ms
     put_launch(
@@ -165,7 +167,7 @@ def cancel_launch(draft: Draft, command: command_pb2.CancelLaunch) -> None:
         draft.record("launch", launch.job_id, f"cancelling the launch at {when} on {launch.worker}: {reason}")
 
 
-def drop_unbegun(draft: Draft, job_id: str, reason: str) -> None:
+def cancel_unstarted(draft: Draft, job_id: str, reason: str) -> None:
     """Cancel the job's scheduled launches that have not started.
 
     A launch that was dispatched early is marked to be stopped, so its worker drops it before it is due.
@@ -327,7 +329,7 @@ def decline_launch(draft: Draft, command: command_pb2.DeclineLaunch) -> None:
         ended = replace(declined, state=LaunchState.CANCELLED, reason=reason, finished_ms=draft.time_ms)
         put_launch(draft, ended)
         draft.record("launch", launch.job_id, f"cancelled at {_format_time(launch.scheduled_at_ms)}: {reason}")
-    elif _is_unstarted(declined) and (reason := why_paused(draft, require_job(draft, launch.job_id))):
+    elif _is_unstarted(declined) and (reason := pause_reason(draft, require_job(draft, launch.job_id))):
         _cancel_waiting(draft, declined, reason)
     elif command.next_worker:
         draft.node(command.next_worker)

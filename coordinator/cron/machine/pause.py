@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from coordinator.api.v1 import command_pb2
-from coordinator.cron.machine.launches import cancel_launch, drop_unbegun, lose_launch
-from coordinator.cron.machine.passed import ALL_PAUSED, pass_over
+from coordinator.cron.machine.launches import cancel_launch, cancel_unstarted, lose_launch
+from coordinator.cron.machine.skipped import ALL_PAUSED, skip_until_now
 from coordinator.cron.machine.tables import JOBS, LAUNCHES, put_job
 from coordinator.cron.model import LaunchState
 from coordinator.machine.draft import Draft
@@ -31,11 +31,11 @@ def on_settings_changed(draft: Draft, before: ClusterSettings) -> None:
         raise Refused(RefusalReason.INVALID, f"launches_kept_s = {found} is out of range; use 60 to {KEPT_S_MAX}")
     if settings.cron_paused and not before.cron_paused:
         for job_id in sorted(JOBS.of(draft)):
-            drop_unbegun(draft, job_id, ALL_PAUSED)
+            cancel_unstarted(draft, job_id, ALL_PAUSED)
     if before.cron_paused and not settings.cron_paused:
         for job in sorted(JOBS.of(draft).values(), key=lambda job: job.id):
             if not job.paused:  # A paused job skips these times when it is resumed itself.
-                put_job(draft, pass_over(draft, job, ALL_PAUSED))
+                put_job(draft, skip_until_now(draft, job, ALL_PAUSED))
 
 
 def pause_after_restore(draft: Draft) -> None:

@@ -1,0 +1,1 @@
+"""Schedule parsing and time zone arithmetic."""

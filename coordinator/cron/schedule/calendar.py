@@ -21,7 +21,7 @@ from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
 
-FORM = "five fields (minute hour day month weekday), or six with seconds first"
+FORMAT_HINT = "five fields (minute hour day month weekday), or six with seconds first"
 _EPOCH = datetime(1970, 1, 1)
 _SECOND = timedelta(seconds=1)
 _FIELDS = {
@@ -112,7 +112,7 @@ class CronCalendar:
         return walker
 
     def _offsets_s(self, local: datetime) -> tuple[int, int]:
-        """Return the UTC offsets before and after the transition containing `local`. They are equal if there is none."""
+        """Return the UTC offsets before and after the transition at `local`; equal if there is none."""
         first = local.replace(tzinfo=self.zone).utcoffset()
         second = local.replace(tzinfo=self.zone, fold=1).utcoffset()
         assert first is not None
@@ -134,13 +134,13 @@ class CronCalendar:
 def _parse(expression: str) -> CronSim:
     fields = expression.split()
     if len(fields) not in (5, 6):
-        raise ValueError(f"is not a cron expression: it has {len(fields)} fields; use {FORM}")
+        raise ValueError(f"is not a cron expression: it has {len(fields)} fields; use {FORMAT_HINT}")
     try:
         return CronSim(expression, _EPOCH)
     except (CronSimError, ValueError, AssertionError) as error:
         name = str(error).removeprefix("Bad ")
         if name not in _FIELDS:
-            raise ValueError(f"is not a cron expression: {str(error) or 'unreadable'}; use {FORM}") from None
+            raise ValueError(f"is not a cron expression: {str(error) or 'unreadable'}; use {FORMAT_HINT}") from None
         value = ["0", *fields][-6:][list(_FIELDS).index(name)]
         raise ValueError(f'is not a cron expression: bad {name} "{value}"; use {_FIELDS[name]}') from None
 

@@ -32,7 +32,7 @@ class ClockChange:
     offset_after_s: int
 
     @property
-    def gain_s(self) -> int:
+    def shift_s(self) -> int:
         """The size of the transition: positive if clocks go forward, negative if they go back."""
         return self.offset_after_s - self.offset_before_s
 
@@ -49,7 +49,7 @@ class ClockChange:
     @property
     def description(self) -> str:
         """A human-readable description."""
-        direction = "forward" if self.gain_s > 0 else "back"
+        direction = "forward" if self.shift_s > 0 else "back"
         return f"clocks go {direction} from {_time(self.local_before)} to {_time(self.local_after)}"
 
 
@@ -74,9 +74,9 @@ def clock_note(schedule: Schedule, moment_ms: WallMs) -> str:
     if not isinstance(rule, CronCalendar):
         return ""
     for change in clock_changes(rule.zone, moment_s - SEARCH_RADIUS_S, moment_s + SEARCH_RADIUS_S):
-        if change.gain_s < 0 and abs(moment_s - change.at_s + 0.5) < -change.gain_s:
+        if change.shift_s < 0 and abs(moment_s - change.at_s + 0.5) < -change.shift_s:
             return _describe_repeat(rule, change, moment_s)
-        if change.gain_s > 0 and change.at_s <= moment_s and rule.next_after_s(change.at_s - 1) == moment_s:
+        if change.shift_s > 0 and change.at_s <= moment_s and rule.next_after_s(change.at_s - 1) == moment_s:
             return _describe_gap(rule, change, moment_s)
     return ""
 
@@ -87,7 +87,7 @@ def next_clock_note(schedule: Schedule, after_ms: WallMs, until_ms: WallMs) -> t
     if not isinstance(rule, CronCalendar):
         return None
     for change in clock_changes(rule.zone, after_s - SEARCH_RADIUS_S, until_ms // 1_000):
-        from_s = max(after_s, min(change.at_s, change.at_s + change.gain_s) - 1)
+        from_s = max(after_s, min(change.at_s, change.at_s + change.shift_s) - 1)
         moment_s = rule.next_after_s(from_s)
         if moment_s is not None and (note := clock_note(schedule, WallMs(moment_s * 1_000))):
             return WallMs(moment_s * 1_000), note

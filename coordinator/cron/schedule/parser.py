@@ -18,12 +18,12 @@ from functools import lru_cache
 from typing import Protocol
 from zoneinfo import ZoneInfo
 
-from coordinator.cron.schedule.calendar import FORM, CronCalendar
+from coordinator.cron.schedule.calendar import FORMAT_HINT, CronCalendar
 from coordinator.model import WallMs
 from coordinator.model.errors import InvalidRequest
 
 EXPRESSION_LENGTH_MAX = 256
-WORDS = {
+MACROS = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
     "@midnight": "0 0 * * *",
@@ -69,12 +69,12 @@ class Schedule:
     Raises InvalidRequest if the expression or time zone is invalid.
     """
 
-    __slots__ = ("_found_s", "_looked_from_s", "expression", "rule", "time_zone")
+    __slots__ = ("_found_s", "_searched_from_s", "expression", "rule", "time_zone")
 
     def __init__(self, expression: str, time_zone: str) -> None:
         self.expression = expression
         self.time_zone = time_zone
-        zone = zone_of(time_zone)
+        zone = load_zone(time_zone)
         try:
             self.rule: Rule = _parse(expression, zone)
         except ValueError as error:
@@ -138,7 +138,7 @@ def compile_schedule(expression: str, time_zone: str) -> Schedule:
 
 
 @lru_cache(maxsize=4_096)
-def schedule_fault(expression: str) -> str | None:
+def schedule_error(expression: str) -> str | None:
     """Return an error message to follow the expression, or None if it is valid.
 
     The API and configuration files share this check. It is cached because the search may span years.
@@ -152,14 +152,14 @@ def schedule_fault(expression: str) -> str | None:
     return None
 
 
-def zone_of(name: str) -> ZoneInfo:
+def load_zone(name: str) -> ZoneInfo:
     """Load a time zone. Raises InvalidRequest if it is unknown."""
-    if fault := zone_fault(name):
+    if fault := zone_error(name):
         raise InvalidRequest(f"time_zone {name!r} {fault}")
     return ZoneInfo(name)
 
 
-def zone_fault(name: str) -> str | None:
+def zone_error(name: str) -> str | None:
     """Return an error message to follow the time zone name, or None if it is valid."""
     try:
         ZoneInfo(name)
@@ -183,11 +183,11 @@ def _parse(expression: str, zone: ZoneInfo) -> Rule:
         return CronCalendar(expression, zone)
     if parts[0] == EVERY:
         return Every(_interval_s(parts[1:]))
-    if parts[0] not in WORDS:
-        raise ValueError(f"is not known; use {', '.join(WORDS)}, {EVERY} with an interval, or {FORM}")
+    if parts[0] not in MACROS:
+        raise ValueError(f"is not known; use {', '.join(MACROS)}, {EVERY} with an interval, or {FORMAT_HINT}")
     if len(parts) > 1:
         raise ValueError(f"has extra text after {parts[0]}; write {parts[0]} alone")
-    return CronCalendar(WORDS[parts[0]], zone)
+    return CronCalendar(MACROS[parts[0]], zone)
 
 
 def _interval_s(parts: list[str]) -> int:

@@ -1,0 +1,1 @@
+"""The leader's scheduler, which decides whether to launch each scheduled time."""

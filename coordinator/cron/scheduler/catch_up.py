@@ -42,9 +42,9 @@ class CatchUpPlan:
     """The cause of the outage."""
     reason: str
     """The reason recorded for missed times."""
-    shared_until_ms: WallMs | None = None
+    summary_until_ms: WallMs | None = None
     """Times up to this one share a summary record."""
-    shared_reason: str = ""
+    summary_reason: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,19 +65,19 @@ class TimeCount:
     counted: int
 
 
-class Counts:
+class TimeCounter:
     """Counts scheduled times with a cache, since jobs that share a schedule usually miss the same interval."""
 
     def __init__(self) -> None:
         self._cache: dict[tuple[Schedule, WallMs, WallMs], TimeCount | None] = {}
-        self.looked_at = 0
+        self.scanned = 0
         """Approximate number of times scanned, for work budgets."""
 
     def latest(self, schedule: Schedule, after_ms: WallMs, until_ms: WallMs, count: int) -> list[WallMs]:
         """Call `Schedule.latest` and account for its cost."""
         found = schedule.latest(after_ms, until_ms, count)
         # Earlier windows scan about as many times again, and up to half of the last window is discarded.
-        self.looked_at += SCAN_COST_MIN + 3 * len(found)
+        self.scanned += SCAN_COST_MIN + 3 * len(found)
         return found
 
     def count(self, schedule: Schedule, after_ms: WallMs, until_ms: WallMs) -> TimeCount | None:
@@ -93,7 +93,7 @@ class Counts:
 
     def _count(self, schedule: Schedule, after_ms: WallMs, until_ms: WallMs) -> TimeCount | None:
         times = schedule.between(after_ms, until_ms, MISSED_COUNT_MAX + 1)
-        self.looked_at += len(times) + 1
+        self.scanned += len(times) + 1
         if not times:
             return None
         is_all = len(times) <= MISSED_COUNT_MAX
@@ -101,7 +101,7 @@ class Counts:
 
 
 def make_plan(
-    schedule: Schedule, spec: CronJobSpec, decided_until_ms: WallMs, wall_ms: WallMs, reason: str, counts: Counts
+    schedule: Schedule, spec: CronJobSpec, decided_until_ms: WallMs, wall_ms: WallMs, reason: str, counts: TimeCounter
 ) -> CatchUpPlan:
     """Plan every time after `decided_until_ms` that is past its start deadline at `wall_ms`."""
     until_ms = WallMs(wall_ms - spec.jitter_ms - round(spec.start_deadline_s * 1_000) - 1)
@@ -122,14 +122,14 @@ def make_plan(
             )
     times = counts.latest(schedule, decided_until_ms, until_ms, MISSED_RECORDS_MAX + launch_max)
     launch = [time_ms for time_ms in times[-launch_max:] if time_ms > window_from_ms] if launch_max else []
-    summary = share_one_record(schedule, decided_until_ms, times[-MISSED_RECORDS_MAX - len(launch) :], reason, counts)
+    summary = summarize_times(schedule, decided_until_ms, times[-MISSED_RECORDS_MAX - len(launch) :], reason, counts)
     if summary is None:
         return CatchUpPlan(until_ms, frozenset(launch), cause, reason)
     return CatchUpPlan(until_ms, frozenset(launch), cause, reason, summary.until_ms, summary.reason)
 
 
-def share_one_record(
-    schedule: Schedule, after_ms: WallMs, tail: Sequence[WallMs], reason: str, counts: Counts
+def summarize_times(
+    schedule: Schedule, after_ms: WallMs, tail: Sequence[WallMs], reason: str, counts: TimeCounter
 ) -> SummaryRecord | None:
     """Summarize the times after `after_ms` and before `tail`. Return None if there are none."""
     interval = counts.count(schedule, after_ms, WallMs(tail[0] - 1)) if tail else None

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from coordinator.control.timers import Moment
 from coordinator.cron.model import CronJob
 from coordinator.cron.schedule.parser import Schedule
-from coordinator.cron.scheduler.catch_up import CatchUpPlan, Counts, make_plan
+from coordinator.cron.scheduler.catch_up import CatchUpPlan, TimeCounter, make_plan
 from coordinator.model import Monotonic
 
 TIMES_PER_TURN = 1_000
@@ -28,7 +28,7 @@ class CatchUpPlanner:
 
     def __init__(self) -> None:
         self._waiting: dict[str, None] = {}
-        self._counts = Counts()
+        self._counts = TimeCounter()
         self._times_left = TIMES_PER_TURN
         self._turn_at: Monotonic | None = None
 
@@ -44,9 +44,9 @@ class CatchUpPlanner:
             self._waiting[job.id] = None
             return None
         self._waiting.pop(job.id, None)
-        before = self._counts.looked_at
+        before = self._counts.scanned
         plan = make_plan(schedule, job.spec, job.closed_until_ms, at.wall, reason, self._counts)
-        self._times_left -= self._counts.looked_at - before
+        self._times_left -= self._counts.scanned - before
         return plan
 
     def turns(self, now: Monotonic) -> Iterator[str]:

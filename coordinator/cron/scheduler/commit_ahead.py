@@ -26,7 +26,7 @@ from __future__ import annotations
 from coordinator.cron.model import Launch, LaunchState
 from coordinator.model import WallMs
 
-TOGETHER_MS = 100
+BATCH_WINDOW_MS = 100
 
 
 def is_ahead(launch: Launch, wall: WallMs) -> bool:
@@ -36,9 +36,9 @@ def is_ahead(launch: Launch, wall: WallMs) -> bool:
 
 def decide_at_ms(due_ms: WallMs, ahead_ms: int) -> WallMs:
     """Return the earliest time to commit a launch that is due at `due_ms`."""
-    return WallMs((due_ms - ahead_ms) // TOGETHER_MS * TOGETHER_MS) if ahead_ms else due_ms
+    return WallMs((due_ms - ahead_ms) // BATCH_WINDOW_MS * BATCH_WINDOW_MS) if ahead_ms else due_ms
 
 
 def start_in_ms(launch: Launch, wall: WallMs, ahead_ms: int) -> int:
     """Return the start delay for a dispatch. It is capped in case the wall clock stepped back."""
-    return min(max(0, launch.due_ms - wall), ahead_ms + TOGETHER_MS)
+    return min(max(0, launch.due_ms - wall), ahead_ms + BATCH_WINDOW_MS)

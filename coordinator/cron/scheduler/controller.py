@@ -44,7 +44,12 @@ from coordinator.control.interface import (
 )
 from coordinator.control.proposals import InFlight
 from coordinator.control.timers import Batcher, Moment
-from coordinator.cron.launches.job_workers import has_moved_on, serving_workers, waits_without_deadline, why_none_serves
+from coordinator.cron.launches.job_workers import (
+    affects_launches,
+    no_worker_reason,
+    serving_workers,
+    waits_without_deadline,
+)
 from coordinator.cron.launches.reports import Report
 from coordinator.cron.launches.retries import survives_loss
 from coordinator.cron.launches.tracker import RETRY_S, LaunchTracker
@@ -54,22 +59,22 @@ from coordinator.cron.schedule.parser import Schedule, compile_schedule
 from coordinator.cron.scheduler import commands
 from coordinator.cron.scheduler.catch_up import CatchUpPlan
 from coordinator.cron.scheduler.catch_up_plans import CatchUpPlanner
-from coordinator.cron.scheduler.clock_watch import ClockWatch
+from coordinator.cron.scheduler.clock_monitor import ClockMonitor
 from coordinator.cron.scheduler.commit_ahead import decide_at_ms
-from coordinator.cron.scheduler.job_watch import JobWatch
-from coordinator.cron.scheduler.missed import TURN_S, PassedRecorder
-from coordinator.cron.scheduler.overlap import Verdict, judge
-from coordinator.cron.scheduler.slots import ON_TIME_MS, Slots, split_late
+from coordinator.cron.scheduler.overlap import OverlapAction, evaluate_overlap
+from coordinator.cron.scheduler.skip_recorder import TURN_S, SkipRecorder
+from coordinator.cron.scheduler.throttle import ON_TIME_MS, StartThrottle, split_late
+from coordinator.cron.scheduler.tracked_job import TrackedJob
 from coordinator.cron.settings import CronSettings
 from coordinator.machine.state import NodeChanged, SettingsChanged, State
 from coordinator.model import Monotonic, WallMs
 from coordinator.model.errors import InvalidRequest
 
-REPORT_GATHER_S = 0.1
+REPORT_BATCH_S = 0.1
 """How long a report waits to share a log entry. A run that starts and ends within this time needs only one command.
 Batching never delays a due launch, or a result that another launch is waiting for.
 """
-REVIEWS_PER_TURN = 400
+RECONCILES_PER_TURN = 400
 """Queued jobs reconciled per TURN_S; about 60 ms if their schedules must be compiled first."""
 DECISIONS_IN_FLIGHT_MAX = 200
 """Queued jobs wait while this many decisions are uncommitted. This bounds what a master applies without yielding."""
@@ -82,25 +87,25 @@ class CronControl:
 
     def __init__(self, state: State, settings: CronSettings, tokens: Tokens, now: Monotonic, wall: WallMs) -> None:
         self._state = state
-        self._clocks = ClockWatch(now, wall)
+        self._clocks = ClockMonitor(now, wall)
         self._ahead_ms = round(settings.commit_ahead_s * 1_000)
         self._in_flight: InFlight[str] = InFlight(tokens)
         self._launches = LaunchTracker(
             state, settings, tokens, self._clocks.last, lambda job_id: job_id in self._in_flight
         )
         late, catch_up = split_late(state)
-        self._catch_up_throttle = Slots(catch_up, settings.catch_up_per_s, now, wall)
-        self._late_throttle = Slots(late, settings.catch_up_per_s, now, wall)
-        self._jobs: dict[str, JobWatch] = {}
+        self._catch_up_throttle = StartThrottle(catch_up, settings.catch_up_per_s, now, wall)
+        self._late_throttle = StartThrottle(late, settings.catch_up_per_s, now, wall)
+        self._jobs: dict[str, TrackedJob] = {}
         self._due: list[tuple[WallMs, str]] = []
-        self._reported: Batcher[LaunchKey] = Batcher(REPORT_GATHER_S)
+        self._reported: Batcher[LaunchKey] = Batcher(REPORT_BATCH_S)
         self._backing_off: set[str] = set()
-        self._skips = PassedRecorder()
+        self._skips = SkipRecorder()
         self._planner = CatchUpPlanner()
         self._queue: list[tuple[int, Monotonic, str]] = []
         """Heap of jobs to reconcile: priority class, time queued, job id."""
         self._turn_ends_at = now
-        self._reviews_left = 0
+        self._reconciles_left = 0
         self._has_started = False
 
     @property
@@ -115,7 +120,7 @@ class CronControl:
     def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
         """Handle an event, then run any work that is due."""
         actions: list[Action] = []
-        at = self._clocks.look(now, wall)
+        at = self._clocks.observe(now, wall)
         match event:
             case Applied():
                 actions += self._on_applied(at, event)
@@ -140,25 +145,27 @@ class CronControl:
 
     def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
         """Run any work that is due."""
-        return self._step(self._clocks.look(now, wall), [])
+        return self._step(self._clocks.observe(now, wall), [])
 
     def _step(self, at: Moment, actions: list[Action]) -> Step:
         """Process timers and queues, and return the actions with the next wake time."""
         if not self._has_started:
             self._has_started = True
             self._enqueue(at, JOBS.of(self._state))
-            actions += self._launches.review_all(at)
+            actions += self._launches.reconcile_all(at)
         due = (*self._reported.take_due(at.now), *self._launches.timers.take_due(at.now))
-        actions += self._review_launches(at, due)
+        actions += self._reconcile_launches(at, due)
         self._enqueue(at, self._take_due(at.wall))
-        actions += self._review_queued(at)
-        actions += self._review_jobs(at, self._backing_off)
+        actions += self._reconcile_queued(at)
+        actions += self._reconcile_jobs(at, self._backing_off)
         for job_id in self._skips.turns():
-            actions += self._review(at, job_id)
+            actions += self._reconcile(at, job_id)
         for job_id in self._planner.turns(at.now):
-            actions += self._review(at, job_id)
+            actions += self._reconcile(at, job_id)
         is_proposing = any(isinstance(action, Propose) for action in actions)
-        actions += self._review_launches(at, self._reported.take() if is_proposing else self._reported.take_due(at.now))
+        actions += self._reconcile_launches(
+            at, self._reported.take() if is_proposing else self._reported.take_due(at.now)
+        )
         return Step(tuple(actions), self._next_wake(at))
 
     def _take_due(self, wall: WallMs) -> list[str]:
@@ -166,51 +173,51 @@ class CronControl:
         due: list[str] = []
         while self._due and self._due[0][0] <= wall:
             wake_ms, job_id = heapq.heappop(self._due)
-            watch = self._jobs.get(job_id)
-            if watch is not None and watch.wake_ms == wake_ms:
-                watch.wake_ms = None
+            tracked = self._jobs.get(job_id)
+            if tracked is not None and tracked.wake_ms == wake_ms:
+                tracked.wake_ms = None
                 due.append(job_id)
         return due
 
     def _enqueue(self, at: Moment, job_ids: Iterable[str]) -> None:
-        for priority_class, job_id in map(self._urgency, job_ids):
+        for priority_class, job_id in map(self._priority, job_ids):
             heapq.heappush(self._queue, (priority_class, at.now, job_id))
 
-    def _review_queued(self, at: Moment) -> list[Action]:
+    def _reconcile_queued(self, at: Moment) -> list[Action]:
         """Reconcile queued jobs, highest priority first, until a limit is reached."""
         # The budget is per interval, not per call: the driver delivers many events without yielding.
         if at.now >= self._turn_ends_at:
-            self._turn_ends_at, self._reviews_left = Monotonic(at.now + TURN_S), REVIEWS_PER_TURN
+            self._turn_ends_at, self._reconciles_left = Monotonic(at.now + TURN_S), RECONCILES_PER_TURN
         actions: list[Action] = []
-        while self._reviews_left and self._can_dequeue():
-            self._reviews_left -= 1
-            actions += self._review(at, heapq.heappop(self._queue)[-1])
+        while self._reconciles_left and self._can_dequeue():
+            self._reconciles_left -= 1
+            actions += self._reconcile(at, heapq.heappop(self._queue)[-1])
         return actions
 
     def _can_dequeue(self) -> bool:
         return bool(self._queue) and len(self._in_flight) < DECISIONS_IN_FLIGHT_MAX
 
-    def _review_jobs(self, at: Moment, job_ids: Iterable[str]) -> list[Action]:
+    def _reconcile_jobs(self, at: Moment, job_ids: Iterable[str]) -> list[Action]:
         """Reconcile jobs in priority order, so that the highest priority gets free worker slots first."""
         actions: list[Action] = []
-        for job_id in sorted(set(job_ids), key=self._urgency):
-            actions += self._review(at, job_id)
+        for job_id in sorted(set(job_ids), key=self._priority):
+            actions += self._reconcile(at, job_id)
         return actions
 
-    def _urgency(self, job_id: str) -> tuple[int, str]:
+    def _priority(self, job_id: str) -> tuple[int, str]:
         job = JOBS.of(self._state).get(job_id)
         return (job.spec.priority_class if job is not None else 0, job_id)
 
     def _is_blocked(self, job_id: str) -> bool:
-        watch = self._jobs.get(job_id)
-        return watch is not None and watch.is_held_up
+        tracked = self._jobs.get(job_id)
+        return tracked is not None and tracked.is_blocked
 
-    def _review_launches(self, at: Moment, keys: Sequence[LaunchKey]) -> list[Action]:
+    def _reconcile_launches(self, at: Moment, keys: Sequence[LaunchKey]) -> list[Action]:
         """Reconcile launches, then the jobs that they block."""
-        actions = self._launches.review(at, keys)
+        actions = self._launches.reconcile(at, keys)
         for job_id in dict.fromkeys(key[0] for key in keys):
             if self._is_blocked(job_id):
-                actions += self._review(at, job_id)
+                actions += self._reconcile(at, job_id)
         return actions
 
     def _next_wake(self, at: Moment) -> Monotonic:
@@ -228,7 +235,7 @@ class CronControl:
         freed = list(touched)
         launch_changes: list[LaunchChanged] = []
         actions: list[Action] = []
-        review_launches = False
+        workers_changed = False
         for change in event.changes:
             match change:
                 case LaunchChanged():
@@ -241,39 +248,39 @@ class CronControl:
                         touched[job.id] = None
                     if before is not None and after is None:
                         actions += self._launches.forget_job(at, before.id)
-                    elif before is not None and after is not None and has_moved_on(before, after):
+                    elif before is not None and after is not None and affects_launches(before, after):
                         freed.append(after.id)
                 case NodeChanged():
-                    review_launches = True
+                    workers_changed = True
                 case SettingsChanged():
                     self._enqueue(at, JOBS.of(self._state))
                 case _:
                     pass  # Shards and moves.
         actions += self._launches.on_applied(at, event.state, launch_changes)
-        if review_launches:
-            actions += self._launches.review_all(at)
-            self._enqueue(at, (id for id, watch in self._jobs.items() if watch.starved_ms is not None))
+        if workers_changed:
+            actions += self._launches.reconcile_all(at)
+            self._enqueue(at, (id for id, tracked in self._jobs.items() if tracked.starved_ms is not None))
         else:
             for job_id in freed:
-                actions += self._launches.review_job(at, job_id)
-        return actions + self._review_jobs(at, touched)
+                actions += self._launches.reconcile_job(at, job_id)
+        return actions + self._reconcile_jobs(at, touched)
 
     def _on_proposal_ended(self, at: Moment, event: ProposalEnded) -> list[Action]:
         ended = self._in_flight.on_ended(event, self._state.index)
         if ended is not None:
-            watch = self._jobs.get(ended.subject)
-            if watch is not None and not ended.applied:
-                watch.backoff_until = Monotonic(at.now + RETRY_S)
-            return [*self._launches.review_waiting(at, ended.subject), *self._review(at, ended.subject)]
+            tracked = self._jobs.get(ended.subject)
+            if tracked is not None and not ended.applied:
+                tracked.backoff_until = Monotonic(at.now + RETRY_S)
+            return [*self._launches.reconcile_waiting(at, ended.subject), *self._reconcile(at, ended.subject)]
         launch_ended = self._launches.in_flight.on_ended(event, self._state.index)
         if launch_ended is None:
             return []
         actions = self._launches.on_ended(at, launch_ended)
         if self._is_blocked(launch_ended.subject[0]):
-            actions += self._review(at, launch_ended.subject[0])
+            actions += self._reconcile(at, launch_ended.subject[0])
         return actions
 
-    def _review(self, at: Moment, job_id: str) -> list[Action]:
+    def _reconcile(self, at: Moment, job_id: str) -> list[Action]:
         """Propose a job's next decision, or set its next wake time."""
         job = JOBS.of(self._state).get(job_id)
         if job is None:
@@ -281,32 +288,32 @@ class CronControl:
             self._backing_off.discard(job_id)
             self._skips.forget(job_id)
             return []
-        watch = self._track(job)
-        if job_id in self._in_flight or self._is_backing_off(at.now, job_id, watch):
+        tracked = self._track(job)
+        if job_id in self._in_flight or self._is_backing_off(at.now, job_id, tracked):
             return []
-        if not self._skips.is_prepared(job):
+        if not self._skips.try_prepare(job):
             return []
-        record = self._skips.next_of(job)
+        record = self._skips.next_record(job)
         if record is not None:
             skipped = LaunchState.SKIPPED
             at_ms, reason = record.scheduled_at_ms, record.reason
             return self._propose(job, commands.no_launch(job, at_ms, skipped, reason, record.earlier))
-        if job.paused or self._state.settings.cron_paused or watch.schedule is None:
-            watch.plan = watch.starved_ms = watch.wake_ms = None
+        if job.paused or self._state.settings.cron_paused or tracked.schedule is None:
+            tracked.plan = tracked.starved_ms = tracked.wake_ms = None
             return []
-        if watch.closed_ms != job.closed_until_ms:
-            watch.closed_ms = job.closed_until_ms
-            watch.scheduled_ms = watch.schedule.next_after(job.closed_until_ms)
-            if job.passed:
-                watch.plan = watch.starved_ms = None
-        scheduled_ms = watch.scheduled_ms
-        due_ms = None if scheduled_ms is None else WallMs(scheduled_ms + watch.jitter_ms)
-        watch.is_held_up = self._launches.is_beginning(job_id)
+        if tracked.closed_ms != job.closed_until_ms:
+            tracked.closed_ms = job.closed_until_ms
+            tracked.scheduled_ms = tracked.schedule.next_after(job.closed_until_ms)
+            if job.skipped_intervals:
+                tracked.plan = tracked.starved_ms = None
+        scheduled_ms = tracked.scheduled_ms
+        due_ms = None if scheduled_ms is None else WallMs(scheduled_ms + tracked.jitter_ms)
+        tracked.is_blocked = self._launches.is_assigning(job_id)
         if scheduled_ms is None or due_ms is None or due_ms > at.wall:
-            watch.plan = watch.starved_ms = None
-            decision = self._decide_ahead(at, job, watch, due_ms)
+            tracked.plan = tracked.starved_ms = None
+            decision = self._decide_ahead(at, job, tracked, due_ms)
         else:
-            decision = None if watch.is_held_up else self._decide(at, job, watch, watch.schedule, scheduled_ms)
+            decision = None if tracked.is_blocked else self._decide(at, job, tracked, tracked.schedule, scheduled_ms)
         return [] if decision is None else self._propose(job, decision)
 
     def _propose(self, job: CronJob, command: command_pb2.Command) -> list[Action]:
@@ -319,61 +326,63 @@ class CronControl:
         return [self._in_flight.propose(job.id, command)]
 
     def _decide_ahead(
-        self, at: Moment, job: CronJob, watch: JobWatch, due_ms: WallMs | None
+        self, at: Moment, job: CronJob, tracked: TrackedJob, due_ms: WallMs | None
     ) -> command_pb2.Command | None:
         """Return the command for an early commit, or None if it is too early or the launch is blocked."""
         ahead_ms = None if due_ms is None else decide_at_ms(due_ms, self._ahead_ms)
         is_early = ahead_ms is None or at.wall < ahead_ms
-        self._wake(job.id, watch, ahead_ms if is_early else due_ms)
-        if is_early or watch.scheduled_ms is None or watch.is_held_up or watch.kept_on:
+        self._wake(job.id, tracked, ahead_ms if is_early else due_ms)
+        if is_early or tracked.scheduled_ms is None or tracked.is_blocked or tracked.reserved_worker:
             return None
-        watch.is_held_up = judge(job.spec, self._launches.open_launches(job.id)).verdict is not Verdict.LAUNCH
-        worker = "" if watch.is_held_up else self._launches.choose_worker(serving_workers(self._state, job))
+        tracked.is_blocked = (
+            evaluate_overlap(job.spec, self._launches.open_launches(job.id)).action is not OverlapAction.LAUNCH
+        )
+        worker = "" if tracked.is_blocked else self._launches.choose_worker(serving_workers(self._state, job))
         if not survives_loss(job.spec):
-            watch.kept_on = worker  # Stop lower-priority early commits from taking the last slot.
+            tracked.reserved_worker = worker  # Stop lower-priority early commits from taking the last slot.
             return None
-        return commands.commit(job, watch.scheduled_ms, worker) if worker else None
+        return commands.commit(job, tracked.scheduled_ms, worker) if worker else None
 
     def _decide(
-        self, at: Moment, job: CronJob, watch: JobWatch, schedule: Schedule, scheduled_ms: WallMs
+        self, at: Moment, job: CronJob, tracked: TrackedJob, schedule: Schedule, scheduled_ms: WallMs
     ) -> command_pb2.Command | None:
         """Return the command for a due time, or None while waiting for a worker, a plan or an uncommitted result."""
-        due_ms = WallMs(scheduled_ms + watch.jitter_ms)
+        due_ms = WallMs(scheduled_ms + tracked.jitter_ms)
         deadline_ms = WallMs(due_ms + round(job.spec.start_deadline_s * 1_000))
-        if watch.plan is not None and scheduled_ms > watch.plan.until_ms:
-            watch.plan = None
+        if tracked.plan is not None and scheduled_ms > tracked.plan.until_ms:
+            tracked.plan = None
         workers = serving_workers(self._state, job)
-        if at.wall > deadline_ms or watch.plan is not None:
+        if at.wall > deadline_ms or tracked.plan is not None:
             if waits_without_deadline(self._state, job):
-                watch.plan = None
-                self._mark_starved(job, watch, due_ms)
+                tracked.plan = None
+                self._mark_starved(job, tracked, due_ms)
                 return None
-            is_starved = watch.starved_ms is not None and due_ms >= watch.starved_ms
-            if watch.plan is None and (workers or not is_starved):
-                reason = watch.starved_reason if is_starved else self._clocks.why_undecided(job, due_ms, deadline_ms)
-                watch.plan = self._planner.plan(at, job, schedule, reason)
-                if watch.plan is None:
+            is_starved = tracked.starved_ms is not None and due_ms >= tracked.starved_ms
+            if tracked.plan is None and (workers or not is_starved):
+                reason = tracked.starved_reason if is_starved else self._clocks.missed_reason(job, due_ms, deadline_ms)
+                tracked.plan = self._planner.plan(at, job, schedule, reason)
+                if tracked.plan is None:
                     return None
         if workers:
-            watch.starved_ms = None
-        if watch.plan is not None:
-            return self._decide_from_plan(at, job, watch.plan, scheduled_ms)
-        overlap = judge(job.spec, self._launches.open_launches(job.id))
-        if overlap.verdict is not Verdict.LAUNCH and self._launches.is_ending(job.id):
-            watch.is_held_up = True
+            tracked.starved_ms = None
+        if tracked.plan is not None:
+            return self._decide_from_plan(at, job, tracked.plan, scheduled_ms)
+        overlap = evaluate_overlap(job.spec, self._launches.open_launches(job.id))
+        if overlap.action is not OverlapAction.LAUNCH and self._launches.is_ending(job.id):
+            tracked.is_blocked = True
             self._reported.hurry(at.now)
             return None
-        if overlap.verdict is Verdict.SKIP:
+        if overlap.action is OverlapAction.SKIP:
             return commands.no_launch(job, scheduled_ms, LaunchState.SKIPPED, overlap.reason)
-        if overlap.verdict is Verdict.WAIT:
+        if overlap.action is OverlapAction.WAIT:
             return commands.commit_waiting(job, scheduled_ms, overlap.reason)
         if workers:
             return self._launch(at, job, scheduled_ms, due_ms, deadline_ms, workers)
         if at.wall > deadline_ms:
-            reason = f"no worker can run it: {why_none_serves(self._state, job)}"
+            reason = f"no worker can run it: {no_worker_reason(self._state, job)}"
             return commands.no_launch(job, scheduled_ms, LaunchState.MISSED, reason)
-        self._wake(job.id, watch, WallMs(deadline_ms + 1))
-        self._mark_starved(job, watch, due_ms)
+        self._wake(job.id, tracked, WallMs(deadline_ms + 1))
+        self._mark_starved(job, tracked, due_ms)
         return None
 
     def _decide_from_plan(
@@ -384,8 +393,8 @@ class CronControl:
             start_ms = self._catch_up_throttle.take(at.now, at.wall)
             reason = f"throttled during catch-up: {plan.cause}"
             return commands.commit_waiting(job, scheduled_ms, reason, start_ms)
-        if plan.shared_until_ms is not None and scheduled_ms <= plan.shared_until_ms:
-            return commands.no_launch(job, plan.shared_until_ms, LaunchState.MISSED, plan.shared_reason)
+        if plan.summary_until_ms is not None and scheduled_ms <= plan.summary_until_ms:
+            return commands.no_launch(job, plan.summary_until_ms, LaunchState.MISSED, plan.summary_reason)
         return commands.no_launch(job, scheduled_ms, LaunchState.MISSED, plan.reason)
 
     def _launch(
@@ -396,19 +405,19 @@ class CronControl:
             start_ms = self._late_throttle.take_before(at.now, at.wall, deadline_ms)
             if start_ms > at.wall:
                 return commands.commit_waiting(job, scheduled_ms, "throttled because it is late", start_ms)
-        worker = self._jobs[job.id].take_kept(workers) or self._launches.choose_worker(workers)
+        worker = self._jobs[job.id].take_reservation(workers) or self._launches.choose_worker(workers)
         if not worker:
             # With `not_before_ms` set, the overlap policy counts the launch as started (see `is_only_late`).
             return commands.commit_waiting(job, scheduled_ms, "waiting for a free worker slot", due_ms)
         return commands.commit(job, scheduled_ms, worker)
 
-    def _mark_starved(self, job: CronJob, watch: JobWatch, due_ms: WallMs) -> None:
+    def _mark_starved(self, job: CronJob, tracked: TrackedJob, due_ms: WallMs) -> None:
         """Record when and why the job ran out of workers. A worker or job change triggers reconciliation."""
-        if watch.starved_ms is None:
-            watch.starved_ms = due_ms
-            watch.starved_reason = f"no worker could run it: {why_none_serves(self._state, job)}"
+        if tracked.starved_ms is None:
+            tracked.starved_ms = due_ms
+            tracked.starved_reason = f"no worker could run it: {no_worker_reason(self._state, job)}"
 
-    def _track(self, job: CronJob) -> JobWatch:
+    def _track(self, job: CronJob) -> TrackedJob:
         """Return the job's in-memory state, resetting it if the definition changed."""
         before = self._jobs.get(job.id)
         if before is not None and (before.spec is job.spec or before.spec == job.spec):
@@ -417,22 +426,22 @@ class CronControl:
             schedule = compile_schedule(job.spec.schedule, job.spec.time_zone)
         except InvalidRequest:
             schedule = None
-        watch = self._jobs[job.id] = JobWatch(job.spec, schedule, job.spec.jitter_ms)
+        tracked = self._jobs[job.id] = TrackedJob(job.spec, schedule, job.spec.jitter_ms)
         if before is not None and before.schedule is schedule:
-            watch.closed_ms, watch.scheduled_ms = before.closed_ms, before.scheduled_ms
-        return watch
+            tracked.closed_ms, tracked.scheduled_ms = before.closed_ms, before.scheduled_ms
+        return tracked
 
-    def _is_backing_off(self, now: Monotonic, job_id: str, watch: JobWatch) -> bool:
-        if watch.backoff_until is not None and now < watch.backoff_until:
+    def _is_backing_off(self, now: Monotonic, job_id: str, tracked: TrackedJob) -> bool:
+        if tracked.backoff_until is not None and now < tracked.backoff_until:
             self._backing_off.add(job_id)
             return True
-        watch.backoff_until = None
+        tracked.backoff_until = None
         self._backing_off.discard(job_id)
         return False
 
-    def _wake(self, job_id: str, watch: JobWatch, wake_ms: WallMs | None) -> None:
-        if watch.wake_ms == wake_ms:
+    def _wake(self, job_id: str, tracked: TrackedJob, wake_ms: WallMs | None) -> None:
+        if tracked.wake_ms == wake_ms:
             return
-        watch.wake_ms = wake_ms
+        tracked.wake_ms = wake_ms
         if wake_ms is not None:
             heapq.heappush(self._due, (wake_ms, job_id))

@@ -30,7 +30,7 @@ from coordinator.cron.model import CronJobSpec, Launch, LaunchState, LaunchTrigg
 from coordinator.cron.schedule.parser import format_wall
 
 
-class Verdict(enum.Enum):
+class OverlapAction(enum.Enum):
     """The action to take for a due time."""
 
     LAUNCH = "launch"
@@ -39,33 +39,39 @@ class Verdict(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Judgement:
+class OverlapDecision:
     """An action and its human-readable reason, which is empty for LAUNCH."""
 
-    verdict: Verdict
+    action: OverlapAction
     reason: str = ""
 
 
-def judge(spec: CronJobSpec, open_launches: Sequence[Launch]) -> Judgement:
+def evaluate_overlap(spec: CronJobSpec, open_launches: Sequence[Launch]) -> OverlapDecision:
     """Decide whether a due time launches, waits or is skipped. `open_launches` is sorted by scheduled time."""
     begun = [launch for launch in open_launches if _counts_as_begun(spec, launch)]
     match spec.overlap:
         case OverlapPolicy.ALLOW if len(begun) >= spec.overlap_limit:
             reason = f"{len(begun)} launches have not ended, overlap_limit = {spec.overlap_limit}"
-            return Judgement(Verdict.SKIP, reason)
+            return OverlapDecision(OverlapAction.SKIP, reason)
         case OverlapPolicy.SKIP if begun:
-            return Judgement(Verdict.SKIP, f"previous launch of {_format_time(begun[-1])} {_describe_state(begun[-1])}")
+            return OverlapDecision(
+                OverlapAction.SKIP, f"previous launch of {_format_time(begun[-1])} {_describe_state(begun[-1])}"
+            )
         case OverlapPolicy.QUEUE if open_launches:
-            queued = sum(not has_begun(launch) and not is_paced(launch) for launch in open_launches)
+            queued = sum(not has_begun(launch) and not is_throttled(launch) for launch in open_launches)
             if queued >= spec.overlap_limit:
-                return Judgement(
-                    Verdict.SKIP, f"{queued} launches already queued, overlap_limit = {spec.overlap_limit}"
+                return OverlapDecision(
+                    OverlapAction.SKIP, f"{queued} launches already queued, overlap_limit = {spec.overlap_limit}"
                 )
-            return Judgement(Verdict.WAIT, f"waiting for the launch of {_format_time(open_launches[-1])} to end")
+            return OverlapDecision(
+                OverlapAction.WAIT, f"waiting for the launch of {_format_time(open_launches[-1])} to end"
+            )
         case OverlapPolicy.CANCEL_PREVIOUS if open_launches:
-            return Judgement(Verdict.WAIT, f"waiting for the launch of {_format_time(open_launches[-1])} to stop")
+            return OverlapDecision(
+                OverlapAction.WAIT, f"waiting for the launch of {_format_time(open_launches[-1])} to stop"
+            )
         case _:
-            return Judgement(Verdict.LAUNCH)
+            return OverlapDecision(OverlapAction.LAUNCH)
 
 
 def may_begin(spec: CronJobSpec, open_launches: Sequence[Launch]) -> list[Launch]:
@@ -105,14 +111,14 @@ def has_begun(launch: Launch) -> bool:
     return launch.attempt > 0
 
 
-def is_paced(launch: Launch) -> bool:
+def is_throttled(launch: Launch) -> bool:
     """Return whether the launch is waiting for a deferred first start."""
     return launch.state is LaunchState.WAITING and not has_begun(launch) and launch.not_before_ms > 0
 
 
 def is_only_late(spec: CronJobSpec, launch: Launch) -> bool:
     """Return whether the launch is throttled but was committed within its start deadline, unlike a catch-up."""
-    return is_paced(launch) and launch.committed_ms - launch.due_ms <= round(spec.start_deadline_s * 1_000)
+    return is_throttled(launch) and launch.committed_ms - launch.due_ms <= round(spec.start_deadline_s * 1_000)
 
 
 def _counts_as_begun(spec: CronJobSpec, launch: Launch) -> bool:
@@ -120,7 +126,7 @@ def _counts_as_begun(spec: CronJobSpec, launch: Launch) -> bool:
 
 
 def _replaces(launch: Launch) -> bool:
-    return launch.state is LaunchState.WAITING and not has_begun(launch) and not is_paced(launch)
+    return launch.state is LaunchState.WAITING and not has_begun(launch) and not is_throttled(launch)
 
 
 def _format_time(launch: Launch) -> str:

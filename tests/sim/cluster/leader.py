@@ -1,4 +1,4 @@
-"""The leader's side of the control plane on a simulated master: plays server/leader.py and server/sessions.py.
+"""The leader's side of the control plane on a simulated master: plays server/leader.py and server/rpc/sessions.py.
 
 Real: LeaderControl with all its controllers, the SessionHub, the batches, the order rules of server/leader.py. Played:
 the event loop around them. Controllers exist only between a barrier that succeeded in this term and the end of the

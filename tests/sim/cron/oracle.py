@@ -1,7 +1,7 @@
 """What must hold in the cron world, judged from the log's entries and from what processes really did.
 
 Every scheduled time. The entries decide the times of a job in ascending order; the next decision must be of the very
-next time that the calendar (cron_calendar.py, not the schedules under test) gives after the one before, so that none is
+next time that the calendar (calendar.py, not the schedules under test) gives after the one before, so that none is
 left out, doubled or invented. A record that stands for many times must say for how many and from which on, and both
 must be true. What is not decided when a pause ends, or when another schedule or zone takes the place of the one before,
 is decided next, by the calendar that it belongs to: as skipped, with that as the reason, and never launched.
@@ -46,7 +46,7 @@ from coordinator.cron.model import (
     OverlapPolicy,
     RetryPolicy,
 )
-from coordinator.cron.scheduler.commit_ahead import TOGETHER_MS
+from coordinator.cron.scheduler.commit_ahead import BATCH_WINDOW_MS
 from coordinator.machine.state import NodeChanged, State, Transition
 from coordinator.model import WallMs
 from tests.sim.cron.calendar import Calendar
@@ -65,7 +65,7 @@ LIVE_S_MAX = 30.0
 """After the last fault: workers find the leader and are admitted, and what waited for them goes on."""
 COMMIT_MS_MAX = 2_000
 """So long a decision may be on its way into the log."""
-STANDS_FOR = re.compile(r"this record stands for (more than )?(\d+) times from (\S+) on")
+SUMMARY_COUNT = re.compile(r"this record covers (more than )?(\d+) times since (\S+)")
 
 Key = tuple[str, int]
 
@@ -122,7 +122,7 @@ class Oracle:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._ahead_ms = round(world.config.cron.commit_ahead_s * 1_000) + TOGETHER_MS
+        self._ahead_ms = round(world.config.cron.commit_ahead_s * 1_000) + BATCH_WINDOW_MS
         self._from_ms = world.true_ms - 2 * 3_600_000
         self._until_ms = world.true_ms + round(SLICE_S * 1_000) + 4 * 3_600_000
         self.books: dict[str, Book] = {}
@@ -260,7 +260,7 @@ class Oracle:
         assert record.reason, f"{_name(record)} is not launched and nobody says why"
         if record.state == LaunchState.MISSED.value and book.spec.catch_up is not CatchUpPolicy.NONE:
             self._check_planned(record, before)
-        shared = STANDS_FOR.search(record.reason)
+        shared = SUMMARY_COUNT.search(record.reason)
         if shared is None:
             for time_ms in (*record.earlier_unix_ms, scheduled_at_ms):
                 self._check_reasons(record, {self._decide_next(record.job_id, book, time_ms)})

@@ -5,7 +5,7 @@ connection. A direction can be a hole: what is sent into it waits, as TCP's retr
 hole is closed, also what a process sent that has closed the connection since. A connection is taken in by the machine,
 not by the process, so it stands before anybody accepts it. What is sent in one piece may come in two.
 
-The ends are transports of asyncio; the masters' own code (raft/transport.py, raft/link.py) runs on them unchanged.
+The ends are transports of asyncio; the masters' own code (coordinator/raft/transport/) runs on them unchanged.
 """
 
 from __future__ import annotations

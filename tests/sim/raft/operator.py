@@ -1,7 +1,7 @@
 """The operator of the simulated masters: replaces lost disks as `clusterctl masters replace` does, one at a time.
 
 Asked again and again, the leader admits the new disk once that is connected, does not vote, and has what was committed
-(server/cluster_masters.py). A disk that was thought lost may come back: before the admission it is as good as ever,
+(server/rpc/masters.py). A disk that was thought lost may come back: before the admission it is as good as ever,
 after it the masters refuse it, and the operator puts the new one in again.
 
 No second disk is lost before the first one is seen to: two forgotten disks of three are lost data in any protocol.

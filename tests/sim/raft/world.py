@@ -119,7 +119,7 @@ class World:
                 master.loop.die()
 
     async def listen(self, host: str, port: int) -> list[Listener]:
-        """What raft/listener.py does; for the master whose code runs."""
+        """What raft/transport/listener.py does; for the master whose code runs."""
         assert self.running is not None
         return [Listener(self.network, self.running.loop, self.running.id)]
 

@@ -39,7 +39,7 @@ VIEW = WorkerStatus(
 
 
 def test_the_health_document_has_the_form_of_the_specification() -> None:
-    """Every field of SPECIFICATION.md 4.3 is there, with the worker's own services."""
+    """The health document has every field, with the worker's own services."""
     assert health_document(VIEW, WallMs(1_705_314_600_999)) == (
         200,
         {

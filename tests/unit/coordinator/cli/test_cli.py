@@ -38,7 +38,7 @@ from coordinator.cli.table import WIDTH, Column, facts, table
 from coordinator.config.loader import render
 from coordinator.config.settings import ClusterConfig
 from coordinator.cron.cli.formatting import jobs_text, launches_table
-from coordinator.cron.cli.job_file import jobs_of, load_jobs
+from coordinator.cron.cli.job_file import load_jobs, parse_jobs
 from coordinator.cron.codec import job_spec_to_proto
 from coordinator.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy, RetryPolicy
 from coordinator.cron.settings import CronSettings
@@ -316,9 +316,9 @@ class TestJobFiles:
     def test_what_is_printed_can_be_applied(self) -> None:
         """Shows that `cron apply` takes what `cron show` and `cron list` print, with every option of a job."""
         view = cron_pb2.CronJobView(job=types_pb2.CronJob(spec=job_spec_to_proto(EVERY_OPTION), owner="w1"))
-        assert jobs_of(to_plain(view), "shown") == [EVERY_OPTION]
-        assert jobs_of(to_plain(cron_pb2.ListJobsResponse(jobs=[view])), "listed") == [EVERY_OPTION]
-        assert jobs_of(to_plain(view)["job"], "job") == [EVERY_OPTION]
+        assert parse_jobs(to_plain(view), "shown") == [EVERY_OPTION]
+        assert parse_jobs(to_plain(cron_pb2.ListJobsResponse(jobs=[view])), "listed") == [EVERY_OPTION]
+        assert parse_jobs(to_plain(view)["job"], "job") == [EVERY_OPTION]
 
     def test_the_job_with_every_option_has_every_option(self) -> None:
         """Shows that the tests here cannot miss a new option, except those that exclude `command`."""
@@ -331,7 +331,7 @@ class TestJobFiles:
         config = ClusterConfig(cron=CronSettings(jobs=(EVERY_OPTION,)))
         for complete in (False, True):
             text = render(config, complete=complete)
-            assert jobs_of(tomllib.loads(text), "cluster.toml", toml=text) == [EVERY_OPTION]
+            assert parse_jobs(tomllib.loads(text), "cluster.toml", toml=text) == [EVERY_OPTION]
 
     def test_every_fault_is_named(self) -> None:
         """Shows that all faults of a file come at once, each with its job, the value, and what would be right."""
@@ -340,7 +340,7 @@ class TestJobFiles:
             {"id": "b", "schedule": "* * * * *", "python": "m:f", "timeout_s": "long", "overlap": "sometimes"},
         ]
         with pytest.raises(ConfigError) as caught:
-            jobs_of({"jobs": wrong_form}, "jobs.yaml")
+            parse_jobs({"jobs": wrong_form}, "jobs.yaml")
         for part in ("overlp", "did you mean overlap", "jobs[0].command", "jobs[1].timeout_s", "sometimes"):
             assert part in str(caught.value)
         assert all(problem.startswith("jobs.yaml: ") for problem in caught.value.problems)
@@ -350,7 +350,7 @@ class TestJobFiles:
             {"id": "b", "schedule": "* * * * *", "python": "m:f", "time_zone": "Mars/Olympus"},
         ]
         with pytest.raises(ConfigError) as caught:
-            jobs_of(wrong_sense, "jobs.yaml")
+            parse_jobs(wrong_sense, "jobs.yaml")
         for part in (
             'jobs.yaml: jobs[0].schedule = "61 * * * *" is not a cron expression: bad minute "61"',
             'jobs.yaml: jobs[1].python = "m:f" conflicts with command; set exactly one of them',
@@ -389,8 +389,8 @@ retry = "sometimes"
 
     def test_keys_beside_the_jobs_are_refused(self) -> None:
         """Shows that a key on the wrong level is not passed over in silence."""
-        with pytest.raises(ConfigError, match=r"jobs.yaml: unknown key time_zone; beside `jobs` there is nothing"):
-            jobs_of({"jobs": [], "time_zone": "Europe/Berlin"}, "jobs.yaml")
+        with pytest.raises(ConfigError, match=r"jobs.yaml: unknown key time_zone; only `jobs` is allowed"):
+            parse_jobs({"jobs": [], "time_zone": "Europe/Berlin"}, "jobs.yaml")
 
     def test_file_that_cannot_be_read(self, tmp_path: Path) -> None:
         """Shows one line for a file that is missing, damaged, or about something else."""

@@ -27,7 +27,7 @@ from coordinator.control.leader import MOVES_PAUSE_S_MIN, PAUSE_S_MIN, LeaderCon
 from coordinator.cron.actions import SendLaunch, StopLaunch
 from coordinator.cron.machine.tables import JOBS, LAUNCHES
 from coordinator.cron.model import CronJobSpec
-from coordinator.cron.scheduler.controller import REPORT_GATHER_S
+from coordinator.cron.scheduler.controller import REPORT_BATCH_S
 from coordinator.cron.settings import CronSettings
 from coordinator.machine.state import NodeChanged, State
 from coordinator.model import Node, NodeState
@@ -250,7 +250,7 @@ def test_only_the_heartbeats_of_the_current_session_lose_runs() -> None:
     )
     scene.settle(scene.tell(SessionOpened(9, hello("w1"))))
     scene.settle(scene.tell(LaunchReported(9, "w1", report)))
-    scene.settle(scene.advance(REPORT_GATHER_S))
+    scene.settle(scene.advance(REPORT_BATCH_S))
 
     def beat(session: int, *launches: session_pb2.LaunchToken) -> list[Action]:
         named = session_pb2.Heartbeat(sequence=5, launches=launches)

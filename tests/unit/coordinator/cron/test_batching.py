@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from coordinator.cron.model import CronJobSpec, LaunchState, OverlapPolicy
-from coordinator.cron.scheduler.controller import REPORT_GATHER_S
+from coordinator.cron.scheduler.controller import REPORT_BATCH_S
 from tests.support.cron_harness import CronHarness, every_second, report_of
 
 
 def gathering(*specs: CronJobSpec) -> CronHarness:
     """A cluster whose leader has just ordered the first launch of each job."""
     harness = CronHarness(*specs)
-    harness.report_gather_s = REPORT_GATHER_S
+    harness.report_gather_s = REPORT_BATCH_S
     harness.lead()
     harness.advance(1)
     harness.proposed.clear()
@@ -29,9 +29,9 @@ def test_a_report_waits_for_others_and_no_longer_than_said() -> None:
     harness = gathering(every_second(id="tick"), every_second(id="tock"))
     for order in harness.orders:
         harness.start(order)
-        harness.advance(REPORT_GATHER_S / 4)
+        harness.advance(REPORT_BATCH_S / 4)
     assert proposed(harness) == []
-    harness.advance(REPORT_GATHER_S / 2 + 0.001)
+    harness.advance(REPORT_BATCH_S / 2 + 0.001)
     assert proposed(harness) == ["start_launch", "start_launch"]
 
 
@@ -39,7 +39,7 @@ def test_a_run_that_ends_meanwhile_needs_one_command() -> None:
     """A start that was followed by its end is not committed by itself, and the end says when it began."""
     harness = gathering(every_second())
     harness.finish(harness.orders[0])
-    harness.advance(REPORT_GATHER_S)
+    harness.advance(REPORT_BATCH_S)
     assert proposed(harness) == ["finish_launch"]
     assert harness.launch(1).state is LaunchState.SUCCEEDED
     assert harness.launch(1).started_ms == harness.launch(1).scheduled_at_ms
@@ -49,9 +49,9 @@ def test_a_run_that_ends_meanwhile_needs_one_command() -> None:
 def test_a_decision_takes_reports_along() -> None:
     """What has gathered when a launch is committed leaves with it."""
     harness = gathering(every_second(overlap=OverlapPolicy.ALLOW))
-    harness.advance(1 - REPORT_GATHER_S / 2)
+    harness.advance(1 - REPORT_BATCH_S / 2)
     harness.start(harness.orders[0])
-    harness.advance(REPORT_GATHER_S / 2)
+    harness.advance(REPORT_BATCH_S / 2)
     assert proposed(harness) == ["commit_launch", "start_launch"]
 
 
@@ -59,10 +59,10 @@ def test_a_decision_takes_reports_along() -> None:
 def test_a_result_that_is_known_is_in_nobodys_way(overlap: OverlapPolicy) -> None:
     """A run that ended right before the next time does not make it skipped: its end is committed at once, then that."""
     harness = gathering(every_second(overlap=overlap))
-    harness.advance(1 - REPORT_GATHER_S / 2)
+    harness.advance(1 - REPORT_BATCH_S / 2)
     harness.finish(harness.orders[0])
     assert proposed(harness) == []
-    harness.advance(REPORT_GATHER_S / 2)
+    harness.advance(REPORT_BATCH_S / 2)
     assert proposed(harness) == ["finish_launch", "commit_launch"]
     assert harness.story() == [(1, "SUCCEEDED"), (2, "COMMITTED")]
 
@@ -80,9 +80,9 @@ def test_a_result_whose_proposal_fails_is_waited_for() -> None:
     """The time that is due stays held up until the result is committed after all, and is then decided."""
     harness = gathering(every_second(overlap=OverlapPolicy.SKIP))
     harness.hold = True
-    harness.advance(1 - REPORT_GATHER_S / 2)
+    harness.advance(1 - REPORT_BATCH_S / 2)
     harness.finish(harness.orders[0])
-    harness.advance(REPORT_GATHER_S)
+    harness.advance(REPORT_BATCH_S)
     harness.release(lose=True)
     harness.hold = False
     harness.advance(1.5)
@@ -92,9 +92,9 @@ def test_a_result_whose_proposal_fails_is_waited_for() -> None:
 def test_a_result_that_no_longer_counts_ends_the_wait() -> None:
     """When the launch was lost before its result was committed, the time that is due is decided by the state."""
     harness = gathering(every_second(overlap=OverlapPolicy.SKIP))
-    harness.advance(1 - REPORT_GATHER_S / 2)
+    harness.advance(1 - REPORT_BATCH_S / 2)
     harness.report("w1", report_of(harness.orders[0].launch, LaunchState.SUCCEEDED))
-    harness.advance(REPORT_GATHER_S / 2)
+    harness.advance(REPORT_BATCH_S / 2)
     harness.expire("w1")
     harness.advance(1)
     assert (2, "COMMITTED") in harness.story()

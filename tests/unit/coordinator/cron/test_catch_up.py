@@ -16,9 +16,9 @@ from coordinator.cron.machine.tables import JOBS, LAUNCHES
 from coordinator.cron.model import CatchUpPolicy, CronJobSpec, Launch, LaunchState, OverlapPolicy
 from coordinator.cron.schedule.calendar import CronCalendar
 from coordinator.cron.schedule.parser import Every, compile_schedule
-from coordinator.cron.scheduler.catch_up import Counts, make_plan
+from coordinator.cron.scheduler.catch_up import TimeCounter, make_plan
 from coordinator.cron.scheduler.catch_up_plans import TIMES_PER_TURN
-from coordinator.cron.scheduler.slots import Slots
+from coordinator.cron.scheduler.throttle import StartThrottle
 from coordinator.model import Monotonic, WallMs
 from tests.support.cron_harness import START_MS, CronHarness
 
@@ -62,11 +62,11 @@ def test_an_outage_of_many_jobs_does_not_end_in_a_flood() -> None:
     for name in ("w1", "w2", "w3"):
         harness.heartbeat(name, slots_free=1_000)
     waiting = [launch for launch in LAUNCHES.of(harness.state).values() if launch.state is LaunchState.WAITING]
-    late = [launch for launch in waiting if launch.reason == "is late and waits for its turn"]
+    late = [launch for launch in waiting if launch.reason == "throttled because it is late"]
     assert len(late) == 20 - 1
     assert sorted(launch.not_before_ms - START_MS for launch in late) == [659_500, *[660_000] * 18]
     assert len(waiting) == 20 * 9 - 1 + 19
-    assert {launch.reason for launch in waiting} - {late[0].reason} == {"waits for its turn after an outage: no leader"}
+    assert {launch.reason for launch in waiting} - {late[0].reason} == {"throttled during catch-up: no leader"}
     starts = order_times(harness, 91)
     made_up = [o for o in harness.orders if o.launch.due_ms < START_MS + 600_000]
     assert len(made_up) == len({o.launch.key for o in made_up}) == 20 * 9
@@ -104,7 +104,7 @@ def test_pacing_goes_on_under_the_next_leader() -> None:
 
 def test_slots_are_apart_whatever_the_wall_clock_does() -> None:
     """Slots follow the monotonic clock: a step of the wall clock moves their wall times, not their distance."""
-    slots = Slots((), 4.0, Monotonic(100.0), WallMs(START_MS))
+    slots = StartThrottle((), 4.0, Monotonic(100.0), WallMs(START_MS))
     assert [slots.take(Monotonic(100.0), WallMs(START_MS)) - START_MS for _ in range(3)] == [0, 250, 500]
     assert slots.take(Monotonic(100.0), WallMs(START_MS - 3_600_000)) - START_MS == 750 - 3_600_000
     assert slots.take(Monotonic(200.0), WallMs(START_MS)) == START_MS
@@ -114,11 +114,11 @@ def test_slots_go_on_after_the_latest_that_waits() -> None:
     """Only launches that wait for their turn count: not retries, and not slots that have passed."""
     turn = Launch("a", WallMs(START_MS), 0, state=LaunchState.WAITING, not_before_ms=WallMs(START_MS + 5_000))
     retry = Launch("b", WallMs(START_MS), 1, state=LaunchState.WAITING, not_before_ms=WallMs(START_MS + 90_000))
-    assert Slots((turn, retry), 2.0, Monotonic(1.0), WallMs(START_MS)).take(Monotonic(1.0), WallMs(START_MS)) == (
-        START_MS + 5_500
-    )
+    assert StartThrottle((turn, retry), 2.0, Monotonic(1.0), WallMs(START_MS)).take(
+        Monotonic(1.0), WallMs(START_MS)
+    ) == (START_MS + 5_500)
     late = WallMs(START_MS + 60_000)
-    assert Slots((turn,), 2.0, Monotonic(1.0), late).take(Monotonic(1.0), late) == late
+    assert StartThrottle((turn,), 2.0, Monotonic(1.0), late).take(Monotonic(1.0), late) == late
 
 
 @pytest.mark.parametrize("overlap", ONE_AT_A_TIME)
@@ -221,11 +221,11 @@ def test_no_step_makes_the_plans_of_many_jobs(
     for spec in specs:
         job = JOBS.of(harness.state)[spec.id]
         schedule = compile_schedule(spec.schedule, "UTC")
-        alone = make_plan(schedule, spec, job.closed_until_ms, at.wall, "no leader", Counts())
+        alone = make_plan(schedule, spec, job.closed_until_ms, at.wall, "no leader", TimeCounter())
         made = harness.control._jobs[spec.id].plan
         assert made is not None
-        assert (made.launch, made.reason, made.shared_until_ms) == (alone.launch, alone.reason, alone.shared_until_ms)
-        assert made.shared_reason == alone.shared_reason
+        assert (made.launch, made.reason, made.summary_until_ms) == (alone.launch, alone.reason, alone.summary_until_ms)
+        assert made.summary_reason == alone.summary_reason
 
 
 def test_a_schedule_that_rests_for_a_season_is_not_walked_through(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -57,7 +57,7 @@ class TestList:
         view = view_of(spec_of(schedule="0 */12 * * *"), NOW_MS + 5_000, **figures)
         text = jobs_text(cron_pb2.ListJobsResponse(jobs=[view]))
         assert text.splitlines()[0].split() == "JOB SCHEDULE CLASS OWNER BACKUPS NEXT NOW LAST LATE".split()
-        assert "in 5.0s  1 runs, 2 wait  waiting 50s ago  42ms" in text
+        assert "in 5.0s  1 running, 2 waiting  waiting 50s ago  42ms" in text
         assert max(map(len, text.splitlines())) <= WIDTH
 
     def test_a_clock_that_is_behind_makes_no_start_early(self) -> None:
@@ -66,7 +66,7 @@ class TestList:
         launch.started_unix_ms, launch.state = NOW_MS - 3, types_pb2.LAUNCH_STATE_RUNNING
         assert launches_table([launch]).split()[-3:] == ["0ms", "-", "-"]
         view = view_of(spec_of(), NOW_MS + HOUR_MS, latest=launch, lateness_ms=-3)
-        assert "the last to start did so 0ms late" in job_text(view)
+        assert "last start was 0ms late" in job_text(view)
 
     def test_the_last_result_and_who_waits_for_a_worker(self) -> None:
         """Shows how the last run ended although another one runs, and since when and why no worker takes a job."""
@@ -104,7 +104,7 @@ class TestShow:
         """Shows that the autumn is told in spring, and nothing for jobs that it leaves alone."""
         text = next_times_text(view_of(spec_of(time_zone="Europe/Berlin"), 1_711_931_400_000))
         said = " ".join(text.split())
-        assert "later, 2024-10-27 02:30:00+02:00: clocks go back from 03:00 to 02:00: 02:30 comes twice" in said
+        assert "later, 2024-10-27 02:30:00+02:00: clocks go back from 03:00 to 02:00: 02:30 occurs twice" in said
         assert "NOTE" not in text
         for quiet in (spec_of(schedule="@every 1h", time_zone="Europe/Berlin"), spec_of()):
             assert "later" not in next_times_text(view_of(quiet, 1_711_931_400_000))
@@ -134,12 +134,12 @@ class TestShow:
         for part in (
             "/srv",
             "nobody",
-            "memory 1.0 GiB, processor 1m30s, open files 64",
+            "memory 1.0 GiB, CPU time 1m30s, open files 64",
             "disk=nvme",
-            f"starts {duration(spec.jitter_ms / 1_000)} after each scheduled time (of up to 30s)",
+            f"starts {duration(spec.jitter_ms / 1_000)} after each scheduled time (at most 30s)",
             "skip",
             "latest; may start 1m late",
-            "on lost, 3 attempts in all, 1.0s apart at first, doubling up to 5m",
+            "on lost, at most 3 attempts, backoff 1.0s, doubling up to 5m",
             "A=1",
         ):
             assert part in text, part
@@ -181,11 +181,11 @@ class TestHistory:
             ({"state": 9, "not_before_unix_ms": NOW_MS}, "attempt 1 not before "),
             (
                 {"state": 9, "attempt": 1, "reason": "x", "earlier_attempts": [types_pb2.LaunchAttempt(reason="x")]},
-                "attempt 2 waits",
+                "attempt 2 pending",
             ),
-            ({"state": 2, "cancel_reason": "by ann"}, "told to stop: by ann"),
+            ({"state": 2, "cancel_reason": "by ann"}, "cancellation requested: by ann"),
             ({"state": 10, "reason": "by ann", "cancel_reason": "by ann"}, "cancelled  -  -  by ann"),
-            ({"state": 4, "exit_status": 3, "trigger": 2}, "by hand; exit status 3"),
+            ({"state": 4, "exit_status": 3, "trigger": 2}, "manual trigger; exit status 3"),
             ({"state": 4, "exit_status": 3, "reason": "exit status 3 after 5 s"}, "-  exit status 3 after 5 s"),
         ],
     )
@@ -214,7 +214,7 @@ class TestApply:
             "would change old",
             "    timeout_s: 300.0 -> 600.0",
             '    environment.NAME: "x" -> (none)',
-            "would forget gone",
+            "would delete gone",
             "unchanged: a, b",
         ]
         assert applied_text(answer, dry_run=False).splitlines()[::2][:2] == ["created new", "changed old"]
@@ -305,14 +305,14 @@ class TestCommands:
         for arguments in (("pause",), ("resume", "tick", "--all")):
             asked, status, said = self.run(*arguments)
             assert (asked, status) == ([], 2)
-            assert "name a job, or use --all" in said
+            assert "specify either a job or --all" in said
 
     def test_cancel_by_the_time_that_the_history_shows(self) -> None:
         """Shows that the second is enough to name the launch that runs, and that all of them need no time."""
         asked, status, said = self.run("cancel", "tick", "--at", "2024-03-30 19:00:00+00:00", "--reason", "why")
         assert asked[1:] == [("tick", {"scheduled_at_unix_ms": NOW_MS + 123, "reason": "why"})]
         assert status == 0
-        assert said.startswith("told to stop, or dropped:\n")
+        assert said.startswith("cancellation requested:\n")
         assert self.run("cancel", "tick")[0] == [("tick", {"reason": ""})]
 
     def test_history_since(self) -> None:
@@ -325,27 +325,27 @@ class TestCommands:
     def test_keep_says_and_changes_how_much(self) -> None:
         """Shows that without options nothing is changed, and that only what is named is."""
         asked, _, said = self.run("keep")
-        assert (asked, said) == ([], "200 launches of each job are kept, for 30d at most\n")
+        assert (asked, said) == ([], "keeping 200 launches per job for up to 30d\n")
         asked, _, said = self.run("keep", "--days", "0.5")
         assert asked == [("all", {"launches_kept": None, "launches_kept_s": 43_200.0})]
-        assert said == "9 launches of each job are kept, for 1m at most\n"
+        assert said == "keeping 9 launches per job for up to 1m\n"
 
     def test_history_with_outputs_says_what_had_no_room(self) -> None:
         """Shows that a run whose output did not come is not said to have printed nothing."""
         said = self.run("history", "tick", "--output-of-runs")[2]
         assert said.count("\ntick at ") == 1
-        assert "no room for what earlier runs printed (1 launches)" in " ".join(said.split())
+        assert "output of 1 earlier launches omitted" in " ".join(said.split())
 
     def test_history_says_what_is_no_longer_kept(self) -> None:
         """Shows one line after the table where the history begins later than --since asks for, and none where not."""
         for arguments, kept, line in (
-            (("tick", "--since", "1h"), 2, f"older than {NOW} of job tick is no longer kept (launches_kept = 2)"),
-            (("--missed", "--since", "1h"), 2, "of job tick, and some of other jobs, is no longer kept"),
-            (("tick", "--since", "31d"), 200, "is no longer kept (launches_kept_s = 2592000)"),
+            (("tick", "--since", "1h"), 2, f"before {NOW} for job tick has been pruned (launches_kept = 2)"),
+            (("--missed", "--since", "1h"), 2, "for job tick (and other jobs) has been pruned"),
+            (("tick", "--since", "31d"), 200, "has been pruned (launches_kept_s = 2592000)"),
         ):
             _, status, said = self.run("history", *arguments, launches_kept=kept)
             assert status == 0
             assert line in " ".join(said.splitlines()[-2:])
-            assert said.count("no longer kept") == 1
-        assert "no longer kept" not in self.run("history", "tick", "--since", "1h")[2]
-        assert "no longer kept" not in self.run("history", "tick", launches_kept=2)[2]
+            assert said.count("has been pruned") == 1
+        assert "has been pruned" not in self.run("history", "tick", "--since", "1h")[2]
+        assert "has been pruned" not in self.run("history", "tick", launches_kept=2)[2]

@@ -116,7 +116,7 @@ def test_records_that_no_worker_could_run_it() -> None:
     harness.advance(0.01)
     [launch] = harness.history()
     assert launch.state is LaunchState.MISSED
-    assert launch.reason == "no worker can run it: w1 is not heard, w2 is down"
+    assert launch.reason == "no worker can run it: w1 is unresponsive, w2 is down"
 
 
 @pytest.mark.parametrize(
@@ -299,7 +299,7 @@ def test_a_long_gap_is_recorded_in_bounded_form() -> None:
     harness.lead()
     missed = [launch for launch in harness.history() if launch.state is LaunchState.MISSED]
     assert len(missed) == 101
-    assert missed[0].reason == "no leader; this record stands for 898 times from 2026-01-01T12:00:01Z on"
+    assert missed[0].reason == "no leader; this record covers 898 times since 2026-01-01T12:00:01Z"
     assert harness.launch(899).state is LaunchState.MISSED
     assert harness.launch(999).state is LaunchState.COMMITTED
     assert harness.launch(1_000).state is LaunchState.SKIPPED
@@ -434,11 +434,11 @@ def test_a_suspect_worker_loses_what_it_never_received() -> None:
     harness.expire("w1")
     assert (harness.launch(1).state, harness.launch(1).attempt) == (LaunchState.WAITING, 1)
     harness.report("w1", report_of(order.launch, LaunchState.SUCCEEDED))
-    assert harness.receipts[-1].refusal == "attempt 1 was given up; attempt 2 counts"
+    assert harness.receipts[-1].refusal == "attempt 1 was abandoned; the current attempt is 2"
     harness.advance(1.1)
     assert (harness.launch(1).worker, harness.launch(1).attempt) == ("w2", 2)
     harness.report("w1", report_of(order.launch, LaunchState.SUCCEEDED))
-    assert harness.receipts[-1].refusal == "attempt 1 was given up; attempt 2 counts"
+    assert harness.receipts[-1].refusal == "attempt 1 was abandoned; the current attempt is 2"
     assert harness.launch(1).state is LaunchState.COMMITTED
 
 
@@ -507,7 +507,7 @@ def test_what_needs_no_command_is_receipted_at_once() -> None:
     assert [receipt.refusal for receipt in harness.receipts] == [
         "",
         "this attempt belongs to w1",
-        "this launch is not known; it was deleted, or is too old to be kept",
+        "unknown launch; it was deleted or pruned from the history",
         "",
         "",
         "the launch has ended as FAILED",
@@ -569,7 +569,7 @@ def test_a_worker_that_comes_back_without_the_run_has_lost_it() -> None:
     harness.advance(1.1)
     launch = harness.launch(60)
     assert (launch.attempt, launch.worker) == (2, "w2")
-    assert launch.earlier_attempts[0].reason == "w1 came back without the run"
+    assert launch.earlier_attempts[0].reason == "w1 reconnected without the run"
 
 
 def test_a_new_leader_orders_what_is_committed_and_finds_what_was_lost() -> None:
@@ -595,7 +595,7 @@ def test_a_deleted_job_is_forgotten() -> None:
     harness.advance(3)
     harness.report("w1", report_of(order.launch, LaunchState.SUCCEEDED))
     assert len(harness.orders) == 1
-    assert harness.receipts[-1].refusal.startswith("this launch is not known")
+    assert harness.receipts[-1].refusal.startswith("unknown launch")
 
 
 def test_a_manual_launch_is_ordered_like_any_other() -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from coordinator.api.v1 import command_pb2
 from coordinator.cron.codec import job_spec_to_proto
-from coordinator.cron.launches.open_launches import StarvedLaunches, most_urgent_first
+from coordinator.cron.launches.open_launches import StarvedLaunches, sort_by_priority
 from coordinator.cron.launches.worker_slots import SLOTS_ASSUMED, WorkerSlots
 from coordinator.cron.machine.tables import JOBS, LAUNCHES
 from coordinator.cron.model import CronJobSpec, LaunchState, OverlapPolicy, RetryPolicy
@@ -115,7 +115,7 @@ def test_the_end_of_what_was_given_up_frees_its_slot() -> None:
     given_up = harness.orders[0].launch
     harness.start(harness.orders[0])  # The agent had stood still, and begins what it finds in its buffers.
     harness.heartbeat("w1", given_up, slots_free=0)
-    assert [stop.reason for stop in harness.stops] == ["attempt 1 was given up"]
+    assert [stop.reason for stop in harness.stops] == ["attempt 1 was abandoned"]
     harness.advance(55)
     assert attempts(harness, 120) == [(0, "", "WAITING")]
     harness.report("w1", report_of(given_up, LaunchState.CANCELLED))
@@ -164,7 +164,9 @@ def test_an_unfit_worker_is_not_asked_again() -> None:
     harness.advance(2)
     launch = harness.launch(60)
     assert launch.state is LaunchState.MISSED
-    assert launch.reason.startswith("no worker could run it: w1 cannot: it needs a POSIX system, w2 cannot:")
+    assert launch.reason.startswith(
+        "no worker could run it: w1 rejected the job: it needs a POSIX system, w2 rejected the job:"
+    )
 
 
 def test_declines_leave_the_policy_its_attempts() -> None:
@@ -236,7 +238,7 @@ def test_slots_are_a_hint() -> None:
     slots.put("w1", 1)
     slots.take("w1")
     assert (slots.has_free("w1"), slots.choose(["w1", "w2"])) == (False, "w2")
-    slots.give_back("w1")
+    slots.release("w1")
     assert slots.has_free("w1")
     slots.put("w1", -2)
     assert not slots.has_free("w1")
@@ -293,7 +295,7 @@ def test_starved_launches_stand_by_urgency() -> None:
         starved.add(harness.state, key)
     starved.discard(keys[3])
     starved.discard(("nobody", WallMs(0)))
-    assert list(starved) == [key for key in most_urgent_first(harness.state, keys) if key != keys[3]]
+    assert list(starved) == [key for key in sort_by_priority(harness.state, keys) if key != keys[3]]
     for key in starved:
         starved.discard(key)
     assert not starved

@@ -34,7 +34,7 @@ def test_people_get_the_bytes_and_a_word_about_what_was_not_kept(capfdbinary: py
         printer.show(piece)
     printed = capfdbinary.readouterr()
     assert printed.out == "Grüßeend\n".encode()
-    assert printed.err == b"\n[1,000,000 bytes were not kept]\n"
+    assert printed.err == b"\n[1,000,000 bytes discarded]\n"
     assert printer.has_printed
 
 
@@ -110,7 +110,7 @@ class _Attempts(RunOutputReader):
         super().__init__(None, find_launch, None, timeout_s=10.0)  # type: ignore[arg-type]
         self._printed = printed
 
-    async def _attempt(
+    async def _stream_attempt(
         self, worker_id: str, request: launch_pb2.ReadOutputRequest
     ) -> AsyncGenerator[launch_pb2.ReadOutputResponse, None]:
         if (worker_id, request.attempt) not in self._printed:
@@ -125,10 +125,10 @@ async def test_a_quiet_run_is_followed_across_connections_that_break_hours_apart
     loop, hours = asyncio.get_running_loop(), [0]
     real_time = loop.time
     monkeypatch.setattr(loop, "time", lambda: real_time() + 3_600 * hours[0])
-    monkeypatch.setattr(output_reader, "LOOK_S", 0.0)
+    monkeypatch.setattr(output_reader, "POLL_INTERVAL_S", 0.0)
 
     class Quiet(_Attempts):
-        async def _attempt(
+        async def _stream_attempt(
             self, worker_id: str, request: launch_pb2.ReadOutputRequest
         ) -> AsyncGenerator[launch_pb2.ReadOutputResponse, None]:
             yield launch_pb2.ReadOutputResponse(attempt=1)

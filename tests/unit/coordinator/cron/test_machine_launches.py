@@ -121,7 +121,7 @@ def test_only_failures_are_retried_by_a_finish() -> None:
     commit(driver, at, "a")
     for state in (types_pb2.LAUNCH_STATE_SUCCEEDED, types_pb2.LAUNCH_STATE_CANCELLED):
         refusal = driver.refuse(finish_launch=finish(at, 1, state, retry_at=at + 5_000))
-        assert "nothing to try again" in refusal.message
+        assert "cannot retry" in refusal.message
 
 
 def test_a_retry_that_nobody_takes_ends_as_its_last_attempt() -> None:
@@ -251,7 +251,7 @@ def test_nothing_is_decided_long_before_its_time() -> None:
     missed = command_pb2.RecordNoLaunch(job_id="j", scheduled_at_unix_ms=at, state=types_pb2.LAUNCH_STATE_MISSED)
     for decision in ({"commit_launch": launch}, {"record_no_launch": missed}):
         transition = driver.accept(batch=command_pb2.Batch(commands=[command_pb2.Command(**decision)]))
-        assert "by a clock that was fast" in transition.result.applied.results[0].refusal.message
+        assert "the proposer's clock was fast" in transition.result.applied.results[0].refusal.message
     assert JOBS.of(driver.state)["j"].decided_until_ms < at
 
 

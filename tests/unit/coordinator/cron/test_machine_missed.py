@@ -9,9 +9,9 @@ import pytest
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.cron.codec import job_spec_from_proto, job_to_proto
 from coordinator.cron.machine.launches import RECORDS_MAX
-from coordinator.cron.machine.passed import PASSED_MAX
+from coordinator.cron.machine.skipped import SKIPPED_INTERVALS_MAX
 from coordinator.cron.machine.tables import JOBS, LAUNCH_TIMES, LAUNCHES
-from coordinator.cron.model import CronJob, LaunchState, PassedTimes
+from coordinator.cron.model import CronJob, LaunchState, SkippedInterval
 from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.model import WallMs
 from tests.support.machine_driver import MachineDriver
@@ -74,7 +74,7 @@ def test_what_passed_in_a_pause_is_recorded_in_order_and_never_launched() -> Non
     driver.time_ms = WallMs(driver.time_ms + 600_000)
     pause(driver, False)
     resumed = driver.time_ms
-    assert job(driver).passed == (PassedTimes(resumed, MINUTELY, "UTC", "the job was paused"),)
+    assert job(driver).skipped_intervals == (SkippedInterval(resumed, MINUTELY, "UTC", "the job was paused"),)
     assert (job(driver).decided_until_ms, job(driver).closed_until_ms) == (before, resumed)
     for at_ms in (before + 60_000, resumed):
         refusal = driver.refuse(commit_launch=launch(at_ms))
@@ -83,7 +83,7 @@ def test_what_passed_in_a_pause_is_recorded_in_order_and_never_launched() -> Non
     assert driver.refuse(record_no_launch=skip(before + 60_000)).code == STALE
     assert job(driver).closed_until_ms == resumed
     driver.accept(record_no_launch=skip(resumed))
-    assert job(driver).passed == ()
+    assert job(driver).skipped_intervals == ()
     driver.accept(commit_launch=launch(resumed + 1_000))
     states = [LAUNCHES.of(driver.state)[("j", at_ms)].state for at_ms in LAUNCH_TIMES.of(driver.state)["j"]]
     assert states == [LaunchState.SKIPPED, LaunchState.SKIPPED, LaunchState.COMMITTED]
@@ -101,7 +101,7 @@ def test_one_command_records_many_times_or_none() -> None:
         assert refusal.code == command_pb2.REFUSAL_CODE_INVALID
     transition = driver.accept(record_no_launch=skip(first + 9_000, earlier_unix_ms=[first, first + 5_000]))
     assert LAUNCH_TIMES.of(driver.state)["j"] == (first, first + 5_000, first + 9_000)
-    assert "and 2 times before, from" in transition.records[-1].message
+    assert "and 2 earlier times since" in transition.records[-1].message
     late = skip(first + 60_000, earlier_unix_ms=[first + 9_000])
     assert driver.refuse(record_no_launch=late).code == STALE
 
@@ -111,9 +111,9 @@ def test_a_later_launch_forgets_what_had_no_times() -> None:
     driver = cluster()
     pause(driver)
     pause(driver, False)
-    assert job(driver).passed != ()
+    assert job(driver).skipped_intervals != ()
     driver.accept(commit_launch=launch(driver.time_ms + 30_000))
-    assert job(driver).passed == ()
+    assert job(driver).skipped_intervals == ()
 
 
 def test_an_edit_leaves_times_of_the_schedule_before_it() -> None:
@@ -126,7 +126,7 @@ def test_an_edit_leaves_times_of_the_schedule_before_it() -> None:
     pause_all(driver)
     pause(driver, False)
     pause_all(driver, False)
-    assert [(past.schedule, past.time_zone, past.reason) for past in job(driver).passed] == [
+    assert [(past.schedule, past.time_zone, past.reason) for past in job(driver).skipped_intervals] == [
         (MINUTELY, "UTC", "the schedule was changed"),
         (OTHER, "UTC", "the job was paused"),
         (OTHER, "Europe/Berlin", "the job was paused"),
@@ -140,44 +140,44 @@ def test_a_resume_of_all_leaves_paused_jobs_to_their_own() -> None:
     pause(driver)
     pause_all(driver)
     pause_all(driver, False)
-    assert job(driver).passed == ()
-    assert [past.reason for past in job(driver, "k").passed] == ["all jobs were paused"]
+    assert job(driver).skipped_intervals == ()
+    assert [past.reason for past in job(driver, "k").skipped_intervals] == ["all jobs were paused"]
     pause(driver, False)
-    assert [past.reason for past in job(driver).passed] == ["the job was paused"]
+    assert [past.reason for past in job(driver).skipped_intervals] == ["the job was paused"]
 
 
 def test_pauses_in_a_row_are_one() -> None:
     """Shows that nothing piles up when a job is paused and resumed again and again."""
     driver = cluster()
-    for _ in range(3 * PASSED_MAX):
+    for _ in range(3 * SKIPPED_INTERVALS_MAX):
         pause(driver)
         pause(driver, False)
-    assert job(driver).passed == (PassedTimes(driver.time_ms, MINUTELY, "UTC", "the job was paused"),)
+    assert job(driver).skipped_intervals == (SkippedInterval(driver.time_ms, MINUTELY, "UTC", "the job was paused"),)
 
 
 def test_edits_within_a_second_are_one() -> None:
     """Shows that a stretch without a whole second adds none, and still closes the times up to it."""
     driver = cluster()
-    for number in range(3 * PASSED_MAX):
+    for number in range(3 * SKIPPED_INTERVALS_MAX):
         driver.time_ms = WallMs(driver.time_ms - 999)
         apply_job(driver, schedule=OTHER if number % 2 else "@hourly")
         assert job(driver).closed_until_ms == driver.time_ms
-        assert len(job(driver).passed) <= 1
+        assert len(job(driver).skipped_intervals) <= 1
 
 
 def test_edits_beyond_count_forget_the_first_and_say_so() -> None:
     """Shows that the state stays bounded whatever is edited, and that the story tells what has no record."""
     driver = cluster()
-    for number in range(PASSED_MAX):
+    for number in range(SKIPPED_INTERVALS_MAX):
         apply_job(driver, schedule=OTHER if number % 2 else "@hourly")
-    first, second = job(driver).passed[:2]
+    first, second = job(driver).skipped_intervals[:2]
     transition = driver.accept(
         apply_job=command_pb2.ApplyJob(
             spec=types_pb2.CronJobSpec(id="j", schedule=MINUTELY, command=["true"], time_zone="Asia/Tokyo")
         )
     )
-    assert len(job(driver).passed) == PASSED_MAX
-    assert (job(driver).decided_until_ms, job(driver).passed[0]) == (first.until_ms, second)
+    assert len(job(driver).skipped_intervals) == SKIPPED_INTERVALS_MAX
+    assert (job(driver).decided_until_ms, job(driver).skipped_intervals[0]) == (first.until_ms, second)
     assert any("may have no record" in record.message for record in transition.records)
 
 
@@ -191,7 +191,7 @@ def test_what_was_decided_before_an_edit_is_refused_after_it(command: str) -> No
     make: Any = {"launch": launch, "record": skip}[command]
     operation = {"launch": "commit_launch", "record": "record_no_launch"}[command]
     refusal = driver.refuse(**{operation: make(at_ms, closed_until_unix_ms=seen_ms)})
-    assert (refusal.code, "before the job's times changed" in refusal.message) == (STALE, True)
+    assert (refusal.code, "before the job was resumed or rescheduled" in refusal.message) == (STALE, True)
     driver.accept(**{operation: make(at_ms, closed_until_unix_ms=job(driver).closed_until_ms)})
 
 
@@ -216,7 +216,7 @@ def test_what_passed_is_in_the_snapshot() -> None:
     pause(driver, False)
     assert JOBS.of(decode_snapshot(encode_snapshot(driver.state)))["j"] == job(driver)
     message = job_to_proto(job(driver))
-    message.ClearField("passed")
+    message.ClearField("skipped_intervals")
     older = types_pb2.CronJob.FromString(message.SerializeToString())
     assert job_spec_from_proto(older.spec) == job(driver).spec
-    assert not older.passed
+    assert not older.skipped_intervals

@@ -9,9 +9,9 @@ import pytest
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.cron.codec import job_spec_to_proto
 from coordinator.cron.machine.tables import JOBS
-from coordinator.cron.model import CatchUpPolicy, CronJob, CronJobSpec, LaunchState, OverlapPolicy, PassedTimes
+from coordinator.cron.model import CatchUpPolicy, CronJob, CronJobSpec, LaunchState, OverlapPolicy, SkippedInterval
 from coordinator.cron.scheduler.catch_up import MISSED_COUNT_MAX
-from coordinator.cron.scheduler.missed import JOBS_AT_ONCE, PASSED_RECORDS_MAX, TIMES_PER_STEP, records_of
+from coordinator.cron.scheduler.skip_recorder import JOBS_AT_ONCE, SKIP_RECORDS_MAX, TIMES_PER_STEP, skip_records
 from coordinator.model import WallMs
 from tests.support.cron_harness import START_MS, CronHarness, every_second
 
@@ -53,15 +53,15 @@ def test_a_pause_of_a_week_makes_few_records(catch_up: CatchUpPolicy) -> None:
     pause(harness, False)
     assert len(harness.proposed) == 2
     shared, *single = reasons(harness)
-    assert single == [(WEEK_S - back, "the job was paused") for back in reversed(range(PASSED_RECORDS_MAX))]
+    assert single == [(WEEK_S - back, "the job was paused") for back in reversed(range(SKIP_RECORDS_MAX))]
     assert shared == (
-        WEEK_S - PASSED_RECORDS_MAX,
-        f"the job was paused; this record stands for more than {MISSED_COUNT_MAX} times from 2026-01-01T12:00:01Z on",
+        WEEK_S - SKIP_RECORDS_MAX,
+        f"the job was paused; this record covers more than {MISSED_COUNT_MAX} times since 2026-01-01T12:00:01Z",
     )
     assert harness.orders == []
     harness.advance(1)
     assert harness.story()[-1] == (WEEK_S + 1, "COMMITTED")
-    assert JOBS.of(harness.state)["tick"].passed == ()
+    assert JOBS.of(harness.state)["tick"].skipped_intervals == ()
 
 
 def test_the_next_leader_goes_on_with_the_records() -> None:
@@ -77,12 +77,12 @@ def test_the_next_leader_goes_on_with_the_records() -> None:
         harness.control = None
         if is_applied:
             harness.apply(harness.held[0].command)
-        assert len(harness.history()) == (1 + PASSED_RECORDS_MAX if is_applied else 1)
+        assert len(harness.history()) == (1 + SKIP_RECORDS_MAX if is_applied else 1)
         harness.hold = False
         harness.lead()
         seconds = [second for second, _ in reasons(harness)]
-        assert seconds == list(range(30 - PASSED_RECORDS_MAX, 31))
-        assert "this record stands for 10 times from 2026-01-01T12:00:01Z on" in reasons(harness)[0][1]
+        assert seconds == list(range(30 - SKIP_RECORDS_MAX, 31))
+        assert "this record covers 10 times since 2026-01-01T12:00:01Z" in reasons(harness)[0][1]
 
 
 def test_a_leader_that_comes_after_pause_and_edit_knows_all() -> None:
@@ -167,7 +167,7 @@ def test_a_job_that_waits_for_a_worker_says_why_it_was_not_launched() -> None:
     pause(harness, False)
     assert reasons(harness) == [(second, "the job was paused") for second in (1, 2, 3)]
     harness.advance(11.5)
-    assert harness.launch(4).reason == "no worker can run it: w1 is not heard"
+    assert harness.launch(4).reason == "no worker can run it: w1 is unresponsive"
 
 
 def test_many_jobs_that_go_on_together_leave_the_event_loop_its_turns() -> None:
@@ -188,20 +188,22 @@ def test_many_jobs_that_go_on_together_leave_the_event_loop_its_turns() -> None:
     harness.advance(0.4)
     for spec in specs:
         skipped = [launch for launch in harness.history(spec.id) if launch.state is LaunchState.SKIPPED]
-        assert len(skipped) == PASSED_RECORDS_MAX + 1
-        assert JOBS.of(harness.state)[spec.id].passed == ()
+        assert len(skipped) == SKIP_RECORDS_MAX + 1
+        assert JOBS.of(harness.state)[spec.id].skipped_intervals == ()
 
 
 def test_records_are_those_of_each_stretch() -> None:
     """Each stretch begins where the one before ended; one without times, or whose schedule cannot be read, has none."""
     spec = every_second(schedule="*/10 * * * * *")
     ends = [(15, "*/5 * * * * *"), (16, "* * * *"), (18, "*/30 * * * * *"), (21, "* * * * * *")]
-    passed = tuple(PassedTimes(WallMs(START_MS + end * 1_000), text, "UTC", f"until {end}") for end, text in ends)
-    job = CronJob(spec, decided_until_ms=WallMs(START_MS + 5_000), passed=passed)
+    skipped_intervals = tuple(
+        SkippedInterval(WallMs(START_MS + end * 1_000), text, "UTC", f"until {end}") for end, text in ends
+    )
+    job = CronJob(spec, decided_until_ms=WallMs(START_MS + 5_000), skipped_intervals=skipped_intervals)
     found = [
         ((scheduled_at_ms - START_MS) // 1_000, record.reason)
-        for record in records_of(job)
+        for record in skip_records(job)
         for scheduled_at_ms in (*record.earlier, record.scheduled_at_ms)
     ]
     assert found == [(10, "until 15"), (15, "until 15"), (19, "until 21"), (20, "until 21"), (21, "until 21")]
-    assert records_of(replace(job, passed=())) == []
+    assert skip_records(replace(job, skipped_intervals=())) == []

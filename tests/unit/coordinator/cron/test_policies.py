@@ -54,7 +54,7 @@ def test_a_retry_that_waits_has_not_ended() -> None:
     harness = led(1, overlap=OverlapPolicy.SKIP, **fields)
     harness.report("w1", report_of(harness.orders[0].launch, LaunchState.FAILED))
     harness.advance(1)
-    assert harness.launch(2).reason == "previous launch of 12:00:01Z waits for attempt 2"
+    assert harness.launch(2).reason == "previous launch of 12:00:01Z waiting for attempt 2"
     harness.advance(1.3)
     assert begun(harness) == [(1, 1), (1, 2)]
 
@@ -66,8 +66,8 @@ def test_a_queue_runs_one_at_a_time_in_order() -> None:
     """With `queue` launches wait for the one before, begin when it ends, and beyond the limit are skipped."""
     harness = led(4, overlap=OverlapPolicy.QUEUE, overlap_limit=2)
     assert harness.story() == [(1, "RUNNING"), (2, "WAITING"), (3, "WAITING"), (4, "SKIPPED")]
-    assert harness.launch(2).reason == "waits for the end of the launch of 12:00:01Z"
-    assert harness.launch(4).reason == "2 launches wait already, overlap_limit = 2"
+    assert harness.launch(2).reason == "waiting for the launch of 12:00:01Z to end"
+    assert harness.launch(4).reason == "2 launches already queued, overlap_limit = 2"
     assert begun(harness) == [(1, 1)]
     harness.report("w1", report_of(harness.orders[0].launch, LaunchState.SUCCEEDED))
     assert begun(harness) == [(1, 1), (2, 1)]
@@ -138,7 +138,7 @@ def test_cancel_previous_stops_the_run_and_then_launches() -> None:
     """With `cancel_previous` the run is told to stop; the new launch begins once the worker says so."""
     harness = led(2, overlap=CANCEL)
     assert harness.story() == [(1, "RUNNING"), (2, "WAITING")]
-    assert [(stop.attempt, stop.reason) for stop in harness.stops] == [(1, "the launch of 12:00:02Z takes its place")]
+    assert [(stop.attempt, stop.reason) for stop in harness.stops] == [(1, "superseded by the launch of 12:00:02Z")]
     harness.report("w1", report_of(harness.orders[0].launch, LaunchState.CANCELLED))
     assert harness.story() == [(1, "CANCELLED"), (2, "COMMITTED")]
     assert begun(harness) == [(1, 1), (2, 1)]
@@ -148,7 +148,7 @@ def test_the_newest_wins() -> None:
     """While the old run takes its time to stop, of those that wait only the newest is kept; one runs at a time."""
     harness = led(4, overlap=CANCEL)
     assert harness.story() == [(1, "RUNNING"), (2, "CANCELLED"), (3, "CANCELLED"), (4, "WAITING")]
-    assert harness.launch(2).reason == "the launch of 12:00:03Z takes its place"
+    assert harness.launch(2).reason == "superseded by the launch of 12:00:03Z"
     assert len(harness.stops) == 1
     harness.report("w1", report_of(harness.orders[0].launch, LaunchState.SUCCEEDED))
     assert begun(harness) == [(1, 1), (4, 1)]
@@ -165,7 +165,7 @@ def test_the_next_leader_cancels_what_is_to_be_replaced() -> None:
     harness.hold = False
     assert not harness.launch(1).cancel_reason
     harness.lead()
-    assert harness.launch(1).cancel_reason == "the launch of 12:00:02Z takes its place"
+    assert harness.launch(1).cancel_reason == "superseded by the launch of 12:00:02Z"
     assert len(harness.stops) == 1
 
 

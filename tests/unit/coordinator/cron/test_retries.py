@@ -6,7 +6,7 @@ import pytest
 
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.cron.actions import StopLaunch
-from coordinator.cron.launches.retries import pause_ms
+from coordinator.cron.launches.retries import retry_delay_ms
 from coordinator.cron.model import CronJobSpec, Launch, LaunchState, OverlapPolicy, RetryPolicy
 from coordinator.model import WallMs
 from tests.support.cron_harness import START_MS, CronHarness, report_of
@@ -87,7 +87,7 @@ def test_an_owner_lost_after_the_run_and_before_its_report(retry: RetryPolicy) -
         assert receipt.refusal == "the launch has ended as LOST"
         assert attempts(harness) == [(1, "w1", "LOST")]
     else:
-        assert receipt.refusal == "attempt 1 was given up; attempt 2 counts"
+        assert receipt.refusal == "attempt 1 was abandoned; the current attempt is 2"
         harness.advance(1.2)
         assert attempts(harness) == [(1, "w1", "LOST"), (2, "w2", "COMMITTED")]
 
@@ -120,7 +120,7 @@ def test_a_run_that_a_heartbeat_does_not_name_is_lost(retry: RetryPolicy) -> Non
     assert attempts(harness)[0] == (1, "w1", "LOST")
     assert harness.launch(60).state is (LaunchState.LOST if retry is RetryPolicy.NEVER else LaunchState.WAITING)
     told = harness.launch(60).reason if retry is RetryPolicy.NEVER else harness.launch(60).earlier_attempts[0].reason
-    assert told == "w1 no longer knows the run"
+    assert told == "w1 no longer reports the run"
 
 
 @pytest.mark.parametrize("retry", RetryPolicy)
@@ -196,8 +196,8 @@ def test_pauses_double_up_to_the_cap_and_attempts_end() -> None:
 def test_pauses_differ_between_tokens_and_never_between_leaders() -> None:
     """The spread of the pauses comes from the token alone and fills its range."""
     spec = minutely(retry_backoff_s=10.0)
-    pauses = [pause_ms(spec, Launch(f"job_{number}", WallMs(START_MS))) for number in range(200)]
-    assert pauses == [pause_ms(spec, Launch(f"job_{number}", WallMs(START_MS))) for number in range(200)]
+    pauses = [retry_delay_ms(spec, Launch(f"job_{number}", WallMs(START_MS))) for number in range(200)]
+    assert pauses == [retry_delay_ms(spec, Launch(f"job_{number}", WallMs(START_MS))) for number in range(200)]
     assert all(9_000 <= pause <= 11_000 for pause in pauses)
     assert len(set(pauses)) > 150
 
@@ -344,7 +344,7 @@ def test_a_cancelled_launch_whose_worker_is_lost_is_lost(start: bool) -> None:
     assert not harness.launch(60).state.has_ended
     harness.expire("w1")
     assert attempts(harness) == [(1, "w1", "LOST")]
-    assert harness.launch(60).reason == "w1 is down; it had been told to stop: enough"
+    assert harness.launch(60).reason == "w1 is down; cancellation had been requested: enough"
     assert len(harness.orders) == 1
 
 
@@ -383,7 +383,7 @@ def test_what_was_given_up_is_told_to_stop() -> None:
     harness.heartbeat("w1", first)
     harness.heartbeat("w1", first)
     assert [(stop.node_id, stop.attempt, stop.reason) for stop in harness.stops] == [
-        ("w1", 1, "attempt 1 was given up")
+        ("w1", 1, "attempt 1 was abandoned")
     ]
     harness.heartbeat("w1", first, session=2)
     assert len(harness.stops) == 2

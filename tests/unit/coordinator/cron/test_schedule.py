@@ -8,7 +8,7 @@ from datetime import datetime
 import pytest
 
 from coordinator.cron.schedule.daylight_saving import clock_note, next_clock_note
-from coordinator.cron.schedule.parser import WORDS, Schedule, compile_schedule, format_wall, schedule_fault, zone_fault
+from coordinator.cron.schedule.parser import MACROS, Schedule, compile_schedule, format_wall, schedule_error, zone_error
 from coordinator.model import WallMs
 from coordinator.model.errors import InvalidRequest
 
@@ -136,8 +136,8 @@ def test_latest_equals_the_end_of_between() -> None:
         ("* * * *", "is not a cron expression: it has 4 fields; use five fields (minute hour day month weekday)"),
         ("@fortnightly", "is not known; use @hourly, @daily,"),
         ("@reboot", "is not known; use @hourly, @daily,"),
-        ("@daily 3", "has something behind @daily; write @daily alone"),
-        ("@every", 'has no interval of whole hours, minutes and seconds behind @every; use "@every 90s"'),
+        ("@daily 3", "has extra text after @daily; write @daily alone"),
+        ("@every", 'has no interval of whole hours, minutes and seconds after @every; use "@every 90s"'),
         ("@every 90", "has no interval of whole hours"),
         ("@every 1.5s", "has no interval of whole hours"),
         ("@every 30m1h", "has no interval of whole hours"),
@@ -151,7 +151,7 @@ def test_latest_equals_the_end_of_between() -> None:
         ("60 * * * * *", 'bad second "60"; use 0 to 59'),
         ("0 24 * * *", 'bad hour "24"; use 0 to 23'),
         ("0 0 * 13 *", 'bad month "13"; use 1 to 12'),
-        ("0 0 30 2 *", 'bad day-of-month "30"; use 1 to 31 as the months have them'),
+        ("0 0 30 2 *", 'bad day-of-month "30"; use 1 to 31 (a day that the month has)'),
         ("0 0 * * 5L/2", 'bad day-of-week "5L/2"; use 0 to 7'),
         ("*/0 * * * *", 'bad minute "*/0"'),
         ("1," * 200 + "1 * * * *", "has 409 characters; at most 256 are allowed"),
@@ -159,7 +159,7 @@ def test_latest_equals_the_end_of_between() -> None:
 )
 def test_problems_are_named(expression: str, words: str) -> None:
     """A schedule that cannot be used is refused in one line that names the field, its value and what would be right."""
-    problem = schedule_fault(expression)
+    problem = schedule_error(expression)
     assert problem is not None
     assert words in problem
     assert "\n" not in problem
@@ -170,21 +170,21 @@ def test_problems_are_named(expression: str, words: str) -> None:
 @pytest.mark.parametrize("time_zone", ["Europe", "", "Mars/Olympus", "../../etc/passwd"])
 def test_unknown_zones_are_named(time_zone: str) -> None:
     """A name that is no zone's is refused."""
-    assert zone_fault(time_zone) == 'is not an IANA time zone; use one like "Europe/Berlin", or "UTC"'
+    assert zone_error(time_zone) == 'is not an IANA time zone; use one like "Europe/Berlin", or "UTC"'
     with pytest.raises(InvalidRequest, match=r"^time_zone '.*' is not an IANA"):
         Schedule("* * * * *", time_zone)
 
 
 def test_sound_schedules_have_no_problem() -> None:
     """The fifteen loops' expressions, a six-field one, words and intervals are sound, and compiled once."""
-    for expression in ("*/5 * * * *", "0 */3 * * *", "0 0 * * 0", "0 0 1 * *", "*/2 * * * * *", *WORDS, "@every 1h1s"):
-        assert schedule_fault(expression) is None
+    for expression in ("*/5 * * * *", "0 */3 * * *", "0 0 * * 0", "0 0 1 * *", "*/2 * * * * *", *MACROS, "@every 1h1s"):
+        assert schedule_error(expression) is None
         assert compile_schedule(expression, "UTC") is compile_schedule(expression, "UTC")
 
 
 def test_words_stand_for_expressions() -> None:
     """Each word gives what its expression gives, in the zone of the job."""
-    for word, expression in WORDS.items():
+    for word, expression in MACROS.items():
         after, until = at("2026-03-01T00:00"), at("2027-03-01T00:00")
         found = Schedule(word, "Europe/Berlin").between(after, until, 1_000)
         assert found == Schedule(expression, "Europe/Berlin").between(after, until, 1_000) != []
@@ -215,18 +215,18 @@ FORWARD, BACK = "clocks go forward from 02:00 to 03:00: ", "clocks go back from 
         ("0,30 2,3 * * *", "2024-03-31T01:00", FORWARD + "02:00 and 02:30 do not exist, run once together at 03:00"),
         ("30 2 * * *", "2024-03-30T01:30", ""),
         ("0 3 * * *", "2024-03-31T01:00", ""),
-        ("30 2 * * *", "2024-10-27T00:30", BACK + "02:30 comes twice, runs the first time"),
-        ("0 2 * * *", "2024-10-27T00:00", BACK + "02:00 comes twice, runs the first time"),
+        ("30 2 * * *", "2024-10-27T00:30", BACK + "02:30 occurs twice, runs the first time"),
+        ("0 2 * * *", "2024-10-27T00:00", BACK + "02:00 occurs twice, runs the first time"),
         ("0 3 * * *", "2024-10-27T02:00", ""),
         ("59 1 * * *", "2024-10-26T23:59", ""),
-        ("*/30 * * * *", "2024-10-27T00:30", BACK + "02:30 comes twice, runs both times, here the first"),
-        ("*/30 * * * *", "2024-10-27T01:30", BACK + "02:30 comes twice, runs both times, here the second"),
+        ("*/30 * * * *", "2024-10-27T00:30", BACK + "02:30 occurs twice, runs both times, here the first"),
+        ("*/30 * * * *", "2024-10-27T01:30", BACK + "02:30 occurs twice, runs both times, here the second"),
         ("*/30 * * * *", "2024-10-27T02:00", ""),
-        ("0 * * * *", "2024-03-31T01:00", FORWARD + "02:00 does not exist, goes on at 03:00"),
-        ("*/10 * * * *", "2024-03-31T01:00", FORWARD + "6 times from 02:00 to 02:50 do not exist, goes on at 03:00"),
+        ("0 * * * *", "2024-03-31T01:00", FORWARD + "02:00 does not exist, resumes at 03:00"),
+        ("*/10 * * * *", "2024-03-31T01:00", FORWARD + "6 times from 02:00 to 02:50 do not exist, resumes at 03:00"),
         ("*/10 * * * *", "2024-03-31T01:10", ""),
-        ("*/30 2 * * *", "2024-04-01T00:00", FORWARD + "02:00 and 02:30 do not exist, are left out"),
-        ("15 */2 * * *", "2024-03-31T02:15", FORWARD + "02:15 does not exist, is left out"),
+        ("*/30 2 * * *", "2024-04-01T00:00", FORWARD + "02:00 and 02:30 do not exist, are skipped"),
+        ("15 */2 * * *", "2024-03-31T02:15", FORWARD + "02:15 does not exist, is skipped"),
         ("@every 1h", "2024-03-31T01:00", ""),
     ],
 )
@@ -241,7 +241,7 @@ def test_the_next_note_is_found_far_ahead() -> None:
     """Months before the clocks change, the first time that will be different is found; a job at noon has none."""
     begin, end = at("2024-04-15T00:00"), at("2025-04-15T00:00")
     found = next_clock_note(Schedule("45 1 * * *", "Australia/Lord_Howe"), begin, end)
-    note = "clocks go back from 02:00 to 01:30: 01:45 comes twice, runs the first time"
+    note = "clocks go back from 02:00 to 01:30: 01:45 occurs twice, runs the first time"
     assert found == (at("2025-04-05T14:45"), note)
     assert next_clock_note(Schedule("0 12 * * *", "Europe/Berlin"), begin, end) is None
     assert next_clock_note(Schedule("0 2 * * *", "UTC"), begin, end) is None

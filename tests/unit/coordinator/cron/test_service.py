@@ -302,9 +302,9 @@ async def test_a_repeated_cancellation_goes_on_where_it_was_cut(service: CronSer
     master.fails_after = 1
     with pytest.raises(OutcomeUnknown):
         await service.CancelLaunches(request, CALL)
-    assert [launch.cancel_reason for launch in LAUNCHES.of(master.state).values()].count("cancelled by hand") == 1
+    assert [launch.cancel_reason for launch in LAUNCHES.of(master.state).values()].count("cancelled manually") == 1
     await service.CancelLaunches(request, CALL)
-    assert {launch.cancel_reason for launch in LAUNCHES.of(master.state).values()} == {"cancelled by hand"}
+    assert {launch.cancel_reason for launch in LAUNCHES.of(master.state).values()} == {"cancelled manually"}
 
 
 async def test_what_is_not_due_yet_is_cancelled_only_by_its_name(service: CronService, master: OneMaster) -> None:
@@ -313,7 +313,7 @@ async def test_what_is_not_due_yet_is_cancelled_only_by_its_name(service: CronSe
     master.clock.advance(59.6)
     commit = command_pb2.CommitLaunch(job_id="tick", scheduled_at_unix_ms=START_MS + 60_000, worker="w1")
     await master.run(commit_launch=commit)
-    with pytest.raises(Refused, match="no launch that runs or waits"):
+    with pytest.raises(Refused, match="no running or waiting launch"):
         await service.CancelLaunches(cron_pb2.CancelLaunchesRequest(job_id="tick"), CALL)
     await master.run(
         commit_launch=command_pb2.CommitLaunch(job_id="tick", worker="w1", trigger=types_pb2.LAUNCH_TRIGGER_MANUAL)
@@ -323,7 +323,7 @@ async def test_what_is_not_due_yet_is_cancelled_only_by_its_name(service: CronSe
     assert by_hand.trigger == types_pb2.LAUNCH_TRIGGER_MANUAL
     request = cron_pb2.CancelLaunchesRequest(job_id="tick", scheduled_at_unix_ms=START_MS + 60_000)
     [named] = (await service.CancelLaunches(request, CALL)).launches
-    assert named.cancel_reason == "cancelled by hand"
+    assert named.cancel_reason == "cancelled manually"
 
 
 async def test_a_launch_that_ends_while_it_is_cancelled_is_no_error(service: CronService, master: OneMaster) -> None:

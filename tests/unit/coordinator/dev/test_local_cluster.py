@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coordinator.dev.local_cluster import NotSoInTime, wait_until
+from coordinator.dev.local_cluster import WaitTimeout, wait_until
 from coordinator.model.errors import Unreachable
 
 
@@ -21,6 +21,6 @@ def test_only_an_error_that_lasts_is_named(answers: tuple[bool, ...], said: bool
             raise Unreachable("no master answers")
         return False
 
-    with pytest.raises(NotSoInTime) as failure:
+    with pytest.raises(WaitTimeout) as failure:
         wait_until(look, 0.3, "all is whole")
     assert ("no master answers" in str(failure.value)) is said

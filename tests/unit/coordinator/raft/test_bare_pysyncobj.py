@@ -1,4 +1,4 @@
-"""What PySyncObj 0.3.17 does by itself: the rows of DESIGN.md, section 4, that need no cluster to be seen.
+"""Defects of unmodified PySyncObj 0.3.17 that can be shown without a cluster.
 
 Each test shows a fact on the bare library, not on our code; should one fail after a new version was pinned, the library
 has changed there, and what we do about it may go. tests/sim/test_raft_mutations.py lists all rows and their tests.

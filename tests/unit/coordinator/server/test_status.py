@@ -183,7 +183,7 @@ def test_a_clock_that_was_set_back_holds_schedules_up() -> None:
     """Until the wall clock is where the log's time is nothing is launched, which is said with when that ends."""
     state = replace(whole_cluster(), time_ms=WallMs(NOW + 7_200_000))
     (problem,) = problems(state, ALL_WELL)
-    assert problem.startswith("no cron job is launched by its schedule before 2023-11-15T00:14:20Z: ")
+    assert problem.startswith("cron schedules are suspended until 2023-11-15T00:14:20Z ")
     assert "2 h fast" in problem
     assert problems(JOBS.with_rows(state, Map()), ALL_WELL) == []
 

@@ -536,7 +536,7 @@ async def test_a_run_of_a_job_that_is_gone_is_told_of_once(desk: Desk, caplog: p
     await desk.launcher.launch(order)
     await desk.running(order)
     refusal = receipt_of(desk.reports[0])
-    refusal.refusal = "this launch is not known; it was deleted, or is too old to be kept"
+    refusal.refusal = "unknown launch; it was deleted or pruned from the history"
     for _ in range(5):
         await desk.launcher.on_ack(refusal)
     gate.touch()

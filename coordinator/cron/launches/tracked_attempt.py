@@ -9,13 +9,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from coordinator.control.interface import Action
-from coordinator.cron.launches.reports import Report, judge, receipt
+from coordinator.cron.launches.reports import Report, build_ack, evaluate_report
 from coordinator.cron.model import Launch, LaunchState
 from coordinator.model import Monotonic, Node, NodeState
 
 
 @dataclass(slots=True)
-class Watch:
+class TrackedAttempt:
     """Delivery and reporting state of a current or pending attempt."""
 
     begin_at: Monotonic
@@ -24,7 +24,7 @@ class Watch:
     """When the launch began waiting for a worker. The start deadline counts from here."""
     unfit: dict[str, str] = field(default_factory=dict)
     """Workers that cannot run the job, with their reasons."""
-    ordered_at: Monotonic | None = None
+    dispatched_at: Monotonic | None = None
     """Start of the dispatch timeout: the planned start, or the last heartbeat listing the attempt. None if unsent."""
     is_undelivered: bool = False
     """True if the worker has been disconnected since this attempt was committed, so it cannot have started it."""
@@ -40,11 +40,11 @@ class Watch:
     """Earliest time for a new proposal after one failed or was refused."""
 
     @property
-    def has_end(self) -> bool:
+    def has_final_report(self) -> bool:
         """Whether the attempt's final report has arrived."""
         return any(report is not None and report.is_final for report in (self.report, self.proposed))
 
-    def hand_on(self, now: Monotonic, successor: Watch, before: Launch, after: Launch) -> None:
+    def carry_over(self, now: Monotonic, successor: TrackedAttempt, before: Launch, after: Launch) -> None:
         """Preserve the start deadline and the unfit workers across declined attempts."""
         if before.earlier_attempts == after.earlier_attempts:
             is_declined = before.state is LaunchState.COMMITTED
@@ -52,28 +52,28 @@ class Watch:
             successor.ready_since = now if is_declined and self.ready_since is None else self.ready_since
 
 
-def lost_reason(launch: Launch, watch: Watch, node: Node | None, may_move: Callable[[], bool]) -> str | None:
+def lost_reason(launch: Launch, tracked: TrackedAttempt, node: Node | None, may_move: Callable[[], bool]) -> str | None:
     """Return why the attempt is lost, or None while it may be running.
 
     `node` is its worker, or None if that was removed. `may_move` tells whether another worker can take it now.
     """
     if node is None or node.state in (NodeState.DOWN, NodeState.LEFT):
         return f"{launch.worker} is {'removed' if node is None else node.state.name.lower()}"
-    if watch.loss_reason or launch.state is LaunchState.RUNNING:
-        return watch.loss_reason or None
+    if tracked.loss_reason or launch.state is LaunchState.RUNNING:
+        return tracked.loss_reason or None
     if launch.cancel_reason:
         return None
-    if node.is_suspect and watch.is_undelivered and may_move():
+    if node.is_suspect and tracked.is_undelivered and may_move():
         return f"{launch.worker} is disconnected and never received the dispatch"
     return None
 
 
-def step_of(launch: Launch) -> tuple[int, bool]:
+def attempt_phase(launch: Launch) -> tuple[int, bool]:
     """Return a value that changes when an attempt is assigned or the launch returns to WAITING."""
     return (launch.attempt, launch.state is LaunchState.WAITING)
 
 
-def answer_all(watch: Watch | None, launch: Launch | None) -> list[Action]:
+def ack_pending(tracked: TrackedAttempt | None, launch: Launch | None) -> list[Action]:
     """Build acks for the pending reports of an attempt that has ended."""
-    waiting = () if watch is None else (watch.proposed, watch.report)
-    return [receipt(report, judge(launch, report) or "") for report in waiting if report is not None]
+    waiting = () if tracked is None else (tracked.proposed, tracked.report)
+    return [build_ack(report, evaluate_report(launch, report) or "") for report in waiting if report is not None]

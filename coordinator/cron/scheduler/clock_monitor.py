@@ -10,7 +10,7 @@ STEP_MS_MIN = 1_000
 """A gain of this much over the monotonic clock between two readings counts as a step."""
 
 
-class ClockWatch:
+class ClockMonitor:
     """Tracks the start of leadership, the last clock reading and the last forward step."""
 
     def __init__(self, now: Monotonic, wall: WallMs) -> None:
@@ -18,7 +18,7 @@ class ClockWatch:
         self._since_ms = wall
         self._stepped: tuple[WallMs, WallMs] | None = None
 
-    def look(self, now: Monotonic, wall: WallMs) -> Moment:
+    def observe(self, now: Monotonic, wall: WallMs) -> Moment:
         """Record a reading of both clocks and return it."""
         gained_ms = (wall - self.last.wall) - (now - self.last.now) * 1_000
         if gained_ms >= STEP_MS_MIN:
@@ -26,7 +26,7 @@ class ClockWatch:
         self.last = Moment(now, wall)
         return self.last
 
-    def why_undecided(self, job: CronJob, due_ms: WallMs, deadline_ms: WallMs) -> str:
+    def missed_reason(self, job: CronJob, due_ms: WallMs, deadline_ms: WallMs) -> str:
         """Return the reason why a scheduled time was not decided before its deadline."""
         if deadline_ms < self._since_ms:
             return "no leader"

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 
 from coordinator.cron.machine.tables import JOBS, LAUNCHES
 from coordinator.cron.model import Launch
-from coordinator.cron.scheduler.overlap import is_only_late, is_paced
+from coordinator.cron.scheduler.overlap import is_only_late, is_throttled
 from coordinator.machine.state import State
 from coordinator.model import Monotonic, WallMs
 
@@ -27,12 +27,12 @@ def split_late(state: State) -> tuple[list[Launch], list[Launch]]:
     late: list[Launch] = []
     catch_up: list[Launch] = []
     for launch in LAUNCHES.of(state).values():
-        if is_paced(launch) and launch.job_id in JOBS.of(state):
+        if is_throttled(launch) and launch.job_id in JOBS.of(state):
             (late if is_only_late(JOBS.of(state)[launch.job_id].spec, launch) else catch_up).append(launch)
     return late, catch_up
 
 
-class Slots:
+class StartThrottle:
     """Allocates start times 1/`per_s` seconds apart.
 
     It uses the monotonic clock, so wall clock steps neither bunch nor delay starts. A new leader continues after the
@@ -41,7 +41,7 @@ class Slots:
 
     def __init__(self, launches: Iterable[Launch], per_s: float, now: Monotonic, wall: WallMs) -> None:
         self._interval_s = 1 / per_s
-        latest_ms = max((launch.not_before_ms for launch in launches if is_paced(launch)), default=None)
+        latest_ms = max((launch.not_before_ms for launch in launches if is_throttled(launch)), default=None)
         self._next: Monotonic = now
         if latest_ms is not None:
             self._next = Monotonic(max(now, now + (latest_ms - wall) / 1_000 + self._interval_s))

@@ -17,13 +17,13 @@ from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from coordinator.cron.model import CronJob, PassedTimes
+from coordinator.cron.model import CronJob, SkippedInterval
 from coordinator.cron.schedule.parser import compile_schedule
-from coordinator.cron.scheduler.catch_up import Counts, share_one_record
+from coordinator.cron.scheduler.catch_up import TimeCounter, summarize_times
 from coordinator.model import WallMs
 from coordinator.model.errors import InvalidRequest
 
-PASSED_RECORDS_MAX = 20
+SKIP_RECORDS_MAX = 20
 TIMES_PER_STEP = 1_000
 """About 20 ms at 20 us per time. The last job of a step can add as much again."""
 TURN_S = 0.005
@@ -33,7 +33,7 @@ JOBS_AT_ONCE = 50
 
 
 @dataclass(frozen=True, slots=True)
-class PassedRecord:
+class SkipRecord:
     """The contents of one RecordNoLaunch command."""
 
     scheduled_at_ms: WallMs
@@ -50,10 +50,10 @@ class _Prepared:
 
     closed_ms: WallMs
     """The job's `closed_until_ms` when the records were computed."""
-    records: deque[PassedRecord] = field(default_factory=deque)
+    records: deque[SkipRecord] = field(default_factory=deque)
 
 
-class PassedRecorder:
+class SkipRecorder:
     """Computes each job's skip records within a work budget."""
 
     def __init__(self) -> None:
@@ -69,22 +69,22 @@ class PassedRecorder:
         """Whether any job is queued."""
         return bool(self._waiting)
 
-    def is_prepared(self, job: CronJob) -> bool:
+    def try_prepare(self, job: CronJob) -> bool:
         """Prepare the job's records for `next_record`. If the budget is spent, queue the job and return False."""
         prepared = self._prepared.get(job.id)
-        if not job.passed or (prepared is not None and prepared.closed_ms == job.closed_until_ms):
+        if not job.skipped_intervals or (prepared is not None and prepared.closed_ms == job.closed_until_ms):
             return True
         if job.id not in self._recording and not self._has_room():
             self._waiting[job.id] = None
             return False
-        records = deque(records_of(job))
+        records = deque(skip_records(job))
         self._prepared[job.id] = _Prepared(job.closed_until_ms, records)
-        self._times_left -= PASSED_RECORDS_MAX + sum(record.counted for record in records)
+        self._times_left -= SKIP_RECORDS_MAX + sum(record.counted for record in records)
         return True
 
-    def next_of(self, job: CronJob) -> PassedRecord | None:
+    def next_record(self, job: CronJob) -> SkipRecord | None:
         """Return the next record to commit, or None if there is none."""
-        if not job.passed:
+        if not job.skipped_intervals:
             self.forget(job.id)
             return None
         records = self._prepared[job.id].records
@@ -93,7 +93,7 @@ class PassedRecorder:
         if records and records[0].earlier and records[0].earlier[0] <= job.decided_until_ms:
             # An earlier proposal with an unknown outcome may have decided some of these times. Recompute the rest.
             records.clear()
-            records.extend(records_of(job))
+            records.extend(skip_records(job))
         if not records:
             self._recording.discard(job.id)
             return None
@@ -117,26 +117,26 @@ class PassedRecorder:
         return self._times_left > 0 and len(self._recording) < JOBS_AT_ONCE
 
 
-def records_of(job: CronJob) -> list[PassedRecord]:
+def skip_records(job: CronJob) -> list[SkipRecord]:
     """Return the records for all skipped intervals of the job, by scheduled time."""
-    records: list[PassedRecord] = []
+    records: list[SkipRecord] = []
     after_ms = job.decided_until_ms
-    for interval in job.passed:
+    for interval in job.skipped_intervals:
         records += _records_after(after_ms, interval)
         after_ms = interval.until_ms
     return records
 
 
-def _records_after(after_ms: WallMs, interval: PassedTimes) -> list[PassedRecord]:
+def _records_after(after_ms: WallMs, interval: SkippedInterval) -> list[SkipRecord]:
     try:
         schedule = compile_schedule(interval.schedule, interval.time_zone)
     except InvalidRequest:
         return []  # An invalid schedule is never due.
-    times = schedule.latest(after_ms, interval.until_ms, PASSED_RECORDS_MAX)
+    times = schedule.latest(after_ms, interval.until_ms, SKIP_RECORDS_MAX)
     if not times:
         return []
-    latest = PassedRecord(times[-1], interval.reason, tuple(times[:-1]), len(times))
-    summary = share_one_record(schedule, after_ms, times, interval.reason, Counts())
+    latest = SkipRecord(times[-1], interval.reason, tuple(times[:-1]), len(times))
+    summary = summarize_times(schedule, after_ms, times, interval.reason, TimeCounter())
     if summary is None:
         return [latest]
-    return [PassedRecord(summary.until_ms, summary.reason, counted=summary.counted), latest]
+    return [SkipRecord(summary.until_ms, summary.reason, counted=summary.counted), latest]

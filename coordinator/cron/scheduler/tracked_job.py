@@ -12,7 +12,7 @@ from coordinator.model import Monotonic, WallMs
 
 
 @dataclass(slots=True)
-class JobWatch:
+class TrackedJob:
     """A job's cached schedule and scheduling progress. Not replicated."""
 
     spec: CronJobSpec
@@ -31,12 +31,12 @@ class JobWatch:
     starved_reason: str = ""
     """Why no worker was available at `starved_ms`."""
     backoff_until: Monotonic | None = None
-    kept_on: str = ""
+    reserved_worker: str = ""
     """The worker with a slot reserved for an upcoming launch that cannot be committed early, or empty."""
-    is_held_up: bool = False
+    is_blocked: bool = False
     """Whether the next decision is waiting for another launch of the job to be assigned or to end."""
 
-    def take_kept(self, workers: Sequence[str]) -> str:
+    def take_reservation(self, workers: Sequence[str]) -> str:
         """Consume the reservation. Return its worker if it is in `workers`, otherwise an empty string."""
-        kept_on, self.kept_on = self.kept_on, ""
-        return kept_on if kept_on in workers else ""
+        reserved_worker, self.reserved_worker = self.reserved_worker, ""
+        return reserved_worker if reserved_worker in workers else ""

@@ -187,7 +187,7 @@ def test_an_attempt_that_an_earlier_agent_took_with_it_goes_on_at_once() -> None
     harness.report("w1", report_of(harness.launch(1), LaunchState.LOST))
     launch = harness.launch(1)
     assert (launch.state, launch.attempt, launch.worker) == (LaunchState.COMMITTED, 2, "w2")
-    assert "w1 has lost it" in launch.earlier_attempts[0].reason
+    assert "w1 lost the run" in launch.earlier_attempts[0].reason
 
 
 def _drain(harness: CronHarness, name: str) -> None:

@@ -16,49 +16,51 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from coordinator.cron.model import CronJob, PassedTimes
+from coordinator.cron.model import CronJob, SkippedInterval
 from coordinator.machine.draft import Draft
 from coordinator.model import WallMs
 
 JOB_PAUSED = "the job was paused"
 ALL_PAUSED = "all jobs were paused"
 EDITED = "the schedule was changed"
-PASSED_MAX = 32
+SKIPPED_INTERVALS_MAX = 32
 """Maximum pending intervals per job. At most one is added per second, and recording one takes under a second."""
 
 
-def why_paused(draft: Draft, job: CronJob) -> str:
+def pause_reason(draft: Draft, job: CronJob) -> str:
     """Return why the job is paused, or "" if it is not."""
     if job.paused:
         return JOB_PAUSED
     return ALL_PAUSED if draft.settings.cron_paused else ""
 
 
-def why_not_launched(draft: Draft, job: CronJob) -> str:
+def skip_reason(draft: Draft, job: CronJob) -> str:
     """Return the reason to record for undecided times when the job's schedule is replaced."""
-    return why_paused(draft, job) or EDITED
+    return pause_reason(draft, job) or EDITED
 
 
-def pass_over(draft: Draft, job: CronJob, reason: str) -> CronJob:
+def skip_until_now(draft: Draft, job: CronJob, reason: str) -> CronJob:
     """Return the job with all undecided times up to now closed, for the leader to record as skipped."""
     now_ms, closed_ms = draft.time_ms, job.closed_until_ms
     if now_ms <= closed_ms:
         return job
     if now_ms // 1_000 == closed_ms // 1_000:
-        if not job.passed:
+        if not job.skipped_intervals:
             return replace(job, decided_until_ms=now_ms)
-        return replace(job, passed=(*job.passed[:-1], replace(job.passed[-1], until_ms=now_ms)))
-    interval = PassedTimes(now_ms, job.spec.schedule, job.spec.time_zone, reason)
-    earlier = job.passed
+        return replace(
+            job, skipped_intervals=(*job.skipped_intervals[:-1], replace(job.skipped_intervals[-1], until_ms=now_ms))
+        )
+    interval = SkippedInterval(now_ms, job.spec.schedule, job.spec.time_zone, reason)
+    earlier = job.skipped_intervals
     if earlier and replace(earlier[-1], until_ms=now_ms) == interval:
         earlier = earlier[:-1]
-    job = replace(job, passed=(*earlier, interval))
-    if len(job.passed) > PASSED_MAX:
-        job = move_watermark(job, job.passed[0].until_ms)
+    job = replace(job, skipped_intervals=(*earlier, interval))
+    if len(job.skipped_intervals) > SKIPPED_INTERVALS_MAX:
+        job = move_watermark(job, job.skipped_intervals[0].until_ms)
         draft.record(
             "cron",
             job.id,
-            f"more than {PASSED_MAX} pending schedule changes; the oldest skipped times may have no record",
+            f"more than {SKIPPED_INTERVALS_MAX} pending schedule changes; the oldest skipped times may have no record",
         )
     return job
 
@@ -68,5 +70,5 @@ def move_watermark(job: CronJob, until_ms: WallMs) -> CronJob:
     return replace(
         job,
         decided_until_ms=until_ms,
-        passed=tuple(interval for interval in job.passed if interval.until_ms > until_ms),
+        skipped_intervals=tuple(interval for interval in job.skipped_intervals if interval.until_ms > until_ms),
     )
