@@ -76,8 +76,8 @@ def check_goes_on_from(backup: Backup, client: ClusterClient, new_id: str) -> No
     )
     assert {view.node.id for view in client.nodes.list().nodes} == {"w1"}
     assert len(client.cron.list().jobs) == len(JOBS.of(backup.state))
-    story = [record.message for _, record in sorted(backup.state.events.items())]
-    assert [event.message for event in client.events(from_sequence=1)][: len(story)] == story
+    event_log = [record.message for _, record in sorted(backup.state.events.items())]
+    assert [event.message for event in client.events(from_sequence=1)][: len(event_log)] == event_log
 
 
 def check_old_master_is_refused(cluster: LocalCluster, old: Path, old_id: str) -> None:
@@ -94,12 +94,12 @@ def check_old_master_is_refused(cluster: LocalCluster, old: Path, old_id: str) -
         "the old master is named in the log of the one that it dials",
     )
     client = cluster.client(["m1", "m2"])
-    figures = wait_until(
+    stats = wait_until(
         lambda: next((one for one in client.masters.list().masters if one.id == "m3" and one.problem), None),
         20.0,
         "the list of masters says what is wrong with m3",
     )
-    assert list(figures.connected_peers) == []
+    assert list(stats.connected_peers) == []
     assert client.change_settings(cron_paused=True).settings.cron_paused
     cluster.kill("m3")
     shutil.rmtree(cluster.directory / "data" / "m3")

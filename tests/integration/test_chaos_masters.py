@@ -1,4 +1,4 @@
-"""Three real masters under kill -9, SIGSTOP, restarts, clean stops, damaged logs and full disks: linearizable.
+"""Three real masters under kill -9, SIGSTOP, restarts, clean stops, corrupted logs and full disks: linearizable.
 
 `CHAOS_SECONDS` sets how long the campaign lasts (600 by default), `CHAOS_SEED` the order of the faults.
 """
@@ -22,7 +22,7 @@ import pytest
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.model.errors import CoordinatorError
 from tests.support.chaos import Clients, shown_by
-from tests.support.disk_faults import damage_a_log, fill_until_it_ends, start_damaged
+from tests.support.disk_faults import corrupt_a_log, fill_until_it_ends, start_corrupted
 from tests.support.small_disk import small_disk_or_none
 
 SUITE_S = 60.0
@@ -67,7 +67,7 @@ class Faults:
                 ]
                 self._rng.shuffle(self._kinds)
                 # They are rare enough to be missed in a minute, and leave no state that another one is needed for.
-                self._kinds += [self.damage_log] + [self.fill_disk] * self._has_small_disks
+                self._kinds += [self.corrupt_log] + [self.fill_disk] * self._has_small_disks
             fault = self._kinds.pop()
             self.done[fault.__name__] += 1
             await fault()
@@ -135,14 +135,14 @@ class Faults:
         await self._kill(leader)
         await pausing
 
-    async def damage_log(self) -> None:
+    async def corrupt_log(self) -> None:
         """A follower's log is flipped or cut while it is down: it refuses and is replaced, or loses nothing by it."""
         master_id = await self.follower()
         self._cluster.kill(master_id)
         # Committed without it, so the others have everything that it ever acknowledged.
         await wait_progress(self._clients, self._cluster)
-        what = damage_a_log(self._cluster.directory / "data" / master_id, self._rng)
-        said = await asyncio.to_thread(start_damaged, self._cluster, master_id)
+        what = corrupt_a_log(self._cluster.directory / "data" / master_id, self._rng)
+        said = await asyncio.to_thread(start_corrupted, self._cluster, master_id)
         self.done["refused logs"] += bool(said)
         log.info("%s: %s: %s", master_id, what, said or "started")
 
@@ -198,7 +198,7 @@ async def wait_equal(cluster: LocalCluster) -> None:
 
 
 async def chaos(directory: Path, seconds: float, seed: int) -> str:
-    """Runs it and checks everything; the figures for people."""
+    """Runs it and checks everything; the stats for people."""
     with ExitStack() as disks:
         made = [small_disk_or_none(directory / "data" / id, DISK_BYTES) for id in ("m1", "m2", "m3")]
         problems = [disks.enter_context(disk) for disk in made]
@@ -227,7 +227,7 @@ async def chaos(directory: Path, seconds: float, seed: int) -> str:
         happened = ", ".join(f"{count} {name}" for name, count in sorted(faults.done.items()))
         checked_s = time.monotonic() - began_s
         return (
-            f"{clients.history.figures()}; faults: {happened}; progress after the last in {back_s:.2f} s; "
+            f"{clients.history.stats()}; faults: {happened}; progress after the last in {back_s:.2f} s; "
             f"no violation, checked in {checked_s:.1f} s"
         )
 

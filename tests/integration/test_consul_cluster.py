@@ -91,7 +91,7 @@ def passing(agent: ConsulAgent, query: str) -> set[str]:
     return {daemon_id for daemon_id, status in by_status(agent, query).items() if status == "passing"}
 
 
-def story(client: ClusterClient, after: int = 0) -> list[types_pb2.Event]:
+def event_log(client: ClusterClient, after: int = 0) -> list[types_pb2.Event]:
     """The cluster's events, those behind a sequence number only."""
     return [event for event in client.events(latest=10_000) if event.sequence > after]
 
@@ -121,7 +121,7 @@ def test_nothing_moves_while_consul_is_away_and_when_it_is_back(
     Everybody is registered and healthy again afterwards, without anything having been restarted.
     """
     client = cluster.client()
-    before, last = shard_map(client), story(client)[-1].sequence
+    before, last = shard_map(client), event_log(client)[-1].sequence
     agent.stop()
     wait_launches(client, AWAY_LAUNCHES)
     assert [problem for problem in client.status().problems if "Consul" in problem]
@@ -131,7 +131,7 @@ def test_nothing_moves_while_consul_is_away_and_when_it_is_back(
     wait_until(lambda: passing(agent, "worker-agent") == WORKERS, DEADLINE_S, "the workers are healthy again")
     wait_until(lambda: passing(agent, "coordinator") == MASTERS, DEADLINE_S, "the masters are healthy again")
     wait_launches(client, STILL_LAUNCHES)
-    assert [event.message for event in story(client, last) if event.kind in MOVEMENTS] == []
+    assert [event.message for event in event_log(client, last) if event.kind in MOVEMENTS] == []
     assert shard_map(client) == before
     wait_until(lambda: not client.status().problems, DEADLINE_S, "nothing is wrong")
     cluster.raise_if_dead()

@@ -1,4 +1,4 @@
-"""Real masters with a damaged or a full disk: one clear line, status 1, and the other two go on; nothing is lost."""
+"""Real masters with a corrupted or a full disk: one clear line, status 1, and the other two go on; nothing is lost."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def may_start(cluster: LocalCluster, what: str, made: list[str]) -> bool:
 
 
 def test_a_corrupt_master_is_refused_and_the_others_go_on(tmp_path: Path) -> None:
-    """Each kind of damage after a clean stop is told with file, offset and advice; a torn write is mended."""
+    """Each kind of corruption after a clean stop is told with file, offset and advice; a torn write is repaired."""
     with LocalCluster(tmp_path, masters=3, workers=0, change=with_snapshots) as cluster:
         cluster.start()
         cluster.wait_leader()
@@ -79,8 +79,8 @@ def test_a_corrupt_master_is_refused_and_the_others_go_on(tmp_path: Path) -> Non
         wait_until(lambda: holds(cluster, "m3", made) and (directory / "snapshot").exists(), 20.0, "a snapshot")
         assert cluster.stop(["m3"]) == []
         shutil.copytree(directory, sound)
-        for what, (damage, words) in DAMAGES.items():
-            damage(directory)
+        for what, (corruption, words) in DAMAGES.items():
+            corruption(directory)
             start(cluster, "m3")
             if not may_start(cluster, what, made):
                 said = wait_end(cluster, "m3")

@@ -24,7 +24,7 @@ from coordinator.client import AsyncClusterClient
 from coordinator.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.model.errors import CoordinatorError
-from tests.support.cron_chaos import Expected, check, command, figures, read_sink
+from tests.support.cron_chaos import Expected, check, command, read_sink, stats
 
 SUITE_S = 45.0
 ISSUE_S = 120.0
@@ -254,7 +254,7 @@ def _decided_s(job: types_pb2.CronJob) -> float:
 
 
 async def chaos(directory: Path, seconds: float, seed: int) -> None:
-    """Runs it and checks everything; logs the figures."""
+    """Runs it and checks everything; logs the stats."""
     sink = directory / "sink"
     specs = jobs(sink)
     job_ids = [spec.id for spec in specs]
@@ -277,7 +277,7 @@ async def chaos(directory: Path, seconds: float, seed: int) -> None:
         Expected(spec.id, spec.retry == NEVER, 3 if spec.python else 1, is_whole=spec.id == "whole") for spec in specs
     ]
     happened = ", ".join(f"{count} {name}" for name, count in sorted(faults.done.items()))
-    log.info("seed %d: %s; faults: %s", seed, figures(launches, seen), happened)
+    log.info("seed %d: %s; faults: %s", seed, stats(launches, seen), happened)
     problems = check(expected, launches, seen, from_s, until_s)
     assert not problems, f"seed {seed}: {len(problems)} problems:\n" + "\n".join(problems[:20])
     for job_id in job_ids:

@@ -190,7 +190,7 @@ async def test_a_stopping_gateway_answers_every_request(http: Http, cluster: Loc
         assert not await is_draining()
         submit, arguments = "/v1/tasks/sleep?delay_s=600&wait_s=45", {"seconds": 0}
         async with stopping.post(submit, json=arguments, headers={"Accept": "text/event-stream"}, **tls) as stream:
-            cluster.process("w2").ask_to_stop()
+            cluster.process("w2").request_stop()
             await eventually("the probe fails", is_draining)
             accepted = await call(stopping, f"POST {submit}", 202, json=arguments, **tls)
             assert [kind for kind, _, _ in await read_events(stream)] == ["accepted"]

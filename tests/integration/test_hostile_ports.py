@@ -228,8 +228,8 @@ def test_thousands_of_connections_leave_room_for_masters(cluster: LocalCluster) 
             "the others are closed",
         )
         leader = cluster.wait_leader()
-        figures = next(one for one in cluster.client().masters.list().masters if one.id == leader)
-        assert len(figures.connected_peers) == 2
+        stats = next(one for one in cluster.client().masters.list().masters if one.id == leader)
+        assert len(stats.connected_peers) == 2
     finally:
         for connection in held:
             connection.close()

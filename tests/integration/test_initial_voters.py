@@ -1,4 +1,4 @@
-"""A master that was there at the founding, and saw another one too late to vote by itself: three in this process."""
+"""A master that was there at the bootstrap, and saw another one too late to vote by itself: three in this process."""
 
 from __future__ import annotations
 

@@ -121,19 +121,19 @@ def test_a_leader_that_hangs_does_not_hold_up_a_follower(cluster: LocalCluster) 
 
 
 def test_all_masters_restarted_keep_the_state(cluster: LocalCluster) -> None:
-    """Three masters that were all killed at once come back with the same cluster, settings and story."""
+    """Three masters that were all killed at once come back with the same cluster, settings and event log."""
     client = cluster.client()
     client.change_settings(replicas=3)
     split = client.shards.split(7)
     before = client.status()
-    story = [event.message for event in client.events()]
+    event_log = [event.message for event in client.events()]
     for master_id in cluster.master_ids:
         cluster.kill(master_id)
     cluster.start()
     cluster.wait_leader()
     after = cluster.client().status()
     assert (after.cluster_id, after.shards, after.settings) == (before.cluster_id, SHARDS + 1, before.settings)
-    assert [event.message for event in cluster.client().events()][: len(story)] == story
+    assert [event.message for event in cluster.client().events()][: len(event_log)] == event_log
     shards = cluster.client().shards.list(shard_ids=[split.lower_shard_id, split.upper_shard_id]).shards
     assert shards[0].hi == shards[1].lo
 
@@ -189,8 +189,9 @@ def test_keys_are_located_in_the_order_of_the_request(cluster: LocalCluster) -> 
         client.shards.locate([""])
 
 
-def test_the_story_is_followed_over_a_change_of_leader(cluster: LocalCluster) -> None:
-    """A reader that follows the story sees every sequence once, also when the master that it reads from is killed."""
+def test_the_event_log_is_followed_over_a_change_of_leader(cluster: LocalCluster) -> None:
+    """A reader that follows the event log sees every sequence once, also when the master that it reads from is
+    killed."""
     client = cluster.client()
     stream = client.events(from_sequence=1, follow=True)
     seen = [next(stream).sequence]
@@ -207,7 +208,7 @@ def test_the_story_is_followed_over_a_change_of_leader(cluster: LocalCluster) ->
 
 
 def test_health_is_told_over_http_and_grpc(cluster: LocalCluster) -> None:
-    """/health and grpc.health.v1 say healthy with a leader, unhealthy without; /metrics has the figures."""
+    """/health and grpc.health.v1 say healthy with a leader, unhealthy without; /metrics has the stats."""
     alive = cluster.config.masters[2]
     status, document = get_json(alive.http_address)
     assert (status, document["status"], document["instance_id"]) == (200, "healthy", "m3")
@@ -233,18 +234,18 @@ def test_health_is_told_over_http_and_grpc(cluster: LocalCluster) -> None:
     serving, not_serving = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
     wait_until(lambda: grpc_health() == serving, 10.0, "m3 is serving")
 
-    def figures_of(master: MasterSettings) -> str:
+    def stats_of(master: MasterSettings) -> str:
         with urllib.request.urlopen(f"http://{master.http_address}/metrics", timeout=5) as response:
             text: str = response.read().decode()
         return text
 
-    figures = figures_of(alive)
+    stats = stats_of(alive)
     shards = f"coordinator_shards {SHARDS}.0"
     for line in (shards, "coordinator_has_leader 1.0", 'coordinator_nodes{state="active"} 0.0'):
-        assert line in figures
+        assert line in stats
     # What launches run and wait is told by the leader alone, so that sums over the masters are right.
     wait_until(
-        lambda: sum("\ncoordinator_cron_running 0.0" in figures_of(one) for one in cluster.config.masters) == 1,
+        lambda: sum("\ncoordinator_cron_running 0.0" in stats_of(one) for one in cluster.config.masters) == 1,
         10.0,
         "one master counts launches",
     )
@@ -289,7 +290,7 @@ def test_a_second_daemon_on_the_same_directory_is_refused(cluster: LocalCluster)
 
 
 def test_sessions_of_real_workers(tmp_path: Path) -> None:
-    """Two workers become active at the leader, with figures; a leader's death moves their sessions to the next one."""
+    """Two workers become active at the leader, with stats; a leader's death moves their sessions to the next one."""
     with LocalCluster(tmp_path, masters=3, workers=2) as cluster:
         cluster.start()
         status = cluster.wait_ready(60.0)

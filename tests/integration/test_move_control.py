@@ -65,7 +65,7 @@ def test_a_move_is_seen_slowed_down_and_rolled_back(tmp_path: Path) -> None:
             assert re.search(r" [\d.]+% +[\d.]+ (KiB|MiB|B)/s +\d+\S*s ", row), f"copied, rate and what is left: {row}"
 
             ctl("rebalance", "--copy-rate", "1")
-            time.sleep(3)  # What was read already leaves, and two reports of the figures come.
+            time.sleep(3)  # What was read already leaves, and two reports of the stats come.
             before = copied_bytes()
             time.sleep(5)
             assert copied_bytes() == before, "hardly anything leaves any more"

@@ -87,6 +87,6 @@ def test_buckets_add_up() -> None:
 
 
 def test_chunks_are_distinguished_from_appends() -> None:
-    """PySyncObj gives both the same type; the figures do not."""
+    """PySyncObj gives both the same type; the stats do not."""
     assert message_type({"type": "append_entries", "entries": []}) == "append_entries"
     assert message_type({"type": "append_entries", "serialized": None}) == "install_snapshot"

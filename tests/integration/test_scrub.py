@@ -1,4 +1,4 @@
-"""Damage on the disk of a running worker, found by its scrub and mended from another worker."""
+"""Corruption on the disk of a running worker, found by its scrub and repaired from another worker."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ USER, SECRET = "ann", b"a value that stands nowhere else"
 
 
 def scrubbing(config: ClusterConfig) -> ClusterConfig:
-    """A few shards, which are checked every other second and mended soon."""
+    """A few shards, which are checked every other second and repaired soon."""
     placement = replace(config.placement, shards=4, repair_delay_s=1.0, move_cooldown_s=0.0)
     return replace(config, placement=placement, state=replace(config.state, scrub_interval_s=2.0))
 
@@ -63,8 +63,8 @@ def digest_of(path: Path) -> Digest:
 
 @pytest.mark.parametrize("role", ["replica", "primary"])
 @pytest.mark.timeout(120)
-def test_a_flipped_bit_is_found_and_mended(tmp_path: Path, role: str) -> None:
-    """A bit of a row flips on a worker's disk: its copy is made anew; the story tells, all are equal."""
+def test_a_flipped_bit_is_found_and_repaired(tmp_path: Path, role: str) -> None:
+    """A bit of a row flips on a worker's disk: its copy is made anew; the event log tells, all are equal."""
     with LocalCluster(tmp_path, workers=2, change=scrubbing) as cluster:
         cluster.start()
         cluster.wait_ready()
@@ -90,11 +90,11 @@ def test_a_flipped_bit_is_found_and_mended(tmp_path: Path, role: str) -> None:
 
             wait_until(told, 30, "the story tells of the loss")
 
-            def mended() -> bool:
+            def repaired() -> bool:
                 [now] = client.shards.list(shard_ids=[shard_id]).shards
                 return sorted(now.in_sync) == ["w1", "w2"] and not now.joining and now.epoch > shard.epoch
 
-            wait_until(mended, 30, "the copy is made anew")
+            wait_until(repaired, 30, "the copy is made anew")
             entry = state.get(USER, "secret")
             assert entry is not None
             assert entry.value == SECRET
@@ -112,7 +112,7 @@ def single(config: ClusterConfig) -> ClusterConfig:
 
 
 def metric(cluster: LocalCluster, worker: str, name: str) -> float:
-    """One figure of a worker's /metrics."""
+    """One stat of a worker's /metrics."""
     [address] = [view.node.http_address for view in cluster.client().nodes.list().nodes if view.node.id == worker]
     with urllib.request.urlopen(f"http://{address}/metrics", timeout=5) as answer:
         lines = answer.read().decode().splitlines()
@@ -120,7 +120,7 @@ def metric(cluster: LocalCluster, worker: str, name: str) -> float:
 
 
 @pytest.mark.timeout(120)
-def test_a_damaged_last_copy_is_told_until_it_is_mended(tmp_path: Path) -> None:
+def test_a_corrupted_last_copy_is_told_until_it_is_repaired(tmp_path: Path) -> None:
     """A row's only copy rots: status, shards show and metrics say so, all else goes on, until it is written again."""
     with LocalCluster(tmp_path, workers=1, change=single) as cluster:
         cluster.start()

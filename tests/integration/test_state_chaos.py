@@ -54,7 +54,7 @@ async def clients_at_work(directory: Path, seed: int) -> AsyncIterator[tuple[Loc
             await working
             await clients.close()
         cluster.raise_if_dead()
-    log.info("%s", clients.history.figures())
+    log.info("%s", clients.history.stats())
     problem = clients.history.problem()
     assert not problem, f"seed {seed}: {problem}"
 

@@ -41,7 +41,7 @@ async def test_load_alone_causes_no_election(tmp_path: Path, capsys: pytest.Capt
         await asyncio.gather(*(write(number, until_s) for number in range(CLIENTS)))
         after = cluster.client().status()
     waits_s.sort()
-    figures = f"{len(waits_s)} writes in {SECONDS:g} s, p99 {waits_s[len(waits_s) * 99 // 100] * 1e3:.1f} ms"
+    stats = f"{len(waits_s)} writes in {SECONDS:g} s, p99 {waits_s[len(waits_s) * 99 // 100] * 1e3:.1f} ms"
     with capsys.disabled():
-        sys.stdout.write(f"{figures}, longest {waits_s[-1] * 1e3:.0f} ms; term {before.term}, then {after.term}\n")
-    assert (after.leader_id, after.term) == (before.leader_id, before.term), figures
+        sys.stdout.write(f"{stats}, longest {waits_s[-1] * 1e3:.0f} ms; term {before.term}, then {after.term}\n")
+    assert (after.leader_id, after.term) == (before.leader_id, before.term), stats

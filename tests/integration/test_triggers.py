@@ -34,7 +34,7 @@ def one_shard(config: ClusterConfig) -> ClusterConfig:
 
 def users_of_shards(cluster: LocalCluster) -> list[int]:
     """Users of each shard as their primaries told last; fewer than there are shards while some have not."""
-    return sorted(figure.users for figure in cluster.client().shards.list(with_stats=True).stats)
+    return sorted(stat.users for stat in cluster.client().shards.list(with_stats=True).stats)
 
 
 async def do(client: AsyncStateClient, operations: Iterable[Request]) -> None:
@@ -75,7 +75,7 @@ async def test_users_cut_a_shard_and_join_it_again(tmp_path: Path) -> None:
                 wait_until(lambda: users_of_shards(cluster) == list(expected), 60, f"shards of {expected} users")
 
             await asyncio.to_thread(wait_users, USERS_MAX)
-            await asyncio.sleep(5)  # Two more reports of the figures: nothing follows from them.
+            await asyncio.sleep(5)  # Two more reports of the stats: nothing follows from them.
             assert users_of_shards(cluster) == [USERS_MAX]
             until = asyncio.Event()
             working = asyncio.create_task(work(client, until))

@@ -32,7 +32,7 @@ from worker_agent.session.interface import End
 PRIMARY = session_pb2.REPLICA_ROLE_PRIMARY
 JOINING = session_pb2.REPLICA_ROLE_JOINING
 ACCEPTED = session_pb2.REPLICA_PROGRESS_ACCEPTED
-CEDED = session_pb2.REPLICA_PROGRESS_HANDED_OFF
+HANDED_OFF = session_pb2.REPLICA_PROGRESS_HANDED_OFF
 SERVING = session_pb2.REPLICA_PROGRESS_SERVING
 
 
@@ -134,7 +134,7 @@ async def reports_of(session: PlayedSession, count: int) -> list[tuple[int, int,
 
 
 async def test_a_worker_introduces_itself_and_earns_a_lease(tmp_path: Path, master: PlayedMaster) -> None:
-    """The Hello names the addresses that are really bound; grants make the worker healthy, and its figures arrive."""
+    """The Hello names the addresses that are really bound; grants make the worker healthy, and its stats arrive."""
     async with running(tmp_path, master, weight=2.0, labels=(("disk", "fast"),)) as (agent, _):
         session = await master.session()
         hello = session.hello
@@ -187,7 +187,7 @@ async def test_assignments_are_written_applied_and_reported(tmp_path: Path, mast
             assignment=session_pb2.Assignment(generation=8, shards=[entry(1, 3, PRIMARY, handoff_to="w2")])
         )
         # It serves until it has prepared that.
-        assert await reports_of(session, 2) == [(1, 3, SERVING), (1, 3, CEDED)]
+        assert await reports_of(session, 2) == [(1, 3, SERVING), (1, 3, HANDED_OFF)]
 
 
 async def test_an_old_assignment_is_ignored(tmp_path: Path, master: PlayedMaster) -> None:
@@ -270,10 +270,10 @@ async def test_a_worker_without_masters_waits_degraded(tmp_path: Path, master: P
 # Launches
 
 
-async def test_a_launch_runs_and_is_reported_until_its_receipt(
+async def test_a_launch_runs_and_is_reported_until_its_ack(
     tmp_path: Path, master: PlayedMaster, other_master: PlayedMaster
 ) -> None:
-    """An order runs a real process; its end is reported, and again to the next leader, until a receipt comes."""
+    """An order runs a real process; its end is reported, and again to the next leader, until an ack comes."""
     other_master.redirect_to = ""
     async with running(tmp_path, master, other_master) as (agent, _):
         session = await master.session()
@@ -551,7 +551,7 @@ async def test_data_of_another_cluster_is_refused(
     assert "belongs to cluster c-1" in errors.splitlines()[-1]
 
 
-async def test_a_damaged_file_stops_the_agent(
+async def test_a_corrupted_file_stops_the_agent(
     tmp_path: Path, master: PlayedMaster, start_process: Callable[..., Any]
 ) -> None:
     """A file that cannot be trusted is named, with the way out; the agent ends with 1."""

@@ -80,7 +80,7 @@ async def test_a_short_run_is_reported_once(
 
 
 async def test_a_stop_reaches_the_run_and_its_follower(tmp_path: Path, master: PlayedMaster) -> None:
-    """Heartbeats name the launch until its receipt; the stop ends it as CANCELLED, and the stream of its output."""
+    """Heartbeats name the launch until its ack; the stop ends it as CANCELLED, and the stream of its output."""
     async with running(tmp_path, master, stop_grace_s=0.5) as (agent, _):
         session = await master.session()
         await session.next("heartbeat")
@@ -97,10 +97,10 @@ async def test_a_stop_reaches_the_run_and_its_follower(tmp_path: Path, master: P
         assert await following == b"up %d\n" % process.pid
         assert not process.is_running()
         await heartbeat_names(session, TOKEN)
-        receipt = session_pb2.LaunchReportAck(
+        ack = session_pb2.LaunchReportAck(
             job_id=TOKEN.job_id, scheduled_at_unix_ms=TOKEN.scheduled_at_unix_ms, attempt=1, state=report.state
         )
-        await session.say(launch_report_ack=receipt)
+        await session.say(launch_report_ack=ack)
         await heartbeat_names(session)
 
 

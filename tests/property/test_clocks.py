@@ -46,9 +46,9 @@ class Fleet:
             clock.advance(delay_s)
         self.clocks[other].receive(self.ids[one], reading, self.now_s(other))
 
-    def play(self, story: list[tuple[int, int, float, bool]]) -> None:
+    def play(self, event_log: list[tuple[int, int, float, bool]]) -> None:
         count = len(self.walls)
-        for one, other, delay_s, relay_all in story:
+        for one, other, delay_s, relay_all in event_log:
             if one % count != other % count:
                 self.send(one % count, other % count, delay_s, relay_all=relay_all)
 
@@ -60,26 +60,26 @@ class Fleet:
 
 @settings(max_examples=300, deadline=None)
 @given(fleets, st.lists(messages, max_size=40))
-def test_the_truth_is_within_the_interval(fleet: list[float], story: list[tuple[int, int, float, bool]]) -> None:
+def test_the_truth_is_within_the_interval(fleet: list[float], event_log: list[tuple[int, int, float, bool]]) -> None:
     """Shows that what a master knows of another's clock, directly or through others, is true whatever the delays."""
     played = Fleet(fleet)
-    played.play(story)
+    played.play(event_log)
     for number, clocks in enumerate(played.clocks):
         for id, interval in clocks.offsets(played.now_s(number)).items():
             truth_s = fleet[played.ids.index(id)] - fleet[number]
             # ManualClock rounds each advance to a millisecond, and steps too.
-            tolerance_s = ROUNDED_S + 0.001 * (len(story) + 2)
+            tolerance_s = ROUNDED_S + 0.001 * (len(event_log) + 2)
             assert interval.low_s - tolerance_s <= truth_s <= interval.high_s + tolerance_s
 
 
 @settings(max_examples=300, deadline=None)
 @given(fleets, st.lists(messages, max_size=20), st.lists(st.floats(0.0, 0.1), min_size=60, max_size=60))
 def test_somebody_may_lead(
-    fleet: list[float], story: list[tuple[int, int, float, bool]], delays_s: list[float]
+    fleet: list[float], event_log: list[tuple[int, int, float, bool]], delays_s: list[float]
 ) -> None:
     """Shows that of masters that know each other's clocks, however well, at least one does not refuse."""
     played = Fleet(fleet)
-    played.play(story)
+    played.play(event_log)
     rest = iter(delays_s)
     # Three rounds on a ring: nobody hears more than two others directly.
     for _ in range(3):
@@ -95,9 +95,9 @@ def test_somebody_may_lead(
 
 @settings(max_examples=300, deadline=None)
 @given(st.lists(st.floats(-MAX_S / 2 + 0.1, MAX_S / 2 - 0.1), min_size=1, max_size=5), st.lists(messages, max_size=60))
-def test_a_slow_network_makes_nobody_refuse(fleet: list[float], story: list[tuple[int, int, float, bool]]) -> None:
+def test_a_slow_network_makes_nobody_refuse(fleet: list[float], event_log: list[tuple[int, int, float, bool]]) -> None:
     """Shows that masters whose clocks are close never refuse, whatever the delays, and whoever has heard whom."""
     played = Fleet(fleet)
-    for step in range(len(story)):
-        played.play(story[step : step + 1])
+    for step in range(len(event_log)):
+        played.play(event_log[step : step + 1])
         assert played.refusing() == []

@@ -1,8 +1,8 @@
-"""A master's files, damaged at random while it was stopped: it refuses with a clear line, or it has lost nothing.
+"""A master's files, corrupted at random while it was stopped: it refuses with a clear line, or it has lost nothing.
 
 The directory is one that a real master made: several segments, a snapshot, terms and votes. "Lost nothing" means that
 state, log, term and vote are what they were, or, where the cut is what a power cut can leave, that only entries are
-missing that were never synced. Each damage has a seed, which is the name of its test.
+missing that were never synced. Each corruption has a seed, which is the name of its test.
 """
 
 from __future__ import annotations
@@ -174,7 +174,7 @@ def swap(path: Path, rng: random.Random) -> str:
 DAMAGES: tuple[Callable[[Path, random.Random], str], ...] = (flip, flip, flip, cut, cut, blank, scramble, remove, swap)
 
 
-def damage(directory: Path, rng: random.Random) -> str:
+def corruption(directory: Path, rng: random.Random) -> str:
     """Damages one file; every second time the last segment, where a torn write may be."""
     paths = sorted(directory.iterdir())
     last = max(directory.glob("journal-*.log"))
@@ -195,7 +195,7 @@ def test_corruption_after_a_clean_stop_refuses_or_loses_nothing(stopped: Path, t
     """After a clean stop the whole log is marked as durable, so that no cut of it can pass for a torn write."""
     directory = tmp_path / "m1"
     shutil.copytree(stopped, directory)
-    what = damage(directory, random.Random(seed))
+    what = corruption(directory, random.Random(seed))
     try:
         found = start(directory)
     except CorruptData as error:
@@ -212,7 +212,7 @@ def test_corruption_after_a_kill_loses_the_unmarked_tail_at_most(killed: Path, t
     with closing(open_journal(directory)) as journal:
         marked = journal.marked_index
     assert 150 <= marked < ENTRIES
-    what = damage(directory, random.Random(seed))
+    what = corruption(directory, random.Random(seed))
     try:
         found = start(directory)
     except CorruptData as error:
@@ -232,9 +232,9 @@ def test_a_flipped_bit_of_the_log_is_found_wherever_it_is(killed: Path, tmp_path
     content = path.read_bytes()
     rng = random.Random(0)
     for place in range(0, len(content), 3):
-        damaged = bytearray(content)
-        damaged[place] ^= 1 << rng.randrange(8)
-        path.write_bytes(bytes(damaged))
+        corrupted = bytearray(content)
+        corrupted[place] ^= 1 << rng.randrange(8)
+        path.write_bytes(bytes(corrupted))
         with pytest.raises(CorruptData) as caught:
             open_journal(directory)
         check_message(caught.value, directory)

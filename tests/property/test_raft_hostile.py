@@ -162,7 +162,8 @@ def directories(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Iterator[P
 @given(bodies=st.lists(st.one_of(frames.map(peer_pb2.PeerFrame.SerializeToString), mutated()), min_size=1, max_size=6),
        at_leader=st.booleans())  # fmt: skip
 def test_a_master_survives_any_frames(directories: Iterator[Path], bodies: list[bytes], at_leader: bool) -> None:
-    """At a leader and at a follower, between turns: violations and damage are told, what was applied stays applied."""
+    """At a leader and at a follower, between turns: violations and corruption are told, what was applied stays
+    applied."""
     with network(next(directories)) as net:
         leader = net.elect()
         for number in range(3):

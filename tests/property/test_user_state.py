@@ -97,7 +97,7 @@ def _bytes(rows: dict[str, tuple[bytes, int]]) -> int:
 
 
 class Primary:
-    """What a primary does: judges, keeps what is pending, and waits for it where it must."""
+    """What a primary does: evaluates, keeps what is pending, and waits for it where it must."""
 
     def __init__(self) -> None:
         self.rows = Rows()
@@ -121,12 +121,12 @@ class Primary:
         self.log.clear()
 
     def take(self, request: state_pb2.WriteRequest) -> None:
-        verdict = self._judge(request)
+        verdict = self._evaluate(request)
         while isinstance(verdict, WaitFor | AlreadyPending):
             waits_for = verdict.writes if isinstance(verdict, WaitFor) else (verdict.write,)
             assert {write.user for write in waits_for} == {request.user}
             self.apply(1 + max(index for index, (write, _, _) in enumerate(self.log) if write in waits_for))
-            verdict = self._judge(request)
+            verdict = self._evaluate(request)
         match verdict:
             case Accept(payload, write):
                 self.overlay.add(write)
@@ -137,14 +137,14 @@ class Primary:
                 # It tells of applied rows, so it must be right for them as they are, whatever else is pending.
                 assert self.model.write(request) is type(error)
 
-    def _judge(self, request: state_pb2.WriteRequest) -> Verdict:
+    def _evaluate(self, request: state_pb2.WriteRequest) -> Verdict:
         return evaluate(request, self.rows, self.overlay, SETTINGS)
 
 
 @settings(max_examples=200, deadline=None)
 @given(STEPS)
 def test_judging_over_pending_writes_equals_a_dict(steps: list[Step]) -> None:
-    """Random writes, judged while others are pending, applied late or never, leave what a dict would have."""
+    """Random writes, evaluated while others are pending, applied late or never, leave what a dict would have."""
     primary = Primary()
     for step in steps:
         primary.apply(step.applied_first)

@@ -54,7 +54,7 @@ class Shape(enum.Enum):
     PRIMARY = "a primary's"
     """From A to B, for balance."""
     BACKUP = "a backup's"
-    """From R to B, for balance: nobody cedes."""
+    """From R to B, for balance: nobody hands off."""
     REPAIR = "a repair"
     """R has fallen out of the shard, B takes its place: nothing is removed."""
     TRANSFER = "a transfer"
@@ -329,7 +329,7 @@ class MovingWorld(World):
 
 
 def play(seed: int, cut: Cut | None = None, shape: Shape = Shape.PRIMARY) -> MovingWorld:
-    """One life with one move. Raises AssertionError with its story."""
+    """One life with one move. Raises AssertionError with its event log."""
     world = MovingWorld(cut, seed, shape)
     store = cast("Any", snapshot)
     try:

@@ -20,7 +20,7 @@ SEEDS = 200
 PROGRESS_EVERY = 100
 FAILURES_SHOWN = 20
 PLAYED_S_MAX = 600
-"""For a few seconds of work: tools/test plays seeds on what other tests leave of the processor."""
+"""For a few seconds of work: tools/test plays seeds on what other tests leave of the CPU."""
 ROOT = Path(__file__).parents[2]
 
 
@@ -55,9 +55,9 @@ def play_campaign(play: Callable[[int], object], count: int, capsys: pytest.Capt
     assert not failures, f"{len(failures)} of {count} seeds failed:\n" + "\n\n".join(failures[:FAILURES_SHOWN])
 
 
-def digest(story: Iterable[str]) -> str:
-    """A story in one line: other for any other story."""
-    return hashlib.sha256("\n".join(story).encode()).hexdigest()
+def digest(event_log: Iterable[str]) -> str:
+    """An event log in one line: other for any other event log."""
+    return hashlib.sha256("\n".join(event_log).encode()).hexdigest()
 
 
 def assert_decides_everything(seed: int, fingerprint: Callable[[int], str]) -> None:

@@ -1,6 +1,7 @@
 """Whole lives of a cluster whose masters' wall clocks step: safe and live as ever, and soon a good clock leads.
 
-The worlds are raft/world.py's, with clocks that stay wrong after everything else is healed. One seed with its story:
+The worlds are raft/world.py's, with clocks that stay wrong after everything else is healed. One seed with its event
+log:
 `SIM_SEED=4711 tools/test tests/sim/test_clock_seeds.py -k test_seed`.
 """
 

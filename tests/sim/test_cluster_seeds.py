@@ -1,7 +1,8 @@
 """Whole lives of a whole cluster, each decided by one seed: masters, workers, shards and clients through all faults.
 
 The worlds are cluster/world.py's: 3 masters, 5 workers, 16 shards that are moved, cut and joined all the time. One
-seed, with its story when it fails: `SIM_SEED=4711 tools/test tests/sim/test_cluster_seeds.py -k test_seed`. As many as
+seed, with its event log when it fails: `SIM_SEED=4711 tools/test tests/sim/test_cluster_seeds.py -k test_seed`. As many
+as
 said, from SIM_FIRST on: `SIM_SEEDS=2000 tools/test -m campaign -k cluster`.
 
 `WITHOUT` shows that the checks see: without each of these protections some seed of a short list fails, in the way that
@@ -99,8 +100,8 @@ def fingerprint(seed: int) -> str:
     log = sorted(world.checks.committed.items())
     side = world.workers
     history = map(str, side.ledger.history())
-    story = [*world.trace, *history, str(world.events), str(log), str(sorted(side.checks.committed))]
-    return digest(story)
+    event_log = [*world.trace, *history, str(world.events), str(log), str(sorted(side.checks.committed))]
+    return digest(event_log)
 
 
 def test_a_seed_decides_everything() -> None:

@@ -170,7 +170,7 @@ def test_faults_end_in_a_whole_cluster(seed: int) -> None:
         elif fault == "stop" and worker.is_welcome and not worker.is_silent:
             worker.stop()
         elif fault == "slow":
-            worker.copies_s, worker.cedes = rng.choice((0.1, 2.0, 30.0)), rng.random() < 0.7
+            worker.copies_s, worker.hands_off = rng.choice((0.1, 2.0, 30.0)), rng.random() < 0.7
         world.run(rng.uniform(0.0, 4.0))
     calm(world)
     world.run(10)
@@ -187,7 +187,7 @@ def calm(world: World) -> None:
     if world.control is None:
         world.lead()
     for worker in world.workers.values():
-        worker.copies_s, worker.cedes, worker.failing = 0.2, True, {}
+        worker.copies_s, worker.hands_off, worker.failing = 0.2, True, {}
         if worker.is_silent and worker.is_running:
             worker.resume()
         if not worker.is_running:

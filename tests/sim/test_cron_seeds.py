@@ -2,7 +2,7 @@
 
 The world is cron/world.py's; what must hold is in cron/oracle.py; what goes wrong is in cron/faults.py. The 200 seeds
 of the suite together play every hour of one year once, with the changes of clocks of three zones. One seed, with its
-story when it fails: `SIM_SEED=4711 tools/test tests/sim/test_cron_seeds.py -k test_seed`. As many as said, from
+event log when it fails: `SIM_SEED=4711 tools/test tests/sim/test_cron_seeds.py -k test_seed`. As many as said, from
 SIM_FIRST on: `SIM_SEEDS=2000 tools/test -m campaign -k cron`.
 
 `WITHOUT` shows that the oracle sees: without each of these protections some seed of a short list fails, in the way that
@@ -113,8 +113,8 @@ def fingerprint(seed: int) -> str:
     world = run_seed(seed, Plan(seconds=8 * 3_600.0, fault_every_s=600.0))
     runs = [str((run.token, run.worker, run.started_at, run.ended_at)) for run in world.oracle.runs.values()]
     log = [str(launch) for _, launch in sorted(world.oracle.launches.items())]
-    story = [*world.trace, *runs, *log, str(sorted(world.counts.items()))]
-    return digest(story)
+    event_log = [*world.trace, *runs, *log, str(sorted(world.counts.items()))]
+    return digest(event_log)
 
 
 def test_a_seed_decides_everything() -> None:

@@ -263,6 +263,6 @@ def test_a_refusal_names_the_place_to_resume(tmp_path: Path, is_protected: bool)
             receive(node, message)
 
         net.links[third].setOnMessageReceivedCallback(count)
-        net.mend(old, third)
+        net.repair(old, third)
         net.run(lambda: net.masters[old].applied_index == net.masters[third].applied_index, seconds=20.0)
         assert len(refusals) < 5 if is_protected else len(refusals) > 40, len(refusals)

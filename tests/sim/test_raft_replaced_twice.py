@@ -81,7 +81,8 @@ def test_the_previous_disk_is_refused_all_the_same() -> None:
 
 
 def test_an_admission_that_was_not_committed_keeps_nobody_out() -> None:
-    """A leader that was cut off admitted a disk to itself alone; the disk before leads meanwhile, and mends its log."""
+    """A leader that was cut off admitted a disk to itself alone; the disk before leads meanwhile, and repairs its
+    log."""
     with running(3) as world:
         lead(world, "m3")
         found_again, cut_off = world.masters["m1"], world.masters["m3"]

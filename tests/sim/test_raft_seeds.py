@@ -1,6 +1,6 @@
 """Whole lives of a cluster of masters, each decided by one seed: faults of every kind, then everything must be right.
 
-The worlds are raft/world.py's, what is checked is raft/checks.py's. One seed, with its story when it fails:
+The worlds are raft/world.py's, what is checked is raft/checks.py's. One seed, with its event log when it fails:
 `SIM_SEED=4711 tools/test tests/sim/test_raft_seeds.py -k test_seed`. As many as said, from SIM_FIRST on:
 `SIM_SEEDS=5000 tools/test -m campaign -k raft`.
 """
@@ -100,8 +100,8 @@ def fingerprint(seed: int) -> str:
     """Everything that a run did, in one line."""
     world = run_seed(seed)
     log = sorted(world.checks.committed.items())
-    story = [*world.trace, *map(str, world.ledger.history), str(world.events), str(log)]
-    return digest(story)
+    event_log = [*world.trace, *map(str, world.ledger.history), str(world.events), str(log)]
+    return digest(event_log)
 
 
 def test_a_seed_decides_everything() -> None:

@@ -29,7 +29,7 @@ DEFINITE = {
 
 
 def one_fault(net: Network, rng: random.Random, cut: set[tuple[str, str]]) -> None:
-    """Kills, starts, cuts or mends something; at most one master is down at a time, or all of them are restarted."""
+    """Kills, starts, cuts or repairs something; at most one master is down at a time, or all of them are restarted."""
     stopped = [id for id in IDS if id not in net.masters]
     choice = rng.random()
     if stopped:
@@ -44,7 +44,7 @@ def one_fault(net: Network, rng: random.Random, cut: set[tuple[str, str]]) -> No
     elif cut and choice < 0.7:
         pair = rng.choice(sorted(cut))
         cut.discard(pair)
-        net.mend(*pair)
+        net.repair(*pair)
     else:
         free = [pair for pair in combinations(IDS, 2) if pair not in cut]
         if free:
@@ -58,7 +58,7 @@ def lose_some(net: Network, rng: random.Random) -> None:
     one, other = rng.choice(list(combinations(sorted(net.masters), 2)))
     if net.is_linked(one, other):
         net.cut(one, other)
-        net.mend(one, other)
+        net.repair(one, other)
 
 
 def settle(net: Network) -> None:
@@ -88,7 +88,7 @@ def test_faults_lose_nothing(tmp_path: Path, seed: int) -> None:
                 outcomes[cause] = net.propose(rng.choice(sorted(net.masters)), cause)  # type: ignore[assignment]
             net.turn(rng.choice((0.0, 0.01, 0.05)))
         for pair in sorted(cut):
-            net.mend(*pair)
+            net.repair(*pair)
         for id in IDS:
             if id not in net.masters:
                 net.start(id)

@@ -1,6 +1,6 @@
 """Whole lives of replicated shards, each decided by one seed: faults of every kind, then everything must be right.
 
-The worlds, and what is checked in them, are replica/world.py's. One seed, with its story when it fails:
+The worlds, and what is checked in them, are replica/world.py's. One seed, with its event log when it fails:
 `SIM_SEED=4711 tools/test tests/sim/test_replica_seeds.py -k test_seed`. As many as said, from SIM_FIRST on:
 `SIM_SEEDS=5000 tools/test -m campaign -k replica`.
 
@@ -43,8 +43,12 @@ def test_the_seeds_reach_what_they_are_for() -> None:
     """Among a few seeds are cutovers, transfers, seals, replicas that lag, and many writes through all of them."""
     each = [reached(seed) for seed in range(30)]
     counts = sum((one.counts for one in each), Counter[str]())
-    assert all(counts[name] >= 5 for name in ("handed over", "ceded transfer", "ceded seal", "lagging")), counts
-    assert counts["ceded move"]  # Where the old primary's last word does not reach the new one, the masters cut over.
+    assert all(counts[name] >= 5 for name in ("handed over", "handed off transfer", "handed off seal", "lagging")), (
+        counts
+    )
+    assert counts[
+        "handed off move"
+    ]  # Where the old primary's last word does not reach the new one, the masters cut over.
     assert {one.shards for one in each} == {1, 2, 3}
     assert sum(one.acknowledged for one in each) > 2_000
     assert sum(one.changes for one in each) > 300
@@ -66,8 +70,13 @@ def test_replica_campaign(capsys: pytest.CaptureFixture[str]) -> None:
 def fingerprint(seed: int) -> str:
     """Everything that a run did, in one line."""
     world = run_seed(seed)
-    story = [*world.trace, *map(str, world.ledger.history()), str(world.events), str(sorted(world.checks.committed))]
-    return digest(story)
+    event_log = [
+        *world.trace,
+        *map(str, world.ledger.history()),
+        str(world.events),
+        str(sorted(world.checks.committed)),
+    ]
+    return digest(event_log)
 
 
 def test_a_seed_decides_everything() -> None:

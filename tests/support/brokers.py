@@ -63,7 +63,7 @@ class RedisServer(RedisProcess):
         """Wait until the response to a command contains `expected`."""
 
         def matches() -> bool:
-            assert self.process_id is not None, self.last_words()
+            assert self.process_id is not None, self.last_log_line()
             try:
                 return expected in self.call(*command)
             except RedisError:

@@ -89,7 +89,7 @@ class History:
         first = min((one.called for one in narrowed), default=0.0) - 1.0
         return [*(Operation(key, True, 1.0, first, first) for key in firsts), *narrowed]
 
-    def figures(self) -> str:
+    def stats(self) -> str:
         """How much was done."""
         writes = [one for one in self.operations if one.is_write]
         unknown = sum(one.returned == math.inf for one in writes)

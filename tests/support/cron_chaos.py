@@ -1,7 +1,7 @@
 """What runs of cron jobs did while faults happened, and whether the history accounts for every second of it.
 
 A run appends lines to one file, the sink: `begin TOKEN WORKER`, and after its work `effect TOKEN WORKER`. Short appends
-are atomic, so the file is one order of all of them, and it is judged as a store that checks fencing tokens would: an
+are atomic, so the file is one order of all of them, and it is evaluated as a store that checks fencing tokens would: an
 effect of an attempt counts unless a later attempt of its scheduled time has begun, or the time has had its effect.
 """
 
@@ -140,7 +140,7 @@ def _check_time(time: Time, job: Expected, launch: types_pb2.Launch | None, sink
     return problems
 
 
-def figures(launches: Iterable[types_pb2.Launch], sink: Sink) -> str:
+def stats(launches: Iterable[types_pb2.Launch], sink: Sink) -> str:
     """How much happened."""
     states = Counter(types_pb2.LaunchState.Name(launch.state).removeprefix("LAUNCH_STATE_") for launch in launches)
     text = ", ".join(f"{count} {name.lower()}" for name, count in sorted(states.items()))

@@ -55,7 +55,7 @@ class CronHarness:
         self.control: CronControl | None = None
         self.orders: list[SendLaunch] = []
         self.stops: list[StopLaunch] = []
-        self.receipts: list[session_pb2.LaunchReportAck] = []
+        self.acks: list[session_pb2.LaunchReportAck] = []
         self.proposed: list[command_pb2.Command] = []
         self.held: deque[Propose] = deque()
         self.hold = False
@@ -176,7 +176,7 @@ class CronHarness:
             case StopLaunch():
                 self.stops.append(action)
             case SendToNode(_, message):
-                self.receipts.append(message.launch_report_ack)
+                self.acks.append(message.launch_report_ack)
             case _:
                 raise AssertionError(f"not a cron action: {action}")
 
@@ -238,7 +238,7 @@ class CronHarness:
         """The launches of a job that are kept, by scheduled time."""
         return [LAUNCHES.of(self.state)[(job_id, at)] for at in LAUNCH_TIMES.of(self.state).get(job_id, ())]
 
-    def story(self, job_id: str = "tick") -> list[tuple[int, str]]:
+    def event_log(self, job_id: str = "tick") -> list[tuple[int, str]]:
         """The launches as (seconds since the start, state)."""
         return [((launch.scheduled_at_ms - START_MS) // 1_000, launch.state.name) for launch in self.history(job_id)]
 

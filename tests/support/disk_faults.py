@@ -1,7 +1,8 @@
 """What happens to the disks of real masters in tests: bits flip, ends are cut off, a disk is full or empty.
 
-A master whose log was damaged either says so and ends, or it starts because the damage looks like a torn write behind
-its latest mark (journal.py, rule 6). So it is damaged only once the others have all that it acknowledged.
+A master whose log was corrupted either says so and ends, or it starts because the corruption looks like a torn write
+behind
+its latest mark (journal.py, rule 6). So it is corrupted only once the others have all that it acknowledged.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ def flip(path: Path, place: int) -> None:
     path.write_bytes(bytes(content))
 
 
-def damage_a_log(directory: Path, rng: random.Random) -> str:
+def corrupt_a_log(directory: Path, rng: random.Random) -> str:
     """Flips a bit of some segment of a log, or cuts the last one, at a random offset; what was done."""
     segments = sorted(directory.glob("journal-*.log"))
     is_cut = rng.random() < 0.5
@@ -67,7 +68,7 @@ def follows(client: ClusterClient, master_id: str) -> bool:
     return one.role in ("follower", "leader") and committed - one.applied_index < 50
 
 
-def start_damaged(cluster: LocalCluster, master_id: str) -> str:
+def start_corrupted(cluster: LocalCluster, master_id: str) -> str:
     """Starts a master on what is left of its log; follows the advice where it refuses. What it said, if anything."""
     process, client = cluster.process(master_id), cluster.client()
     start(cluster, master_id)

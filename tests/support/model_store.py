@@ -100,7 +100,7 @@ class ModelState:
 
 
 class ModelStore:
-    """`Store` in memory. While `is_full`, writes raise StoreFull; once `damage` is set, everything raises it."""
+    """`Store` in memory. While `is_full`, writes raise StoreFull; once `corruption` is set, everything raises it."""
 
     def __init__(
         self, shard_id: int, lo: int, hi: int, settings: StoreSettings = DEFAULT_SETTINGS,
@@ -110,7 +110,7 @@ class ModelStore:
         self._settings = settings
         self._state = self._durable = state or ModelState(shard_id, lo, hi)
         self.is_full = False
-        self.damage: CorruptData | None = None
+        self.corruption: CorruptData | None = None
 
     def disk(self, *, has_power: bool = True) -> ModelState:
         """What another store that opens the files now would find; without power only what was synced."""
@@ -128,8 +128,8 @@ class ModelStore:
             self._durable = state
 
     def _check(self) -> None:
-        if self.damage is not None:
-            raise self.damage
+        if self.corruption is not None:
+            raise self.corruption
 
     # Log
 

@@ -97,7 +97,7 @@ class PlayedShard:
         self.primary = Endpoint(node_id, "")
         self.is_primary = True
         self.is_serving = True
-        self.has_ceded = False
+        self.has_handed_off = False
         self.restoring_from = ""
         self.in_sync_count = 2
         self.has_lease = True
@@ -114,7 +114,7 @@ class PlayedShard:
 
     @property
     def primary_epoch(self) -> int:
-        return self.epoch + 1 if self.has_ceded else self.epoch
+        return self.epoch + 1 if self.has_handed_off else self.epoch
 
     @property
     def reader(self) -> Reader | None:

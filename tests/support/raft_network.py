@@ -148,8 +148,8 @@ class Network:
         self.links[one].disconnected(other)
         self.links[other].disconnected(one)
 
-    def mend(self, one: str, other: str) -> None:
-        """Mends a link."""
+    def repair(self, one: str, other: str) -> None:
+        """Repairs a link."""
         self._cut.discard(frozenset((one, other)))
         self.links[one].connected(other)
         self.links[other].connected(one)

@@ -250,7 +250,7 @@ class Cluster:
         self._lose(lambda up, down: (up, down) == (opener, other))
         self.nodes[opener].feed(PeerLost(other))
 
-    def mend(self, opener: str, other: str) -> None:
+    def repair(self, opener: str, other: str) -> None:
         """A stream is open again."""
         self.cuts.discard((opener, other))
         self.nodes[opener].feed(PeerConnected(other))

@@ -53,7 +53,7 @@ class StateHistory:
         violation = find_violation(self.operations)
         return "" if violation is None else "not linearizable:\n" + "\n".join(str(one) for one in violation)
 
-    def figures(self) -> str:
+    def stats(self) -> str:
         """How much was done."""
         writes = [one for one in self.operations if one.is_write]
         unknown = sum(one.returned == float("inf") for one in writes)

@@ -105,11 +105,11 @@ def _ours(emit: Emit, size: Size) -> None:
 
 
 def _begin(system: OurCron, size: Size, start: str) -> dict[str, float]:
-    """Jobs run; the processor seconds per second that each daemon used before there were any."""
+    """Jobs run; the CPU seconds per second that each daemon used before there were any."""
     system.start()
-    used_s = system.processor_s()
+    used_s = system.cpu_s()
     time.sleep(IDLE_S)
-    idle_share = {daemon_id: (used - used_s[daemon_id]) / IDLE_S for daemon_id, used in system.processor_s().items()}
+    idle_share = {daemon_id: (used - used_s[daemon_id]) / IDLE_S for daemon_id, used in system.cpu_s().items()}
     command = system.telling_command()
     jitter_s = 1.0 if start == "spread" else 0.0
     system.apply([spec(number, command, jitter_s) for number in range(size.jobs)])
@@ -123,7 +123,7 @@ def _our_lateness(emit: Emit, size: Size, start: str, directory: Path) -> None:
         idle_share = _begin(system, size, start)
         for leader in ("steady", "killed"):
             from_s = int(time.time()) + 1
-            used_before_s = system.processor_s()
+            used_before_s = system.cpu_s()
             until_s = from_s + size.seconds
             if leader == "killed":
                 time.sleep(size.seconds / 2)
@@ -132,7 +132,7 @@ def _our_lateness(emit: Emit, size: Size, start: str, directory: Path) -> None:
                 system.bring_back(victim)
             time.sleep(max(0.0, until_s - time.time()))
             if leader == "steady":
-                _emit_processor(emit, size, start, system, used_before_s, idle_share)
+                _emit_cpu(emit, size, start, system, used_before_s, idle_share)
             system.wait_started(until_s, OVERDUE_S_MAX)
             params: Params = {"jobs": size.jobs, "start": start, "leader": leader}
             _emit_account(emit, OURS, params, account(system.runs(size.jobs), jobs, from_s, until_s))
@@ -145,14 +145,14 @@ def _our_lateness(emit: Emit, size: Size, start: str, directory: Path) -> None:
             emit_quantiles(emit, OURS, "recorded_lateness_ms", "ms", params, recorded)
 
 
-def _emit_processor(
+def _emit_cpu(
     emit: Emit, size: Size, start: str, system: OurCron, used_before_s: dict[str, float], idle_share: dict[str, float]
 ) -> None:
     """What one launch costs the daemons, above what they use without; the runs' own processes are not in it."""
     leader = system.cluster.wait_leader()
     used_s = {
         daemon_id: used - used_before_s[daemon_id] - idle_share[daemon_id] * size.seconds
-        for daemon_id, used in system.processor_s().items()
+        for daemon_id, used in system.cpu_s().items()
     }
     workers = sum(used_s[worker_id] for worker_id in system.cluster.worker_ids)
     followers = sum(used_s[master_id] for master_id in system.cluster.master_ids if master_id != leader)

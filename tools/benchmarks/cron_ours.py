@@ -1,7 +1,7 @@
 """Our side of the cron benchmark: three masters, three workers, default settings, and a sink that the runs write to.
 
 A run is `/bin/sh -c 'exec date "+$LAUNCH_TOKEN %s%N" >> SINK'`: the cheapest process that tells by itself when it began
-and with which token. So the figures are not the history's own, but those of the runs.
+and with which token. So the stats are not the history's own, but those of the runs.
 """
 
 from __future__ import annotations
@@ -134,8 +134,8 @@ class OurCron:
         with contextlib.suppress(WaitTimeout):
             wait_until(is_over, timeout_s, "every launch of the window has ended")
 
-    def processor_s(self) -> dict[str, float]:
-        """Processor time of each daemon that runs, without its children, since it started."""
+    def cpu_s(self) -> dict[str, float]:
+        """CPU time of each daemon that runs, without its children, since it started."""
         used = {}
         for daemon_id in (*self.cluster.master_ids, *self.cluster.worker_ids):
             process_id = self.cluster.process(daemon_id).process_id

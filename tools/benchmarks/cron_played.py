@@ -105,8 +105,10 @@ def _report(entry: session_pb2.ShardAssignment) -> session_pb2.ReplicaReport:
     report = session_pb2.ReplicaReport(shard_id=entry.shard.id, epoch=entry.shard.epoch)
     report.progress = session_pb2.REPLICA_PROGRESS_ACCEPTED
     if entry.role == session_pb2.REPLICA_ROLE_PRIMARY:
-        has_ceded = bool(entry.handoff_to)
-        report.progress = session_pb2.REPLICA_PROGRESS_HANDED_OFF if has_ceded else session_pb2.REPLICA_PROGRESS_SERVING
+        has_handed_off = bool(entry.handoff_to)
+        report.progress = (
+            session_pb2.REPLICA_PROGRESS_HANDED_OFF if has_handed_off else session_pb2.REPLICA_PROGRESS_SERVING
+        )
         report.caught_up.extend(entry.shard.joining)
     return report
 

@@ -109,7 +109,7 @@ class EtcdMember:
         await self._txn(_CLASSES["TxnRequest"](success=operations), timeout=timeout_s)
         return TXN_PUTS_MAX
 
-    async def standing(self) -> tuple[bool, int]:
+    async def raft_position(self) -> tuple[bool, int]:
         """Whether it leads, and the index up to which it has applied the log."""
         status = await self._status(_CLASSES["StatusRequest"](), timeout=STATUS_TIMEOUT_S)
         return status.leader == status.header.member_id, status.raft_applied_index if status.leader else 0

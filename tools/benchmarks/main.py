@@ -72,7 +72,7 @@ def main(arguments: list[str]) -> int:
 
 
 def table(results: Sequence[Result]) -> list[str]:
-    """One block per metric, one row per case; a column per system, and how many times ours each peer's figure is."""
+    """One block per metric, one row per case; a column per system, and how many times ours each peer's result is."""
     systems = sorted({result.system for result in results}, key=lambda system: (system != OURS, system))
     rows: dict[tuple[str, str], dict[str, Result]] = {}
     for result in results:
@@ -101,18 +101,18 @@ def _width(column: str) -> int:
 
 
 def _cells(systems: Sequence[str], by_system: dict[str, Result]) -> list[str]:
-    """One row's figures, and for every peer how many times ours its figure is."""
+    """One row's results, and for every peer how many times ours its result is."""
     ours = by_system.get(OURS)
     cells = []
     for system in systems:
         found = by_system.get(system)
-        cells.append("" if found is None else figure(found.value))
+        cells.append("" if found is None else format_value(found.value))
         if system != OURS:
             cells.append("" if found is None or ours is None or not ours.value else f"{found.value / ours.value:.2f}")
     return cells
 
 
-def figure(value: float) -> str:
+def format_value(value: float) -> str:
     """A value in four significant places, large ones in thousands."""
     if abs(value) >= 10_000:
         return f"{value:,.0f}"

@@ -61,7 +61,7 @@ class Size:
 
     numbers: int = 200_000
     loads: tuple[float, ...] = (50.0, 200.0)
-    """Writes per second, each in turn. One of ours costs more of the processor than one of Redis: beside 200 of them
+    """Writes per second, each in turn. One of ours costs more of the CPU than one of Redis: beside 200 of them
     two slow cores have little room for anything else, and moves give way."""
     before_s: float = 10.0
     shards: tuple[int, ...] = (DEFAULT_SHARDS, MANY_SHARDS)

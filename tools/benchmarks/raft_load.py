@@ -36,7 +36,7 @@ class Writer(Protocol):
     async def write_many(self, number: int, timeout_s: float) -> int:
         """Commits many in one call; how many."""
 
-    async def standing(self) -> tuple[bool, int]:
+    async def raft_position(self) -> tuple[bool, int]:
         """Whether the member leads, and its applied index; 0 while it knows no leader. Raises AioRpcError."""
 
     async def close(self) -> None:
@@ -112,7 +112,7 @@ class Load:
         while time.monotonic() < give_up_at_s:
             for member_id, writer in list(self._writers.items()):
                 try:
-                    is_leader, index = await writer.standing()
+                    is_leader, index = await writer.raft_position()
                 except grpc.aio.AioRpcError:
                     continue
                 if is_leader and index:
@@ -123,7 +123,7 @@ class Load:
     async def applied_index(self, member_id: str) -> int:
         """Index up to which the member has applied; 0 while it does not answer or knows no leader."""
         try:
-            return (await self._writers[member_id].standing())[1]
+            return (await self._writers[member_id].raft_position())[1]
         except grpc.aio.AioRpcError:
             return 0
 

@@ -1,7 +1,7 @@
 """Our side of the Raft benchmark: three `coordinator` processes, and the cheapest call that really changes something.
 
 That is CronService.SetJobPaused: it passes the interceptors and the servicer, is committed and applied, changes the
-state, adds a line to the story, is remembered under its request id, and wakes the leader's controllers. Each number
+state, adds a line to the event log, is remembered under its request id, and wakes the leader's controllers. Each number
 stands for one of a thousand jobs that are due once a year, paused and resumed in turns.
 """
 
@@ -68,7 +68,7 @@ class OurMember:
         response = await self._cron.ApplyJobs(request, timeout=timeout_s)
         return len(response.created) + len(response.changed)
 
-    async def standing(self) -> tuple[bool, int]:
+    async def raft_position(self) -> tuple[bool, int]:
         """Whether it leads, and the index up to which it has applied the log."""
         response = await self._cluster.GetMaster(cluster_pb2.GetMasterRequest(), timeout=STATUS_TIMEOUT_S)
         master = response.master

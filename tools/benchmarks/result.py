@@ -24,7 +24,7 @@ class Result:
     unit: str
     params: Params = field(default_factory=dict)
     samples: Sequence[float] = ()
-    """What `value` stands for; empty when it is a single figure."""
+    """What `value` stands for; empty when it is a single value."""
 
     def as_json(self) -> dict[str, object]:
         """The line, for json.dumps."""

@@ -47,9 +47,10 @@ WORKER_KINDS = (
     "alone",
     "break_sessions",
 )
-DAMAGE = "damage"
+CORRUPTION = "corruption"
 """A replica's store is gone. To lose another copy of the shard before the masters know of the first is more than is
-promised: then the last copy in sync is the damaged one, and waits for an operator. So in a seed with this nothing else
+promised: then the last copy in sync is the corrupted one, and waits for an operator. So in a seed with this nothing
+else
 goes wrong, and nothing is done that takes good copies away (seeds 80 and 123 restarted or removed the other one)."""
 TAKES_COPIES = ("restart", "replicas")
 CHANGES = (
@@ -87,7 +88,7 @@ class Plan:
         seconds = rng.uniform(4.0, 8.0)
         # A fifth between the slowest and the fastest: what the leases are made for.
         drift = 0.09 if rng.random() < 0.25 else 0.03
-        has_damage, is_reshaped_unasked = rng.random() < 0.05, rng.random() < 0.15
+        has_corruption, has_automatic_splits = rng.random() < 0.05, rng.random() < 0.15
         return Plan(
             masters=faults.Plan(masters=3, clients=0, seconds=seconds, drift=drift),
             workers=replica_faults.Plan(
@@ -106,13 +107,13 @@ class Plan:
             seconds=seconds,
             fault_every_s=rng.choice((0.15, 0.3, 0.6, 1.2)),
             master_kinds=_some(rng, MASTER_KINDS, 0.25),
-            worker_kinds=(DAMAGE,) if has_damage else _some(rng, WORKER_KINDS, 0.3),
-            master_share=0.0 if has_damage else rng.choice((0.15, 0.3, 0.5)),
+            worker_kinds=(CORRUPTION,) if has_corruption else _some(rng, WORKER_KINDS, 0.3),
+            master_share=0.0 if has_corruption else rng.choice((0.15, 0.3, 0.5)),
             change_every_s=rng.choice((0.1, 0.25, 0.5)),
-            changes=_changes(rng, has_damage=has_damage),
+            changes=_changes(rng, has_corruption=has_corruption),
             delete_delay_s=rng.choice((0.3, 3.0, 30.0)),
-            users_max=2 if is_reshaped_unasked else 1_200,
-            merge_below_users=2 if is_reshaped_unasked else 0,
+            users_max=2 if has_automatic_splits else 1_200,
+            merge_below_users=2 if has_automatic_splits else 0,
         )
 
     @staticmethod
@@ -139,9 +140,9 @@ def _some(rng: random.Random, kinds: tuple[str, ...], share: float) -> tuple[str
     return tuple(kind for kind in kinds if rng.random() < share) or kinds
 
 
-def _changes(rng: random.Random, *, has_damage: bool) -> tuple[str, ...]:
+def _changes(rng: random.Random, *, has_corruption: bool) -> tuple[str, ...]:
     kinds = _some(rng, CHANGES, 0.7)
-    return tuple(kind for kind in kinds if not has_damage or kind not in TAKES_COPIES) or ("move",)
+    return tuple(kind for kind in kinds if not has_corruption or kind not in TAKES_COPIES) or ("move",)
 
 
 class WorkerFaults(replica_faults.Faults):
@@ -189,8 +190,8 @@ class WorkerFaults(replica_faults.Faults):
                 self._open(_between(name, others + masters), 2 * duration_s, f"{kind} {name}")
             case "lose_disk":
                 self._lose_disk(name, duration_s)
-            case "damage":
-                self._damage()
+            case "corruption":
+                self._corruption()
             case "break_sessions":
                 world.note(f"-- {kind}")
                 for stream in world.net.sessions:
@@ -213,8 +214,8 @@ class WorkerFaults(replica_faults.Faults):
             world.workers[name].lose_disk()
             self._later(name, down_s)
 
-    def _damage(self) -> None:
-        """One store of a shard is gone after a restart, or found to be damaged, while every other one is sound."""
+    def _corruption(self) -> None:
+        """One store of a shard is gone after a restart, or found to be corrupted, while every other one is sound."""
         world, rng = self._world, self._rng
         state = world.cluster.newest_state()
         shard = world.cluster.any_shard(rng, state)
@@ -237,7 +238,7 @@ class WorkerFaults(replica_faults.Faults):
         self._world.note(f"-- {what} {seconds}")
         self._world.net.open_holes(directions, seconds)
 
-    def _mend(self, name: str) -> None:
+    def _repair(self, name: str) -> None:
         worker = self._world.workers[name]
         worker.sync_s_max = 0.001
         worker.set_full(False)
@@ -250,7 +251,7 @@ class WorkerFaults(replica_faults.Faults):
         world.net.close_holes(set(world.net.holes))
         world.net.delay_s_max = 0.004
         for name in world.names:
-            self._mend(name)
+            self._repair(name)
 
 
 class Changes:

@@ -2,7 +2,7 @@
 
 Played are the event loop, the streams and the disk: what driver.py, shards.py and shard.py do around the machines, in
 their order. A shard's store is found as order rule 3 of shards.py wants it: what is there is opened, a child is made of
-its parents, a joining replica or one of a shard that was never formed begins anew, any other reports itself LOST.
+its parents, a joining replica or one of a shard that was never initialized begins anew, any other reports itself LOST.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from tests.sim.cluster.net import SessionStream
     from tests.sim.cluster.world import WorkerSide, World
 
-FIGURES_S = 1.0
+STATS_S = 1.0
 
 
 class Hosted(replica_worker.Hosted):
@@ -94,8 +94,8 @@ class Slot:
 
     @property
     def primary_epoch(self) -> int:
-        has_ceded = self.view.role is ReplicaRole.PRIMARY and not self.is_primary
-        return self.view.epoch + 1 if has_ceded else self.view.epoch
+        has_handed_off = self.view.role is ReplicaRole.PRIMARY and not self.is_primary
+        return self.view.epoch + 1 if has_handed_off else self.view.epoch
 
     @property
     def primary(self) -> Endpoint:
@@ -219,7 +219,7 @@ class Slot:
             return False
         return bool(self.hosted.machine.problem) if self.hosted is not None else self._cannot_open and self.is_primary
 
-    def figure(self) -> session_pb2.ShardStats | None:
+    def stat(self) -> session_pb2.ShardStats | None:
         """How much is in it, where this worker is its primary."""
         if self.hosted is None or not self.is_primary:
             return None
@@ -313,7 +313,7 @@ class Worker(replica_worker.Worker):
         self.world.note(f"{self.name} starts")
         self.world.net.follow(self.name, ())
         super().start()
-        self.later(self._rng.uniform(0.0, FIGURES_S), self._tell_figures)
+        self.later(self._rng.uniform(0.0, STATS_S), self._report_stats)
         self._run(self.session.on_advance(self.clock()))
 
     def crash(self, *, is_silent: bool) -> None:
@@ -342,8 +342,10 @@ class Worker(replica_worker.Worker):
             return
         for slot, state in states:
             if state == State.HANDED_OFF.value and slot.hosted is not None:
-                ceded = slot.hosted.machine.handoff_message()
-                message = replication_pb2.ShardMessage(shard_id=slot.shard_id, epoch=slot.view.epoch, handoff=ceded)
+                handed_off = slot.hosted.machine.handoff_message()
+                message = replication_pb2.ShardMessage(
+                    shard_id=slot.shard_id, epoch=slot.view.epoch, handoff=handed_off
+                )
                 for peer in slot.view.in_sync:
                     if peer != self.name:
                         self.send(SendToPeer(peer, message, False))
@@ -484,14 +486,12 @@ class Worker(replica_worker.Worker):
         reports, self._reports = tuple(self._reports.values()), {}
         self._feed(session_events.ReportsReady(reports))
 
-    def _tell_figures(self) -> None:
-        figures = [figure for _, slot in sorted(self.slots.items()) if (figure := slot.figure()) is not None]
+    def _report_stats(self) -> None:
+        stats = [stat for _, slot in sorted(self.slots.items()) if (stat := slot.stat()) is not None]
         self._feed(
-            session_events.ReportsReady(
-                figures=session_pb2.ShardStatsReport(shards=figures, copies=self._list_copies())
-            )
+            session_events.ReportsReady(stats=session_pb2.ShardStatsReport(shards=stats, copies=self._list_copies()))
         )
-        self.later(FIGURES_S, self._tell_figures)
+        self.later(STATS_S, self._report_stats)
 
     # Shards
 

@@ -52,7 +52,7 @@ PLACEMENT = PlacementSettings(
     merge_after_s=0.5,
     splits_merges_max=2,
 )
-FORMED_S_MAX = 15.0
+INITIALIZED_S_MAX = 15.0
 RESTORED_S_MAX = sum(
     (
         LIVE_S_MAX,  # a leader, as the simulation of the masters alone has it
@@ -76,7 +76,8 @@ SLOW_S = 2.0
 
 
 class WorkerSide(replica_world.World):
-    """The world as workers, their machines and their clients see it. Its time and its story are the whole world's."""
+    """The world as workers, their machines and their clients see it. Its time and its event log are the whole
+    world's."""
 
     workers: dict[str, Worker]  # type: ignore[assignment]
     net: ClusterNet
@@ -224,8 +225,8 @@ class World(raft_world.World):
             master.start()
         for worker in self.workers.workers.values():
             worker.start()
-        if not self._wait(FORMED_S_MAX, self._is_whole):
-            raise replica_world.Violation(f"the cluster is not there within {FORMED_S_MAX:g} s: {self._show()}")
+        if not self._wait(INITIALIZED_S_MAX, self._is_whole):
+            raise replica_world.Violation(f"the cluster is not there within {INITIALIZED_S_MAX:g} s: {self._show()}")
         return [
             Client(self.workers, f"c{number}", random.Random(f"{self.seed} c{number}"))
             for number in range(1, self.cluster_plan.workers.clients + 1)
@@ -336,7 +337,7 @@ class World(raft_world.World):
 
 
 def run_seed(seed: int, plan: Plan | None = None, protections: Protections | None = None) -> World:
-    """Plays one seed. Raises SeedFailed with its story and with the command that plays it again."""
+    """Plays one seed. Raises SeedFailed with its event log and with the command that plays it again."""
     world: World | None = None
     plan = plan or Plan.of_seed(seed)
     store = cast("Any", snapshot)
@@ -346,10 +347,10 @@ def run_seed(seed: int, plan: Plan | None = None, protections: Protections | Non
             store.CHUNK_BYTES = CHUNK_BYTES
             world.play()
     except Exception as error:
-        story: Iterable[str] = world.trace if world is not None else ()
+        event_log: Iterable[str] = world.trace if world is not None else ()
         raise SeedFailed(
             f"seed {seed} at {world.now_s if world else 0:.4f} s: {type(error).__name__}: {error}\n"
-            + "\n".join(story)
+            + "\n".join(event_log)
             + f"\n{plan}\n"
             + replay(seed, "tests/sim/test_cluster_seeds.py")
         ) from error

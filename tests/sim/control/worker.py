@@ -30,7 +30,7 @@ class FakeWorker:
         self.held: dict[int, session_pb2.ShardAssignment] = {}
         self.copies_s = 0.2
         """Longest time that a copy takes."""
-        self.cedes = True
+        self.hands_off = True
         self.caught_up: set[tuple[int, int, str]] = set()
         """(shard, epoch, joining worker) that this primary says has caught up."""
         self.failing: dict[tuple[int, int], session_pb2.ReplicaReport] = {}
@@ -39,7 +39,7 @@ class FakeWorker:
         self.is_stopping = False
         self.launched: list[tuple[str, int, int]] = []
         self._known: set[tuple[str, int, int]] = set()
-        """Launches from their order to the receipt of their end."""
+        """Launches from their order to the ack of their end."""
         self._sequence = 0
         self._sent_at: dict[int, float] = {}
         self._unread: list[tuple[int, session_pb2.OpenResponse]] = []
@@ -146,12 +146,12 @@ class FakeWorker:
             if self.lease_until > self.world.now:
                 self._launch(self._orders.pop())
         elif kind == "launch_report_ack":
-            receipt = message.launch_report_ack
-            said = self._unsaid.get((receipt.job_id, receipt.scheduled_at_unix_ms))
-            if receipt.state != types_pb2.LAUNCH_STATE_RUNNING or receipt.refusal:
-                self._known.discard((receipt.job_id, receipt.scheduled_at_unix_ms, receipt.attempt))
-            if said is not None and (said.attempt, said.state) == (receipt.attempt, receipt.state):
-                del self._unsaid[receipt.job_id, receipt.scheduled_at_unix_ms]
+            ack = message.launch_report_ack
+            said = self._unsaid.get((ack.job_id, ack.scheduled_at_unix_ms))
+            if ack.state != types_pb2.LAUNCH_STATE_RUNNING or ack.refusal:
+                self._known.discard((ack.job_id, ack.scheduled_at_unix_ms, ack.attempt))
+            if said is not None and (said.attempt, said.state) == (ack.attempt, ack.state):
+                del self._unsaid[ack.job_id, ack.scheduled_at_unix_ms]
         elif kind == "farewell" and (message.farewell.final or self.is_stopping):
             self.has_left, self.is_running = message.farewell.final, False
 
@@ -210,7 +210,7 @@ class FakeWorker:
         is_primary = entry.role == session_pb2.REPLICA_ROLE_PRIMARY
         is_serving = is_primary and entry.initialized
         progress = session_pb2.REPLICA_PROGRESS_SERVING if is_serving else session_pb2.REPLICA_PROGRESS_ACCEPTED
-        if is_primary and (entry.handoff_to or entry.seal) and self.cedes:
+        if is_primary and (entry.handoff_to or entry.seal) and self.hands_off:
             progress = session_pb2.REPLICA_PROGRESS_HANDED_OFF
         caught_up = [name for name in shard.joining if (shard.id, shard.epoch, name) in self.caught_up]
         return session_pb2.ReplicaReport(shard_id=shard.id, epoch=shard.epoch, progress=progress, caught_up=caught_up)
@@ -245,7 +245,7 @@ class FakeWorker:
         self._later(self.world.rng.uniform(0.01, 0.5), lambda: self._say(ended))
 
     def _repeat(self) -> None:
-        """Says again what has no receipt."""
+        """Says again what has no ack."""
         for report in list(self._unsaid.values()):
             self._say(report)
         self._later(1.0, self._repeat)

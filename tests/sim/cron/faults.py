@@ -28,12 +28,12 @@ LEADER_MOMENTS = (
     "reported",
     "proposed finish_launch",
     "applied finish_launch",
-    "receipt",
+    "ack",
     "applied lose_launch",
     "applied decline_launch",
     "applied record_no_launch",
 )
-"""Before and after the commit of an intent, after dispatch, while it runs, after completion, before the receipt."""
+"""Before and after the commit of an intent, after dispatch, while it runs, after completion, before the ack."""
 WORKER_MOMENTS = ("order taken", "journaled", "started", "ended", "finished", "reported")
 """Before the start, between journal and start, during the run, after it, before and after the report."""
 STEPS_UNTIL_S = 4 * 3_600.0

@@ -243,7 +243,7 @@ class Leader:
                 if action.message.HasField("lease_grant") and self.is_cut:
                     return
                 if action.message.HasField("launch_report_ack"):
-                    self.world.hook("receipt")
+                    self.world.hook("ack")
                     if not self.is_alive:
                         return
                 action.message.leader_clock_us = self._clock_us()

@@ -1,4 +1,4 @@
-"""What must hold in the cron world, judged from the log's entries and from what processes really did.
+"""What must hold in the cron world, evaluated from the log's entries and from what processes really did.
 
 Every scheduled time. The entries decide the times of a job in ascending order; the next decision must be of the very
 next time that the calendar (calendar.py, not the schedules under test) gives after the one before, so that none is

@@ -100,7 +100,7 @@ class Worker:
         self.process: Process | None = None
         self.journal: dict[Token, Entry] = {}
         self.unacked: dict[Token, session_pb2.LaunchReport] = {}
-        """What the journal has of results without a receipt."""
+        """What the journal has of results without an ack."""
         self.cluster_id = ""
         self.generation = 0
         self.slots = LAUNCHES_FEW if world.seed % 3 == 1 else LAUNCHES_MAX
@@ -295,8 +295,8 @@ class Process:
                 self._take_stop(stop)
             case interface.AbortRuns():
                 self._end_runs()
-            case interface.Ack(receipt):
-                self._take_receipt(receipt)
+            case interface.Ack(ack):
+                self._take_ack(ack)
             case interface.End():
                 self.worker.kill()
             case _:
@@ -528,9 +528,9 @@ class Process:
     def _report(self, report: session_pb2.LaunchReport) -> None:
         self.on_event(interface.ReportsReady(launches=(report,)))
 
-    def _take_receipt(self, receipt: session_pb2.LaunchReportAck) -> None:
-        token = (receipt.job_id, receipt.scheduled_at_unix_ms, receipt.attempt)
-        if receipt.state == types_pb2.LAUNCH_STATE_RUNNING or self.worker.unacked.pop(token, None) is None:
+    def _take_ack(self, ack: session_pb2.LaunchReportAck) -> None:
+        token = (ack.job_id, ack.scheduled_at_unix_ms, ack.attempt)
+        if ack.state == types_pb2.LAUNCH_STATE_RUNNING or self.worker.unacked.pop(token, None) is None:
             return
         if len(self.worker.journal) > JOURNAL_MAX:
             settled = [known for known in self.worker.journal if known not in self.worker.unacked]

@@ -100,7 +100,7 @@ class World:
         return self._start_ms + math.floor(self.time.now * 1_000 + 1e-6)
 
     def note(self, text: str) -> None:
-        """A line of the seed's story."""
+        """A line of the seed's event log."""
         self.trace.append(f"{self.time.now - 1_000:12.3f} {text}")
 
     # The cluster's life
@@ -290,13 +290,13 @@ class World:
 
 @contextmanager
 def failing_as_seed(world: World) -> Iterator[None]:
-    """Turns what goes wrong into a SeedFailed that tells the story."""
+    """Turns what goes wrong into a SeedFailed that tells the event log."""
     try:
         yield
     except AssertionError as error:
-        story = "\n".join(world.trace)
+        event_log = "\n".join(world.trace)
         raise SeedFailed(
-            f"seed {world.seed}: {error}\n{story}\n{replay(world.seed, 'tests/sim/test_cron_seeds.py')}"
+            f"seed {world.seed}: {error}\n{event_log}\n{replay(world.seed, 'tests/sim/test_cron_seeds.py')}"
         ) from error
 
 

@@ -67,7 +67,7 @@ class Plan:
     think_s: float = 0.08
     has_long_pause: bool = False
     preempted_share: float = 0.0
-    """Of its looks at the clock: its process loses the processor just then."""
+    """Of its looks at the clock: its process loses the CPU just then."""
 
     @staticmethod
     def of_seed(seed: int) -> Plan:
@@ -149,15 +149,15 @@ class Faults:
             case "kill_in_disk" | "power_in_disk":
                 master.fuse_is_power = kind == "power_in_disk"
                 master.disk.steps_left = rng.choice((0, 1, 2, rng.randint(0, 40)))
-                self._mend_later(master)
+                self._repair_later(master)
             case "kill_in_turn" | "power_in_turn":
                 # A coroutine goes on by a call, so this is at any `await`.
                 master.fuse_is_power = kind == "power_in_turn"
                 master.calls_left = rng.choice((0, 1, 2, rng.randint(0, 60)))
-                self._mend_later(master)
+                self._repair_later(master)
             case "stop":
                 master.stop()
-                self._mend_later(master)
+                self._repair_later(master)
             case "pause":
                 self._pause(master)
             case "cut_off" | "split" | "hole":
@@ -173,14 +173,14 @@ class Faults:
                     world.network.congested[master.id, id] = rng.choice((0, 0, CONGESTED_BYTES + 1, SEND_BYTES_MAX + 1))
             case "slow_disk":
                 master.sync_s_max = rng.choice((0.01, 0.05, 0.3))
-                self._mend_later(master)
+                self._repair_later(master)
             case "full_disk":
                 world.note(f"the disk of {master.id} is full")
                 master.disk.is_full = True
-                self._mend_later(master)
+                self._repair_later(master)
             case "failing_disk":
                 master.disk.fails_next_sync = True
-                self._mend_later(master)
+                self._repair_later(master)
             case "transfer":
                 self._transfer()
             case "snapshot":
@@ -198,27 +198,27 @@ class Faults:
                 self._flood(master)
             case "lose_disk":
                 if world.operator.lose_disk(master):
-                    self._mend_later(master)
+                    self._repair_later(master)
             case "old_disk":
                 if (found := world.operator.bring_back_a_disk()) is not None:
-                    self._mend_later(found)
+                    self._repair_later(found)
             case _:
                 raise ValueError(kind)
 
     def _end(self, master: Master, *, is_power_cut: bool) -> None:
         if master.consensus is not None:
             master.end(is_power_cut=is_power_cut, why="a fault")
-            self._mend_later(master)
+            self._repair_later(master)
 
-    def _mend_later(self, master: Master) -> None:
+    def _repair_later(self, master: Master) -> None:
         """Starts it again after a while, on a disk that is sound."""
 
-        def mend() -> None:
+        def repair() -> None:
             self._make_sound(master)
             if master.consensus is None or master.is_stopping:
                 master.start()
 
-        self._world.after(self._rng.choice(DURATIONS_S), mend)
+        self._world.after(self._rng.choice(DURATIONS_S), repair)
 
     def _pause(self, master: Master) -> None:
         if master.consensus is not None and not master.is_paused:

@@ -136,7 +136,7 @@ class Master:
 
     @property
     def voter_identity(self) -> VoterIdentity:
-        """Its seat; it takes part."""
+        """Its voter identity; it takes part."""
         return self._components.voter_identity
 
     # Disks
@@ -183,7 +183,7 @@ class Master:
         return self.clock_offset_s + self.rate * self.time_s()
 
     def look_at_clock_s(self) -> float:
-        """What its code reads, which loses the processor now and then: the next reading may be much later."""
+        """What its code reads, which loses the CPU now and then: the next reading may be much later."""
         read_s = self.monotonic_s()
         if self._preemptions.random() < self.world.plan.preempted_share:
             self._busy_until_s = self.time_s() + PREEMPTED_S_MAX * self._preemptions.random()

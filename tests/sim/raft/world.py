@@ -1,6 +1,7 @@
 """A whole cluster of masters in one thread, where one seed decides everything.
 
-Real: RaftNode with all that it is made of: PySyncObj, transport and links, proposals, barriers, hand-over, seat,
+Real: RaftNode with all that it is made of: PySyncObj, transport and links, proposals, barriers, hand-over, voter
+identity,
 consensus, journal, snapshots, machine. Played: event loops (event_loop.py), processes and clocks that drift
 (master.py), sockets (net.py), disks (disk.py), faults (faults.py), clients (clients.py), an
 operator who replaces lost disks (operator.py). TLS is left out. What must hold is in checks.py.
@@ -240,8 +241,8 @@ class World:
             self.ledger.reads.append(Operation(key, False, value, self.now_s, self.now_s, "end"))
 
 
-class _Story(logging.Handler):
-    """Takes what masters warn of into the story of a world; but no time that was measured on the real machine."""
+class _EventLog(logging.Handler):
+    """Takes what masters warn of into the event log of a world; but no time that was measured on the real machine."""
 
     def __init__(self, world: World) -> None:
         super().__init__(logging.WARNING)
@@ -256,15 +257,15 @@ class _Story(logging.Handler):
 def _simulated(world: World) -> Iterator[None]:
     """The code under test reads the world's clocks, uses its disks and sockets, and sends snapshots in small chunks.
 
-    What it warns of becomes part of the world's story.
+    What it warns of becomes part of the world's event log.
     """
     modules: tuple[Any, ...] = pysyncobj.syncobj, snapshot, transport, proposals
     engine, store, peers, waiting = modules
     real = engine.monotonicTime, store.CHUNK_BYTES, peers.listen, waiting.error_of, waiting.Proposals.barrier
     engine.monotonicTime, store.CHUNK_BYTES, peers.listen = world.clock_s, CHUNK_BYTES, world.listen
     waiting.error_of, waiting.Proposals.barrier = world.error_of, world.barrier
-    story, log = _Story(world), logging.getLogger("coordinator.raft")
-    log.addHandler(story)
+    event_log, log = _EventLog(world), logging.getLogger("coordinator.raft")
+    log.addHandler(event_log)
     is_told = log.propagate
     log.propagate = False
     try:
@@ -273,14 +274,14 @@ def _simulated(world: World) -> Iterator[None]:
     finally:
         engine.monotonicTime, store.CHUNK_BYTES, peers.listen, waiting.error_of, waiting.Proposals.barrier = real
         world.close()
-        log.removeHandler(story)
+        log.removeHandler(event_log)
         log.propagate = is_told
 
 
 def run_seed(
     seed: int, plan: Plan | None = None, mutation: Mutation | None = None, world_type: type[World] = World
 ) -> World:
-    """Plays one seed. Raises SeedFailed with its story and with the command that plays it again."""
+    """Plays one seed. Raises SeedFailed with its event log and with the command that plays it again."""
     world: World | None = None
     plan = plan or Plan.of_seed(seed)
     try:
@@ -288,9 +289,9 @@ def run_seed(
         with _simulated(world):
             world.play()
     except Exception as error:
-        story = "\n".join(world.trace) if world is not None else ""
+        event_log = "\n".join(world.trace) if world is not None else ""
         raise SeedFailed(
-            f"seed {seed} at {world.now_s if world else 0:.4f} s: {type(error).__name__}: {error}\n{story}\n{plan}\n"
-            + replay(seed, world_type.played_by)
+            f"seed {seed} at {world.now_s if world else 0:.4f} s: {type(error).__name__}: "
+            f"{error}\n{event_log}\n{plan}\n" + replay(seed, world_type.played_by)
         ) from error
     return world

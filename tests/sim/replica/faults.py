@@ -27,7 +27,7 @@ KINDS = (
     "slow_net",
     "slow_disk",
     "full_disk",
-    "damage",
+    "corruption",
     "suspect",
     "move",
     "transfer",
@@ -99,9 +99,9 @@ class Faults:
         world.net.delay_s_max = 0.004
         world.master.cut_off.clear()
         for name in world.names:
-            self._mend(name)
+            self._repair(name)
 
-    def _mend(self, name: str) -> None:
+    def _repair(self, name: str) -> None:
         worker = self._world.workers[name]
         worker.sync_s_max = 0.001
         for store in worker.stores.values():
@@ -111,7 +111,7 @@ class Faults:
             worker.start()
 
     def _later(self, name: str, duration_s: float) -> None:
-        self._world.after(duration_s, lambda: self._mend(name))
+        self._world.after(duration_s, lambda: self._repair(name))
 
     def _any(self) -> str:
         """Some worker; a primary more often than another."""
@@ -162,8 +162,8 @@ class Faults:
                 for store in worker.stores.values():
                     store.is_full = True
                 self._later(name, duration_s)
-            case "damage":
-                self._damage()
+            case "corruption":
+                self._corruption()
             case "suspect":
                 world.master.suspect(name)
             case "move" | "transfer" | "seal":
@@ -203,7 +203,7 @@ class Faults:
                 world.net.close_holes(_between(name, [other]))
                 world.net.open_holes(_between(other, [shard.primary]), 1.0)
 
-    def _damage(self) -> None:
+    def _corruption(self) -> None:
         """A replica's store is gone after a restart, where another one is whole."""
         world, rng = self._world, self._rng
         shard = world.master.shards[rng.choice(sorted(world.master.shards))]
@@ -212,8 +212,8 @@ class Faults:
             return
         name = rng.choice([name for name in shard.in_sync if name != shard.primary])
         worker = world.workers[name]
-        if shard.shard_id in worker.stores and not world.master.damaged:
-            world.master.damaged.add((shard.shard_id, name))
+        if shard.shard_id in worker.stores and not world.master.corrupted:
+            world.master.corrupted.add((shard.shard_id, name))
             worker.crash(is_silent=False)
             worker.stores.pop(shard.shard_id)
             self._later(name, 0.2)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 SUSPECT_S = 1.5
 TICK_S = 0.15
-CEDE_S_MAX = 4.0
+HANDOFF_S_MAX = 4.0
 COPY_S_MAX = 12.0
 
 
@@ -45,7 +45,7 @@ class Config:
     is_initialized: bool = False
     move: Move | None = None
     is_next_kept: bool = False
-    """The next epoch is the target's of a move in which the primary cedes."""
+    """The next epoch is the target's of a move in which the primary hands off."""
 
 
 @dataclass(slots=True)
@@ -71,7 +71,7 @@ class Master:
         self.known = {name: ShardHint() for name in world.names}
         self.shards: dict[int, Config] = {}
         self.changes = 0
-        self.damaged: set[tuple[int, str]] = set()
+        self.corrupted: set[tuple[int, str]] = set()
         """Stores that are gone although nobody knows it yet."""
 
     def start(self) -> None:
@@ -129,7 +129,7 @@ class Master:
         role = ReplicaRole.JOINING if name in shard.joining else ReplicaRole.IN_SYNC
         role = ReplicaRole.PRIMARY if name == shard.primary else role
         move = shard.move
-        is_ceding = move is not None and move.phase == "ceding"
+        is_handing_off = move is not None and move.phase == "handoff"
         return ShardView(
             shard_id=shard.shard_id,
             lo=0,
@@ -140,14 +140,14 @@ class Master:
             in_sync=tuple(sorted(shard.in_sync)),
             joining=tuple(sorted(shard.joining)),
             is_initialized=shard.is_initialized,
-            handoff_to=move.target if move is not None and is_ceding else "",
+            handoff_to=move.target if move is not None and is_handing_off else "",
             is_sealed=move is not None and move.kind == "seal" and role is ReplicaRole.PRIMARY,
         )
 
     def _changed(self, shard: Config, why: str, *, is_new_epoch: bool = True, is_cutover: bool = False) -> None:
         if is_new_epoch:
             shard.epoch += 2 if shard.is_next_kept and not is_cutover else 1
-        shard.is_next_kept = shard.move is not None and shard.move.phase == "ceding" and bool(shard.move.target)
+        shard.is_next_kept = shard.move is not None and shard.move.phase == "handoff" and bool(shard.move.target)
         self.generation += 1
         self.changes += 1
         who = f"{shard.primary} {shard.in_sync} +{shard.joining}"
@@ -181,7 +181,7 @@ class Master:
             other
             for other in shard.in_sync
             # Two good copies at once are more than is promised.
-            if other != name and self._is_alive(other) and (shard.shard_id, other) not in self.damaged
+            if other != name and self._is_alive(other) and (shard.shard_id, other) not in self.corrupted
         ]
         if not others or not shard.is_initialized:
             if is_process_gone and (shard.primary == name or shard.is_next_kept) and shard.is_initialized:
@@ -190,7 +190,7 @@ class Master:
                 self._changed(shard, f"{name} is {why}")
             return
         shard.in_sync.remove(name)
-        self.damaged.discard((shard.shard_id, name))
+        self.corrupted.discard((shard.shard_id, name))
         if shard.primary == name:
             shard.primary = self._rng.choice(others)
         if shard.move is not None and shard.joining:
@@ -216,7 +216,7 @@ class Master:
         if not shard.is_initialized:
             if all(self._report(shard, name) is not None for name in shard.in_sync):
                 shard.is_initialized = True
-                self._changed(shard, "formed", is_new_epoch=False)
+                self._changed(shard, "initialized", is_new_epoch=False)
             return
         for name in list(shard.in_sync):
             report = self._report(shard, name)
@@ -239,7 +239,7 @@ class Master:
             self._drop(shard, next(name for name in shard.in_sync if name != shard.primary))
 
     def _drop(self, shard: Config, name: str) -> None:
-        self.damaged.discard((shard.shard_id, name))
+        self.corrupted.discard((shard.shard_id, name))
         shard.in_sync.remove(name)
         shard.joining.clear()
         shard.move = None
@@ -252,7 +252,7 @@ class Master:
         if shard.move is not None or not shard.is_initialized:
             return
         if kind in ("transfer", "seal"):
-            shard.move = Move(kind, source, target, "ceding", self.world.now_s + CEDE_S_MAX)
+            shard.move = Move(kind, source, target, "handoff", self.world.now_s + HANDOFF_S_MAX)
             self._changed(shard, kind, is_new_epoch=False)
         else:
             shard.move = Move(kind, source, target, "copying", self.world.now_s + COPY_S_MAX)
@@ -284,7 +284,7 @@ class Master:
                 if not move.source:
                     shard.move = None
                 elif move.source == shard.primary:
-                    move.phase, move.until_s = "ceding", self.world.now_s + CEDE_S_MAX
+                    move.phase, move.until_s = "handoff", self.world.now_s + HANDOFF_S_MAX
                 else:
                     move.phase = "removing"
                 self._changed(shard, f"{move.target} is in sync")
@@ -292,7 +292,7 @@ class Master:
                 shard.joining.clear()
                 shard.move = None
                 self._changed(shard, "the copy takes too long")
-        elif move.phase == "ceding":
+        elif move.phase == "handoff":
             word = self.known[move.target].reports.get(shard.shard_id) if move.target else None
             is_over = word is not None and word.epoch == shard.epoch + 1 and word.progress is Progress.SERVING
             if is_over and move.kind == "move":
@@ -301,16 +301,16 @@ class Master:
                 shard.in_sync.remove(move.source)
                 self._changed(shard, f"{move.target} has taken over from {move.source}")
             elif report is not None and report.progress is Progress.HANDED_OFF:
-                self.world.checks.ceded(shard, move)
+                self.world.checks.handed_off(shard, move)
                 if move.target:
                     shard.primary = move.target
                     move.phase = "removing"
                 if move.kind != "move":
                     shard.move = None
-                self._changed(shard, "ceded", is_cutover=True)
+                self._changed(shard, "handed off", is_cutover=True)
             elif is_late:
                 shard.move = None
-                self._changed(shard, "it does not cede")
+                self._changed(shard, "handoff timed out")
         elif report is not None and report.progress is Progress.SERVING:
             shard.in_sync.remove(move.source)
             shard.move = None

@@ -31,7 +31,7 @@ from worker_agent.storage.interface import LogRecord
 if TYPE_CHECKING:
     from coordinator.model import Monotonic
 
-FORMED_S_MAX = 5.0
+INITIALIZED_S_MAX = 5.0
 RESTORED_S_MAX = 20.0
 """After the last fault: every shard serves with its count of replicas, nothing moves."""
 EQUAL_S_MAX = 3.0
@@ -103,11 +103,11 @@ class Checks:
         if report.lagging:
             self.counts["lagging"] += 1
 
-    def ceded(self, shard: Config, move: Move) -> None:
-        """The master takes it that a primary has ceded."""
-        self.counts[f"ceded {move.kind}"] += 1
+    def handed_off(self, shard: Config, move: Move) -> None:
+        """The master takes it that a primary has handed off."""
+        self.counts[f"handed off {move.kind}"] += 1
         if move.kind == "seal":
-            whole = [name for name in shard.in_sync if (shard.shard_id, name) not in self._world.master.damaged]
+            whole = [name for name in shard.in_sync if (shard.shard_id, name) not in self._world.master.corrupted]
             stores = {name: self._world.workers[name].stores.get(shard.shard_id) for name in whole}
             lasts = {name: store.position().last if store is not None else -1 for name, store in stores.items()}
             if len(set(lasts.values())) != 1:
@@ -169,8 +169,8 @@ class World:
         for worker in self.workers.values():
             worker.start()
         self.master.start()
-        if not self.run_until(FORMED_S_MAX, self._is_whole):
-            raise Violation(f"the shards do not serve within {FORMED_S_MAX:g} s: {self._show()}")
+        if not self.run_until(INITIALIZED_S_MAX, self._is_whole):
+            raise Violation(f"the shards do not serve within {INITIALIZED_S_MAX:g} s: {self._show()}")
         clients = [
             Client(self, f"c{number}", random.Random(f"{self.seed} c{number}"))
             for number in range(1, self.plan.clients + 1)
@@ -249,15 +249,15 @@ class World:
 
 
 def run_seed(seed: int, plan: Plan | None = None, protections: Protections | None = None) -> World:
-    """Plays one seed. Raises SeedFailed with its story and with the command that plays it again."""
+    """Plays one seed. Raises SeedFailed with its event log and with the command that plays it again."""
     plan = plan or Plan.of_seed(seed)
     world = World(seed, plan, protections or Protections())
     try:
         world.play()
     except Exception as error:
-        story = "\n".join(world.trace)
+        event_log = "\n".join(world.trace)
         raise SeedFailed(
-            f"seed {seed} at {world.now_s:.4f} s: {type(error).__name__}: {error}\n{story}\n{plan}\n"
+            f"seed {seed} at {world.now_s:.4f} s: {type(error).__name__}: {error}\n{event_log}\n{plan}\n"
             + replay(seed, "tests/sim/test_replica_seeds.py")
         ) from error
     return world

@@ -153,7 +153,7 @@ async def test_a_closed_loop_counts_what_was_done_in_its_time() -> None:
 
 
 async def test_a_closed_loop_waits_for_a_call_that_takes_longer() -> None:
-    """Shows that there is a figure however slow the machine is."""
+    """Shows that there is a stat however slow the machine is."""
 
     async def work() -> int:
         await asyncio.sleep(0.1)

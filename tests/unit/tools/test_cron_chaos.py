@@ -1,4 +1,4 @@
-"""The judge of the cron chaos tests: what it lets pass, and what it finds."""
+"""The evaluate of the cron chaos tests: what it lets pass, and what it finds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How a worker shows itself: figures from readings, the health document, the metrics, and the files it keeps."""
+"""How a worker shows itself: stats from readings, the health document, the metrics, and the files it keeps."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ def test_a_handover_lasts_until_the_next_primary_speaks() -> None:
 
 
 def test_rates_come_from_two_readings() -> None:
-    """Bytes per second are the difference over the monotonic time between; processor use is busy over all."""
+    """Bytes per second are the difference over the monotonic time between; CPU use is busy over all."""
     before = Counters(Monotonic(10.0), cpu_busy_s=5.0, cpu_total_s=100.0, network_received_bytes=1_000)
     after = Counters(
         Monotonic(12.0),

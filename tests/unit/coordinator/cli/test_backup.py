@@ -97,18 +97,18 @@ async def test_a_master_rests_while_it_makes_a_backup(monkeypatch: pytest.Monkey
     assert rests_s == [interface.ENCODE_PAUSE_S] * len(pieces)
 
 
-def test_every_damage_is_found() -> None:
+def test_every_corruption_is_found() -> None:
     """Each flipped byte and each cut raises CorruptData with the file's name, in one line."""
     content = encode_backup(HEADER, some_state())
-    damaged = [content[:size] for size in range(len(content))]
-    damaged += [content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :] for at in range(len(content))]
-    for data in (*damaged, content + b"x"):
+    corrupted = [content[:size] for size in range(len(content))]
+    corrupted += [content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :] for at in range(len(content))]
+    for data in (*corrupted, content + b"x"):
         with pytest.raises(CorruptData, match=r"^some file: [^\n]*$"):
             decode_backup(data, "some file")
 
 
 def test_a_newer_format_is_named() -> None:
-    """A file of a later version says so, instead of looking damaged."""
+    """A file of a later version says so, instead of looking corrupted."""
     content = bytearray(encode_backup(HEADER, some_state()))
     content[7] += 1
     with pytest.raises(CorruptData, match="version 2 of the format, this clusterctl reads 1; use a newer one"):
@@ -116,7 +116,7 @@ def test_a_newer_format_is_named() -> None:
 
 
 def test_the_restored_state_is_ahead_of_everything_and_otherwise_the_same() -> None:
-    """Index, epochs, term and next ids leap; workers, ranges, replicas, moves, jobs and story stay; it goes on."""
+    """Index, epochs, term and next ids leap; workers, ranges, replicas, moves, jobs and event log stay; it goes on."""
     state, backup = some_state(), some_backup()
     restored = restored_state(backup, restored_id(backup, NONCE))
     validate(restored)
@@ -284,7 +284,7 @@ def test_half_a_restore_does_not_start(tmp_path: Path) -> None:
 
 
 def test_an_identity_is_never_changed(tmp_path: Path) -> None:
-    """A directory learns one identity, keeps it over a restart, and refuses another one and a damaged file."""
+    """A directory learns one identity, keeps it over a restart, and refuses another one and a corrupted file."""
     identity = Identity(tmp_path)
     identity.set_cluster_id("")
     assert identity.cluster_id == ""
@@ -326,7 +326,7 @@ async def test_a_master_does_not_start_among_others(tmp_path: Path) -> None:
 
 
 def test_a_disk_learns_its_masters_before_it_votes(tmp_path: Path) -> None:
-    """A table may be mended until the cluster is founded; a voter of an older version takes the one that it finds."""
+    """A table may be repaired until the cluster is founded; a voter of an older version takes the one that it finds."""
     Identity(tmp_path).set_masters(["m1", "m2"])
     identity = Identity(tmp_path)
     identity.set_masters(["m3", "m1", "m2"])
@@ -359,7 +359,7 @@ class TestCommands:
         return path
 
     def test_verify(self, file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-        """A sound file is described, a damaged one and a missing one are errors of one line."""
+        """A sound file is described, a corrupted one and a missing one are errors of one line."""
         assert cli_main.run(["backup", "--verify", str(file)]) == 0
         assert "3 workers, 4 shards, 0 cron jobs" in capsys.readouterr().out
         assert cli_main.run(["backup", "--verify", str(file), "-o", "json"]) == 0

@@ -157,7 +157,7 @@ class TestTable:
         assert_fits(text)
         assert all(cell in text for cell in row)
 
-    def test_figures_line_up_on_the_right(self) -> None:
+    def test_stats_line_up_on_the_right(self) -> None:
         """Shows the form of a small table."""
         text = table((Column("ID"), Column("COUNT", right=True)), [["a", "7"], ["bb", "12"]])
         assert text.splitlines() == ["ID  COUNT", "a       7", "bb     12"]
@@ -277,7 +277,7 @@ class TestViews:
         assert_fits(moves_table(moves, [progress]))
 
     def test_unreachable_master_says_why(self) -> None:
-        """Shows that a master that does not answer has no figures but a reason."""
+        """Shows that a master that does not answer has no stats but a reason."""
         master = cluster_pb2.Master(id="m3", role="unreachable", grpc_address="h:1", problem="connection refused")
         text = masters_table([master])
         assert text.splitlines()[-1] == "m3: connection refused"
@@ -393,7 +393,7 @@ retry = "sometimes"
             parse_jobs({"jobs": [], "time_zone": "Europe/Berlin"}, "jobs.yaml")
 
     def test_file_that_cannot_be_read(self, tmp_path: Path) -> None:
-        """Shows one line for a file that is missing, damaged, or about something else."""
+        """Shows one line for a file that is missing, corrupted, or about something else."""
         (tmp_path / "bad.toml").write_text("jobs = [")
         (tmp_path / "other.yaml").write_text("colour: blue\n")
         for name in ("missing.yaml", "bad.toml", "other.yaml"):

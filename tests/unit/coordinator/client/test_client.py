@@ -189,7 +189,7 @@ def _events(*sequences: int) -> cluster_pb2.StreamEventsResponse:
     return cluster_pb2.StreamEventsResponse(events=[types_pb2.Event(sequence=sequence) for sequence in sequences])
 
 
-async def test_a_story_that_is_followed_goes_on_where_it_was_cut() -> None:
+async def test_a_event_log_that_is_followed_goes_on_where_it_was_cut() -> None:
     """When a stream fails the next one begins behind the last event that was delivered: none is missed or doubled."""
     script = in_turn([_events(5, 6), NoLeader("stopping")], [_events(7), NoLeader("stopping")], [_events(8)])
     async with masters(script) as (master,):
@@ -205,7 +205,7 @@ async def test_a_story_that_is_followed_goes_on_where_it_was_cut() -> None:
     ]
 
 
-async def test_a_quiet_story_outlives_failures_that_are_far_apart(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_quiet_event_log_outlives_failures_that_are_far_apart(monkeypatch: pytest.MonkeyPatch) -> None:
     """The search for another master begins when the stream breaks, however long ago the last event was."""
     loop, hours = asyncio.get_running_loop(), [0]
     real_time = loop.time
@@ -225,7 +225,7 @@ async def test_a_quiet_story_outlives_failures_that_are_far_apart(monkeypatch: p
             await stream.aclose()
 
 
-async def test_a_story_with_a_hole_ends_with_an_error() -> None:
+async def test_a_event_log_with_a_hole_ends_with_an_error() -> None:
     """A reader that came back too late hears that, once it has asked everybody, and is shown nothing from behind it."""
     behind = Overloaded("this reader fell behind")
     async with masters(in_turn([_events(5), behind], [behind])) as (master,):
@@ -236,7 +236,7 @@ async def test_a_story_with_a_hole_ends_with_an_error() -> None:
                 await anext(stream)
 
 
-async def test_a_story_that_is_not_followed_ends() -> None:
+async def test_a_event_log_that_is_not_followed_ends() -> None:
     """Without follow the stream ends with the present."""
     async with masters(always([_events(1, 2), _events(3)])) as (master,):
         async with AsyncClusterClient([master.address]) as client:
@@ -245,10 +245,10 @@ async def test_a_story_that_is_not_followed_ends() -> None:
 
 async def test_the_client_without_a_loop_has_the_same_answers() -> None:
     """The synchronous client works from any thread and passes answers, errors and streams through."""
-    async with masters(always(STATUS), always([_events(1, 2)])) as (status, story):
+    async with masters(always(STATUS), always([_events(1, 2)])) as (status, event_log):
 
         def use() -> tuple[str, list[int]]:
-            with ClusterClient([status.address]) as client, ClusterClient([story.address]) as reader:
+            with ClusterClient([status.address]) as client, ClusterClient([event_log.address]) as reader:
                 return client.status().leader_id, [event.sequence for event in reader.events()]
 
         assert await asyncio.to_thread(use) == ("m1", [1, 2])
@@ -302,7 +302,7 @@ def test_the_budget_bounds_the_retries_and_refills_with_time() -> None:
     ids=lambda value: type(value).__name__,
 )
 def test_what_may_be_retried(error: errors.CoordinatorError, expected: bool) -> None:
-    """Only failures that time or another master can mend are asked about again."""
+    """Only failures that time or another master can repair are asked about again."""
     assert may_retry(error) is expected
 
 

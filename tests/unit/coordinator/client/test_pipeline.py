@@ -103,8 +103,8 @@ async def test_messages_that_were_read_hold_nothing_up() -> None:
         await asyncio.gather(*writes)
 
 
-async def test_an_outbox_waits_for_receipts_but_not_to_give_one() -> None:
-    """A reader of an earlier version gives none and is not waited for; once one came, parts wait, and receipts go."""
+async def test_an_outbox_waits_for_acks_but_not_to_give_one() -> None:
+    """A reader of an earlier version gives none and is not waited for; once one came, parts wait, and acks go."""
     outbox: Outbox[state_pb2.Item] = Outbox()
     item = state_pb2.Item(key="a")
     for _ in range(2 * UNREAD_MAX):

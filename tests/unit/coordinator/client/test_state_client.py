@@ -406,7 +406,7 @@ NAMES = {name: getattr(coordinator.client, name) for name in coordinator.client.
 
 
 def examples(kind: type, order: tuple[str, ...]) -> list[doctest.Example]:
-    """The examples of a class's methods, in an order in which they make one story."""
+    """The examples of a class's methods, in an order in which they make one event log."""
     methods = inspect.getmembers(kind, inspect.isfunction)
     documented = {name for name, method in methods if ">>>" in (method.__doc__ or "")}
     assert documented == set(order)

@@ -23,7 +23,7 @@ def make_machine() -> MachineDriver:
 
 
 def roles(assignment: session_pb2.Assignment) -> dict[int, tuple[int, str, int]]:
-    """Role, whom to cede to, and move, by shard."""
+    """Role, whom to hand off to, and move, by shard."""
     return {entry.shard.id: (entry.role, entry.handoff_to, entry.move_id) for entry in assignment.shards}
 
 
@@ -64,8 +64,8 @@ def test_nobody_waits_for_what_goes_from_hand_to_hand() -> None:
     assert is_urgent(machine.accept(cut_over=decided).changes)
 
 
-def test_a_move_shows_as_joining_then_as_cede() -> None:
-    """The target learns that it joins; then all learn to whom the primary shall cede, each with the move."""
+def test_a_move_shows_as_joining_then_as_hand_off() -> None:
+    """The target learns that it joins; then all learn to whom the primary shall hand off, each with the move."""
     machine = make_machine()
     move = machine.start_move(1, "w1", "w3", types_pb2.MOVE_KIND_BALANCE)
     assert roles(build_assignment(machine.state, "w3"))[1] == (session_pb2.REPLICA_ROLE_JOINING, "", move)

@@ -279,9 +279,9 @@ def test_a_shard_that_cannot_be_read_waits_alone() -> None:
     scene = Scene()
     scene.assign_all("w1", "w2")
     scene.settle(scene.advance(0.1))
-    damaged, sound = [shard for _, shard in sorted(scene.machine.state.shards.items()) if shard.primary == "w1"][:2]
-    scene.stalls.note_unreadable(scene.now, damaged.id)
-    for shard in (damaged, sound):
+    corrupted, sound = [shard for _, shard in sorted(scene.machine.state.shards.items()) if shard.primary == "w1"][:2]
+    scene.stalls.note_unreadable(scene.now, corrupted.id)
+    for shard in (corrupted, sound):
         drop = command_pb2.DropReplica(shard_id=shard.id, node_id="w2", expected_epoch=shard.epoch, reason="it lags")
         scene.run(drop_replica=drop)
     actions = scene.advance(0.2)
@@ -289,11 +289,11 @@ def test_a_shard_that_cannot_be_read_waits_alone() -> None:
     assert (start.shard_id, start.target) == (sound.id, "w2")
     plan = scene.balance.plan()
     assert plan is not None
-    why = f"shard {damaged.id} cannot be repaired: w1 failed to read the data during the last copy"
+    why = f"shard {corrupted.id} cannot be repaired: w1 failed to read the data during the last copy"
     assert any(why in refusal for refusal in plan.refusals), plan.refusals
     scene.settle(actions)
     [start] = [one.command.start_move for one in only(scene.advance(AVOID_S), Propose)]
-    assert (start.shard_id, start.target) == (damaged.id, "w2")
+    assert (start.shard_id, start.target) == (corrupted.id, "w2")
 
 
 def test_a_refused_move_does_not_make_a_storm() -> None:

@@ -96,7 +96,7 @@ def test_the_first_leader_founds_the_cluster() -> None:
     assert JOBS.of(state)["loop"].source == "config"
 
 
-def test_the_founding_is_tried_until_it_is_done() -> None:
+def test_the_bootstrap_is_tried_until_it_is_done() -> None:
     """A lost proposal is made again with the same identity."""
     scene = Scene()
     (first,) = scene.advance()
@@ -275,7 +275,7 @@ def test_with_consul_a_new_worker_waits_for_consul() -> None:
 
 
 def test_what_the_api_asks() -> None:
-    """Live figures, the latest plan and all sessions can be read at any time."""
+    """Live stats, the latest plan and all sessions can be read at any time."""
     scene = founded("w1", "w2")
     live = scene.leader.live("w1")
     assert live is not None

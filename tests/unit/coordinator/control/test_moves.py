@@ -73,7 +73,7 @@ class Scene(ControlDriver):
 
 
 def test_a_primary_moves_through_all_phases() -> None:
-    """Caught up by the primary's word -> promote; ceded -> cutover; the new primary serves -> remove."""
+    """Caught up by the primary's word -> promote; handed off -> cutover; the new primary serves -> remove."""
     scene = Scene()
     move = scene.start(types_pb2.MOVE_KIND_BALANCE, "w1", "w3")
     assert scene.said("w3", SERVING) == []
@@ -117,7 +117,7 @@ def test_a_repair_ends_with_the_promotion() -> None:
     assert scene.ended(move)[0] is MovePhase.DONE
 
 
-def test_a_transfer_cuts_over_when_the_primary_has_ceded() -> None:
+def test_a_transfer_cuts_over_when_the_primary_has_handed_off() -> None:
     """A move of the role alone has no other phase."""
     scene = Scene()
     move = scene.start(types_pb2.MOVE_KIND_TRANSFER, "w1", "w2")
@@ -219,7 +219,7 @@ def test_after_the_cutover_a_deadline_goes_forward() -> None:
     assert scene.ended(move)[0] is MovePhase.DONE
 
 
-def test_a_source_that_is_not_heard_has_not_ceded() -> None:
+def test_a_source_that_is_not_heard_has_not_handed_off() -> None:
     """The suspicion gives the role away by the rules for failures, and ends the move; no cutover is made for it."""
     scene = Scene()
     move = scene.start(types_pb2.MOVE_KIND_BALANCE, "w1", "w3")

@@ -74,8 +74,8 @@ class Scene(ControlDriver):
         return operations(self.settle(self.tell(said)))
 
 
-def test_a_new_cluster_is_formed_by_one_command() -> None:
-    """256 shards whose replicas all report are formed at once, and only when the last replica has."""
+def test_a_new_cluster_is_initialized_by_one_command() -> None:
+    """256 shards whose replicas all report are initialized at once, and only when the last replica has."""
     scene = Scene(shards=256, is_initialized=False)
     assert scene.all_say("w1") == scene.all_say("w2") == []
     assert scene.advance(1.0) == []

@@ -1,4 +1,5 @@
-"""What follows from figures: progress of copies, cuts of large shards, joins of small ones, relief of full workers."""
+"""What follows from stats: progress of copies, cuts of large shards, joins of small ones, rebalancing of full
+workers."""
 
 from __future__ import annotations
 
@@ -34,52 +35,52 @@ class Scene(ControlDriver):
         for shard_id in range(1, 5):
             machine.assign(shard_id, "w1", "w2")
         super().__init__(machine)
-        self.figures = StatsTracker()
+        self.stats = StatsTracker()
         self.memory = {"w1": 50.0, "w2": 50.0, "w3": 30.0}
         self.unwritable: dict[str, int] = {}
         self.bytes_per_user = 100
         self.settings = settings
-        self.controller = SplitMergeControl(machine.state, settings, self.figures, self.tokens)
+        self.controller = SplitMergeControl(machine.state, settings, self.stats, self.tokens)
 
     def relieve(self) -> MemoryPressureControl:
         """The controller for memory instead."""
         self.controller = control = MemoryPressureControl(
-            self.machine.state, self.settings, self.figures, self.metrics, self.reports, self.tokens, self.now
+            self.machine.state, self.settings, self.stats, self.metrics, self.reports, self.tokens, self.now
         )
         return control
 
     def metrics(self, name: str) -> session_pb2.NodeMetrics | None:
-        """A worker's figures."""
+        """A worker's stats."""
         if name not in self.memory:
             return None
         return session_pb2.NodeMetrics(memory_percent=self.memory[name], unwritable_shards=self.unwritable.get(name, 0))
 
     def tell(self, event: Event) -> list[Action]:
-        """The book of figures sees each event first."""
-        self.figures.take(self.now, event)
+        """The book of stats sees each event first."""
+        self.stats.take(self.now, event)
         return super().tell(event)
 
     def users(self, name: str = "w1", **users: int) -> list[Action]:
-        """A primary's figures, for shards s1, s2, ...; the median is the middle of the range."""
-        figures = []
+        """A primary's stats, for shards s1, s2, ...; the median is the middle of the range."""
+        stats = []
         for key, count in users.items():
             shard = self.machine.shard(int(key[1:]))
             median = (shard.lo + shard.hi) // 2 + 1
             size = count * self.bytes_per_user
-            figures.append(session_pb2.ShardStats(shard_id=shard.id, users=count, bytes=size, median_hash=median))
-        return self.tell(StatsReported(1, name, tuple(figures)))
+            stats.append(session_pb2.ShardStats(shard_id=shard.id, users=count, bytes=size, median_hash=median))
+        return self.tell(StatsReported(1, name, tuple(stats)))
 
 
 class TestFigures:
     """What primaries say of their shards."""
 
     def test_only_the_present_primary_counts(self) -> None:
-        """Shows that the figures of a worker that is no longer primary are not shown."""
+        """Shows that the stats of a worker that is no longer primary are not shown."""
         scene = Scene()
         scene.users(s1=7)
-        assert scene.figures.of(scene.machine.shard(1)) is not None
+        assert scene.stats.of(scene.machine.shard(1)) is not None
         scene.users("w2", s1=9)
-        assert scene.figures.of(scene.machine.shard(1)) is None
+        assert scene.stats.of(scene.machine.shard(1)) is None
 
     def test_a_copy_has_a_rate_and_an_estimate(self) -> None:
         """Shows rate and remaining time from two reports, and that a copy that begins anew starts over."""
@@ -88,21 +89,21 @@ class TestFigures:
         move = scene.machine.state.moves[move_id]
 
         def say(rows: int) -> None:
-            figure = session_pb2.ShardStats(shard_id=1, copied_rows=rows, copied_bytes=rows * 100, copy_rows=1_000)
-            scene.tell(StatsReported(1, "w1", (figure,)))
+            stat = session_pb2.ShardStats(shard_id=1, copied_rows=rows, copied_bytes=rows * 100, copy_rows=1_000)
+            scene.tell(StatsReported(1, "w1", (stat,)))
 
-        assert scene.figures.progress(scene.machine.state, move) is None
+        assert scene.stats.progress(scene.machine.state, move) is None
         say(100)
-        first = scene.figures.progress(scene.machine.state, move)
+        first = scene.stats.progress(scene.machine.state, move)
         assert first is not None
         assert (first.copied_rows, first.bytes_per_s, first.remaining_s) == (100, 0.0, -1.0)
         scene.advance(2.0)
         say(300)
-        second = scene.figures.progress(scene.machine.state, move)
+        second = scene.stats.progress(scene.machine.state, move)
         assert second is not None
         assert (second.bytes_per_s, second.remaining_s) == (10_000.0, 7.0)
         say(5)
-        third = scene.figures.progress(scene.machine.state, move)
+        third = scene.stats.progress(scene.machine.state, move)
         assert third is not None
         assert third.bytes_per_s == 0.0
 
@@ -151,7 +152,9 @@ class TestCuts:
         proposals = only(scene.users(s1=users), Propose)
         assert [proposal.command.WhichOneof("operation") for proposal in proposals] == ["split_shard"] * (users - 1_200)
 
-    @pytest.mark.parametrize("reason", ["paused", "short of a replica", "median at the end", "quarantine", "damage"])
+    @pytest.mark.parametrize(
+        "reason", ["paused", "short of a replica", "median at the end", "quarantine", "corruption"]
+    )
     def test_not_while_there_is_a_reason_against_it(self, reason: str) -> None:
         """Shows what lets a large shard be."""
         scene = Scene()
@@ -163,12 +166,12 @@ class TestCuts:
         elif reason == "quarantine":
             rules = command_pb2.LossRules(quarantine_workers=1, quarantine_window_ms=1_000)
             scene.run(suspect_node=command_pb2.SuspectNode(node_id="w1", incarnation="1", loss=rules))
-        if reason in ("median at the end", "damage"):
+        if reason in ("median at the end", "corruption"):
             shard = scene.machine.shard(1)
-            median = shard.lo + (1 if reason == "damage" else 0)
-            damage = "a row" if reason == "damage" else ""
-            figure = session_pb2.ShardStats(shard_id=1, users=500, median_hash=median, corruption=damage)
-            assert scene.tell(StatsReported(1, "w1", (figure,))) == []
+            median = shard.lo + (1 if reason == "corruption" else 0)
+            corruption = "a row" if reason == "corruption" else ""
+            stat = session_pb2.ShardStats(shard_id=1, users=500, median_hash=median, corruption=corruption)
+            assert scene.tell(StatsReported(1, "w1", (stat,))) == []
         else:
             assert scene.users(s1=500) == []
 

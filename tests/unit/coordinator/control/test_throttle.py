@@ -34,103 +34,103 @@ def move(shard_id: int, source: str, target: str, kind: MoveKind = MoveKind.BALA
     return PlannedMove(shard_id, source, target, kind, "why", 1, sender=source if is_copied else "")
 
 
-def started(pace: MoveThrottle, now: float, moves: Sequence[PlannedMove]) -> list[int]:
+def started(throttle: MoveThrottle, now: float, moves: Sequence[PlannedMove]) -> list[int]:
     """Shards whose moves may start."""
-    turn = turn_of(pace, now)
+    turn = turn_of(throttle, now)
     return [one.shard_id for one in moves if turn.may_start(one)]
 
 
-def turn_of(pace: MoveThrottle, now: float) -> AdmissionRound:
+def turn_of(throttle: MoveThrottle, now: float) -> AdmissionRound:
     machine = MachineDriver()
     machine.bootstrap()
     for name in ("w1", "w2", "w3"):
         node = types_pb2.Node(id=name, incarnation="1", weight=1.0, grpc_address=f"{name}:1")
         machine.run(register_node=command_pb2.RegisterNode(node=node))
-    return pace.begin_round(Monotonic(now), machine.state)
+    return throttle.begin_round(Monotonic(now), machine.state)
 
 
 def test_a_slow_worker_takes_part_in_one_move_at_a_time() -> None:
     """It rests between two, also while it stays slow for ever; repairs and roles that are handed over do not wait."""
-    pace = MoveThrottle(PlacementSettings())
+    throttle = MoveThrottle(PlacementSettings())
     for name in ("w1", "w2", "w3"):
-        pace.take(Monotonic(100.0), name, SLOW_MS if name == "w1" else 0.0)
+        throttle.take(Monotonic(100.0), name, SLOW_MS if name == "w1" else 0.0)
     moves = [move(1, "w1", "w2"), move(2, "w1", "w3"), move(3, "w2", "w3")]
     urgent = [move(4, "w1", "w2", MoveKind.REPAIR), move(5, "w1", "w2", MoveKind.TRANSFER)]
-    assert started(pace, 100.0, moves) == [1, 3]
-    assert started(pace, 100.0 + COOLDOWN_S - 0.1, moves) == [3]
-    assert started(pace, 100.0 + COOLDOWN_S, moves) == [1, 3]
-    assert started(pace, 100.0 + COOLDOWN_S, urgent) == [4, 5]
+    assert started(throttle, 100.0, moves) == [1, 3]
+    assert started(throttle, 100.0 + COOLDOWN_S - 0.1, moves) == [3]
+    assert started(throttle, 100.0 + COOLDOWN_S, moves) == [1, 3]
+    assert started(throttle, 100.0 + COOLDOWN_S, urgent) == [4, 5]
 
 
 def test_people_hear_why_moves_wait() -> None:
-    """`clusterctl status` names the worker and its figure, for as long as that keeps moves from starting."""
-    pace, moves = MoveThrottle(PlacementSettings()), [move(1, "w1", "w2"), move(2, "w1", "w3")]
-    pace.take(Monotonic(100.0), "w1", 312.0)
-    assert pace.problems(Monotonic(100.0)) == ()
-    assert started(pace, 100.0, moves) == [1]
-    [problem] = pace.problems(Monotonic(101.0))
+    """`clusterctl status` names the worker and its stat, for as long as that keeps moves from starting."""
+    throttle, moves = MoveThrottle(PlacementSettings()), [move(1, "w1", "w2"), move(2, "w1", "w3")]
+    throttle.take(Monotonic(100.0), "w1", 312.0)
+    assert throttle.problems(Monotonic(100.0)) == ()
+    assert started(throttle, 100.0, moves) == [1]
+    [problem] = throttle.problems(Monotonic(101.0))
     assert problem.startswith("moves on w1 are throttled: writes take 312 ms")
     assert "more than [placement] throttle_latency_ms (250)" in problem
-    assert pace.problems(Monotonic(100.0 + WARNING_S)) == ()
-    started(pace, 110.0, moves)
-    pace.take(Monotonic(110.0), "w1", 20.0)
-    assert pace.problems(Monotonic(110.0)) == ()
+    assert throttle.problems(Monotonic(100.0 + WARNING_S)) == ()
+    started(throttle, 110.0, moves)
+    throttle.take(Monotonic(110.0), "w1", 20.0)
+    assert throttle.problems(Monotonic(110.0)) == ()
 
 
 def test_moves_feel_their_way() -> None:
     """A worker whose users write begins with few moves; fast writes double them, slow ones halve them, down to one."""
-    pace, now = MoveThrottle(PlacementSettings()), Monotonic(100.0)
+    throttle, now = MoveThrottle(PlacementSettings()), Monotonic(100.0)
     moves = [move(shard_id, "w1", f"w{shard_id}") for shard_id in range(2, 30)]
-    counts = [len(started(pace, now, moves))]
+    counts = [len(started(throttle, now, moves))]
     for write_ms in (1.0, 1.0, 1.0, 1.0, SLOW_MS, SLOW_MS, SLOW_MS, SLOW_MS, 1.0, 1.0, 0.0):
-        pace.take(now, "w1", write_ms)
-        counts.append(len(started(pace, now, moves)))
+        throttle.take(now, "w1", write_ms)
+        counts.append(len(started(throttle, now, moves)))
         now = Monotonic(now + COOLDOWN_S * (write_ms > 1.0) + RECHECK_S)
     assert counts == [WINDOW_INITIAL, 4, 8, 8, 8, 4, 2, 1, 1, 1, 2, 8]
-    pace.take(Monotonic(now + IDLE_RESET_S), "w1", 1.0)
-    assert len(started(pace, now + IDLE_RESET_S, moves)) == WINDOW_INITIAL
+    throttle.take(Monotonic(now + IDLE_RESET_S), "w1", 1.0)
+    assert len(started(throttle, now + IDLE_RESET_S, moves)) == WINDOW_INITIAL
 
 
 def test_it_is_the_primary_that_sends() -> None:
     """Whichever copy leaves, the new one is made by the primary: one of a slow one's shards moves at a time."""
     planner = Planner(SETTINGS)
     state = assigned(cluster(named(3), 64), planner)
-    pace, now = MoveThrottle(PlacementSettings()), Monotonic(100.0)
-    pace.take(now, "w1", SLOW_MS)
+    throttle, now = MoveThrottle(PlacementSettings()), Monotonic(100.0)
+    throttle.take(now, "w1", SLOW_MS)
     led = [shard for shard in state.shards.values() if shard.primary == "w1"][:3]
     moves = [move(shard.id, next(name for name in shard.in_sync if name != "w1"), "w9") for shard in led]
-    turn = pace.begin_round(now, state)
+    turn = throttle.begin_round(now, state)
     assert [turn.may_start(one) for one in moves] == [True, False, False]
 
 
 def test_zero_means_that_moves_never_give_way() -> None:
     """With throttle_latency_ms = 0 no time is too long."""
-    pace = MoveThrottle(PlacementSettings(throttle_latency_ms=0.0))
-    pace.take(Monotonic(0.0), "w1", 1e9)
+    throttle = MoveThrottle(PlacementSettings(throttle_latency_ms=0.0))
+    throttle.take(Monotonic(0.0), "w1", 1e9)
     moves = [move(shard_id, "w1", "w2") for shard_id in range(1, 9)]
-    assert len(started(pace, 0.0, moves)) == 8
+    assert len(started(throttle, 0.0, moves)) == 8
 
 
 def test_what_is_held_back_takes_nothing_of_the_budgets() -> None:
     """Moves between fast workers start although those of a slow one are first in the plan."""
     settings = PlacementSettings(moves_max=2)
-    pace = MoveThrottle(settings)
-    pace.take(Monotonic(0.0), "w1", SLOW_MS)
+    throttle = MoveThrottle(settings)
+    throttle.take(Monotonic(0.0), "w1", SLOW_MS)
     moves = [move(shard_id, "w1", "w2") for shard_id in (1, 2, 3)] + [move(4, "w2", "w3")]
-    marked = within_budgets(moves, MachineDriver().state, settings, turn_of(pace, 0.0).may_start)
+    marked = within_budgets(moves, MachineDriver().state, settings, turn_of(throttle, 0.0).may_start)
     assert [one.shard_id for one in marked if one.within_budget] == [1, 4]
 
 
 def test_moves_that_were_held_back_start_when_there_is_room() -> None:
     """The balance controller looks again by itself, and fills a newcomer one move after the other."""
     scene = Scene()
-    pace = MoveThrottle(SETTINGS)
+    throttle = MoveThrottle(SETTINGS)
     scene.assign_all("w1", "w2")
     scene.balance = scene.controller = BalanceControl(
-        scene.machine.state, SETTINGS, scene.tokens, scene.now, scene.planner, throttle=pace
+        scene.machine.state, SETTINGS, scene.tokens, scene.now, scene.planner, throttle=throttle
     )
     for name in ("w1", "w2", "w3"):
-        pace.take(scene.now, name, SLOW_MS)
+        throttle.take(scene.now, name, SLOW_MS)
     scene.settle(scene.come("w3"))
     begun: list[float] = []
     for _ in range(round(12 / RECHECK_S)):

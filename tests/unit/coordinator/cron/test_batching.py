@@ -9,7 +9,7 @@ from coordinator.cron.scheduler.controller import REPORT_BATCH_S
 from tests.support.cron_harness import CronHarness, every_second, report_of
 
 
-def gathering(*specs: CronJobSpec) -> CronHarness:
+def batching_harness(*specs: CronJobSpec) -> CronHarness:
     """A cluster whose leader has just ordered the first launch of each job."""
     harness = CronHarness(*specs)
     harness.report_gather_s = REPORT_BATCH_S
@@ -26,7 +26,7 @@ def proposed(harness: CronHarness) -> list[str | None]:
 
 def test_a_report_waits_for_others_and_no_longer_than_said() -> None:
     """Two starts within the time are proposed in one instant, at the end of it."""
-    harness = gathering(every_second(id="tick"), every_second(id="tock"))
+    harness = batching_harness(every_second(id="tick"), every_second(id="tock"))
     for order in harness.orders:
         harness.start(order)
         harness.advance(REPORT_BATCH_S / 4)
@@ -37,18 +37,18 @@ def test_a_report_waits_for_others_and_no_longer_than_said() -> None:
 
 def test_a_run_that_ends_meanwhile_needs_one_command() -> None:
     """A start that was followed by its end is not committed by itself, and the end says when it began."""
-    harness = gathering(every_second())
+    harness = batching_harness(every_second())
     harness.finish(harness.orders[0])
     harness.advance(REPORT_BATCH_S)
     assert proposed(harness) == ["finish_launch"]
     assert harness.launch(1).state is LaunchState.SUCCEEDED
     assert harness.launch(1).started_ms == harness.launch(1).scheduled_at_ms
-    assert [receipt.refusal for receipt in harness.receipts] == [""]
+    assert [ack.refusal for ack in harness.acks] == [""]
 
 
 def test_a_decision_takes_reports_along() -> None:
     """What has gathered when a launch is committed leaves with it."""
-    harness = gathering(every_second(overlap=OverlapPolicy.ALLOW))
+    harness = batching_harness(every_second(overlap=OverlapPolicy.ALLOW))
     harness.advance(1 - REPORT_BATCH_S / 2)
     harness.start(harness.orders[0])
     harness.advance(REPORT_BATCH_S / 2)
@@ -58,27 +58,27 @@ def test_a_decision_takes_reports_along() -> None:
 @pytest.mark.parametrize("overlap", [OverlapPolicy.SKIP, OverlapPolicy.QUEUE, OverlapPolicy.CANCEL_PREVIOUS])
 def test_a_result_that_is_known_is_in_nobodys_way(overlap: OverlapPolicy) -> None:
     """A run that ended right before the next time does not make it skipped: its end is committed at once, then that."""
-    harness = gathering(every_second(overlap=overlap))
+    harness = batching_harness(every_second(overlap=overlap))
     harness.advance(1 - REPORT_BATCH_S / 2)
     harness.finish(harness.orders[0])
     assert proposed(harness) == []
     harness.advance(REPORT_BATCH_S / 2)
     assert proposed(harness) == ["finish_launch", "commit_launch"]
-    assert harness.story() == [(1, "SUCCEEDED"), (2, "COMMITTED")]
+    assert harness.event_log() == [(1, "SUCCEEDED"), (2, "COMMITTED")]
 
 
 def test_an_end_that_a_launch_waits_for_is_committed_at_once() -> None:
     """The next launch, which is queued behind the run, begins without a wait for company."""
-    harness = gathering(every_second(overlap=OverlapPolicy.QUEUE))
+    harness = batching_harness(every_second(overlap=OverlapPolicy.QUEUE))
     harness.advance(1.2)
-    assert harness.story() == [(1, "COMMITTED"), (2, "WAITING")]
+    assert harness.event_log() == [(1, "COMMITTED"), (2, "WAITING")]
     harness.finish(harness.orders[0])
-    assert harness.story() == [(1, "SUCCEEDED"), (2, "COMMITTED")]
+    assert harness.event_log() == [(1, "SUCCEEDED"), (2, "COMMITTED")]
 
 
 def test_a_result_whose_proposal_fails_is_waited_for() -> None:
     """The time that is due stays held up until the result is committed after all, and is then decided."""
-    harness = gathering(every_second(overlap=OverlapPolicy.SKIP))
+    harness = batching_harness(every_second(overlap=OverlapPolicy.SKIP))
     harness.hold = True
     harness.advance(1 - REPORT_BATCH_S / 2)
     harness.finish(harness.orders[0])
@@ -86,15 +86,15 @@ def test_a_result_whose_proposal_fails_is_waited_for() -> None:
     harness.release(lose=True)
     harness.hold = False
     harness.advance(1.5)
-    assert harness.story()[:2] == [(1, "SUCCEEDED"), (2, "COMMITTED")]
+    assert harness.event_log()[:2] == [(1, "SUCCEEDED"), (2, "COMMITTED")]
 
 
 def test_a_result_that_no_longer_counts_ends_the_wait() -> None:
     """When the launch was lost before its result was committed, the time that is due is decided by the state."""
-    harness = gathering(every_second(overlap=OverlapPolicy.SKIP))
+    harness = batching_harness(every_second(overlap=OverlapPolicy.SKIP))
     harness.advance(1 - REPORT_BATCH_S / 2)
     harness.report("w1", report_of(harness.orders[0].launch, LaunchState.SUCCEEDED))
     harness.advance(REPORT_BATCH_S / 2)
     harness.expire("w1")
     harness.advance(1)
-    assert (2, "COMMITTED") in harness.story()
+    assert (2, "COMMITTED") in harness.event_log()

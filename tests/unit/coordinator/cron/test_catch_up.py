@@ -71,9 +71,9 @@ def test_an_outage_of_many_jobs_does_not_end_in_a_flood() -> None:
     made_up = [o for o in harness.orders if o.launch.due_ms < START_MS + 600_000]
     assert len(made_up) == len({o.launch.key for o in made_up}) == 20 * 9
     # What is on time, and those at their deadline, start on the minute.
-    paced = [t for t in starts if t % 60_000 > 10 and t > START_MS + 660_000]
-    assert len(paced) >= 20 * 9 - 4
-    assert min(gaps(paced)) >= 490
+    throttled = [t for t in starts if t % 60_000 > 10 and t > START_MS + 660_000]
+    assert len(throttled) >= 20 * 9 - 4
+    assert min(gaps(throttled)) >= 490
 
 
 def test_pacing_goes_on_under_the_next_leader() -> None:
@@ -97,7 +97,7 @@ def test_pacing_goes_on_under_the_next_leader() -> None:
     harness.advance(0)
     first = harness.history("next")[0]
     assert first.not_before_ms - 295_000 == slots[-1] + 1_000
-    starts = order_times(harness, 3.5)  # Then a minute is full, and what is on time is not paced.
+    starts = order_times(harness, 3.5)  # Then a minute is full, and what is on time is not throttled.
     assert len(starts) == 3
     assert min(gaps(starts)) >= 990
 
@@ -152,9 +152,9 @@ def test_what_is_on_time_goes_before_a_turn_with_skip() -> None:
     harness.clock.advance(659)
     harness.lead(dispatch_timeout_s=1_000.0, catch_up_per_s=0.1)
     harness.advance(1.5)
-    story = harness.story()
-    assert story[-1] == (660, "COMMITTED") or story[-2] == (600, "COMMITTED")
-    states = dict(story)
+    event_log = harness.event_log()
+    assert event_log[-1] == (660, "COMMITTED") or event_log[-2] == (600, "COMMITTED")
+    states = dict(event_log)
     assert states[540] in ("WAITING", "COMMITTED")
     assert list(states.values()).count("COMMITTED") == 1
 
@@ -299,11 +299,11 @@ def test_turns_do_not_change_what_overlaps(overlap: OverlapPolicy, expected: dic
     harness = CronHarness(minutely("a", catch_up=CatchUpPolicy.NONE, schedule="1 * * * * *"), spec, workers=("w1",))
     harness.clock.advance(40.5)
     harness.lead(dispatch_timeout_s=1_000.0)
-    assert dict(harness.story())[1] in ("WAITING", "CANCELLED")  # The other job has the first turn.
+    assert dict(harness.event_log())[1] in ("WAITING", "CANCELLED")  # The other job has the first turn.
     harness.advance(0)
     harness.clock.step_wall(-1)  # Nothing more is due while the turns are taken.
     harness.advance(1)
-    assert Counter(state for _, state in harness.story()) == expected
+    assert Counter(state for _, state in harness.event_log()) == expected
 
 
 def test_a_pause_or_an_edit_within_a_catch_up() -> None:
@@ -341,8 +341,8 @@ def test_jitter_counts_for_what_is_too_old() -> None:
     harness = CronHarness(spec)
     harness.clock.advance(60 + spec.jitter_ms / 1_000 + 20)
     harness.lead()
-    assert harness.story() == [(60, "COMMITTED")]
+    assert harness.event_log() == [(60, "COMMITTED")]
     harness = CronHarness(spec)
     harness.clock.advance(60 + spec.jitter_ms / 1_000 + 20.001)
     harness.lead()
-    assert harness.story() == [(60, "MISSED")]
+    assert harness.event_log() == [(60, "MISSED")]

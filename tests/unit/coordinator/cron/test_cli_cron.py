@@ -53,8 +53,8 @@ class TestList:
             due_unix_ms=NOW_MS - 50_000,
             state=types_pb2.LAUNCH_STATE_WAITING,
         )
-        figures = {"latest": latest, "running": 1, "waiting": 2, "lateness_ms": 42}
-        view = view_of(spec_of(schedule="0 */12 * * *"), NOW_MS + 5_000, **figures)
+        stats = {"latest": latest, "running": 1, "waiting": 2, "lateness_ms": 42}
+        view = view_of(spec_of(schedule="0 */12 * * *"), NOW_MS + 5_000, **stats)
         text = jobs_text(cron_pb2.ListJobsResponse(jobs=[view]))
         assert text.splitlines()[0].split() == "JOB SCHEDULE CLASS OWNER BACKUPS NEXT NOW LAST LATE".split()
         assert "in 5.0s  1 running, 2 waiting  waiting 50s ago  42ms" in text
@@ -119,7 +119,7 @@ class TestShow:
         assert "2024-03-30 20:00:00" in next_times_text(view_of(spec, NOW_MS + HOUR_MS))
 
     def test_every_option_is_told(self) -> None:
-        """Shows limits, labels, jitter with its amount, and the policies with their figures."""
+        """Shows limits, labels, jitter with its amount, and the policies with their stats."""
         spec = spec_of(
             working_directory="/srv",
             user="nobody",

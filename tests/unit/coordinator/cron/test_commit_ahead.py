@@ -68,15 +68,15 @@ def test_while_the_previous_launch_runs_nothing_is_decided_ahead() -> None:
     harness.advance(0.001)
     harness.start(harness.orders[0])
     harness.advance(1.2)
-    assert harness.story() == [(1, "RUNNING")]
+    assert harness.event_log() == [(1, "RUNNING")]
     harness.finish(harness.orders[0])
-    assert harness.story() == [(1, "SUCCEEDED"), (2, "COMMITTED")]
+    assert harness.event_log() == [(1, "SUCCEEDED"), (2, "COMMITTED")]
     assert harness.orders[1].start_in_ms == 300
     harness.start(harness.orders[1])
     harness.advance(1.25)
-    assert harness.story()[2:] == []
+    assert harness.event_log()[2:] == []
     harness.advance(0.05)
-    assert harness.story()[2:] == [(3, "SKIPPED")]
+    assert harness.event_log()[2:] == [(3, "SKIPPED")]
 
 
 def _suspect(harness: CronHarness) -> None:
@@ -122,7 +122,7 @@ def test_a_pause_takes_back_what_is_not_due_yet(everything: bool) -> None:
     """Its worker is told not to start it; what is due and was not confirmed yet goes on."""
     harness = leading(overlap=OverlapPolicy.ALLOW)
     harness.advance(1.1)
-    assert harness.story() == [(1, "COMMITTED"), (2, "COMMITTED")]
+    assert harness.event_log() == [(1, "COMMITTED"), (2, "COMMITTED")]
     if everything:
         settings = types_pb2.Settings(replicas=2, cron_paused=True)
         harness.accept(change_settings=command_pb2.ChangeSettings(settings=settings))
@@ -131,7 +131,7 @@ def test_a_pause_takes_back_what_is_not_due_yet(everything: bool) -> None:
     reason = "all jobs were paused" if everything else "the job was paused"
     assert harness.stops == [StopLaunch("w1", "tick", harness.launch(2).scheduled_at_ms, 1, reason)]
     harness.report("w1", report_of(harness.launch(2), LaunchState.CANCELLED))
-    assert harness.story() == [(1, "COMMITTED"), (2, "CANCELLED")]
+    assert harness.event_log() == [(1, "COMMITTED"), (2, "CANCELLED")]
 
 
 @pytest.mark.parametrize("backups", [("w2",), ()])
@@ -177,7 +177,7 @@ def test_a_change_of_schedule_neither_repeats_nor_loses_a_time() -> None:
     assert harness.stops == []
     harness.finish(harness.orders[0])
     harness.advance(3.0)
-    assert harness.story() == [(1, "SUCCEEDED"), (2, "COMMITTED")]
+    assert harness.event_log() == [(1, "SUCCEEDED"), (2, "COMMITTED")]
 
 
 def test_an_attempt_that_an_earlier_agent_took_with_it_goes_on_at_once() -> None:

@@ -101,7 +101,7 @@ def test_waits_for_a_worker_then_launches_late() -> None:
     harness.advance(70)
     assert harness.history() == []
     harness.accept(activate_node=command_pb2.ActivateNode(node_id="w1", incarnation="1"))
-    assert harness.story() == [(60, "COMMITTED")]
+    assert harness.event_log() == [(60, "COMMITTED")]
 
 
 def test_records_that_no_worker_could_run_it() -> None:
@@ -138,9 +138,9 @@ def test_a_time_without_a_worker_is_caught_up_with_once_one_serves(policy: Catch
     harness.add_worker("w2", incarnation="2")
     harness.heartbeat("w2", slots_free=100)
     harness.advance(1)
-    story = harness.story()
-    assert [second for second, _ in story] == list(range(60, 601, 60))
-    assert [second for second, state in story if state == "COMMITTED"] == launched
+    event_log = harness.event_log()
+    assert [second for second, _ in event_log] == list(range(60, 601, 60))
+    assert [second for second, state in event_log if state == "COMMITTED"] == launched
     reasons = {launch.reason for launch in harness.history() if launch.state is LaunchState.MISSED}
     assert all(reason.startswith("no worker could run it: w1 is down, w2 is down; only") for reason in reasons)
     assert bool(reasons) is (policy is CatchUpPolicy.LATEST)
@@ -162,11 +162,11 @@ def test_a_catch_up_that_loses_its_workers_goes_on_when_one_is_back() -> None:
     harness.hold = False
     harness.lead()
     harness.advance(100)
-    assert [state for _, state in harness.story()] == ["WAITING", "WAITING"]
+    assert [state for _, state in harness.event_log()] == ["WAITING", "WAITING"]
     harness.accept(activate_node=command_pb2.ActivateNode(node_id="w1", incarnation="1"))
     harness.heartbeat("w1", slots_free=100)
     harness.advance(3)
-    assert harness.story() == [(second, "COMMITTED") for second in range(60, 721, 60)]
+    assert harness.event_log() == [(second, "COMMITTED") for second in range(60, 721, 60)]
 
 
 def test_the_most_urgent_class_gets_the_free_slots() -> None:
@@ -193,11 +193,11 @@ def test_skips_while_the_previous_launch_runs() -> None:
     harness = CronHarness(every_second())
     order = started(harness)
     harness.advance(2)
-    assert harness.story() == [(1, "RUNNING"), (2, "SKIPPED"), (3, "SKIPPED")]
+    assert harness.event_log() == [(1, "RUNNING"), (2, "SKIPPED"), (3, "SKIPPED")]
     assert harness.launch(2).reason == "previous launch of 12:00:01Z still running on w1"
     harness.report("w1", report_of(order.launch, LaunchState.SUCCEEDED))
     harness.advance(1)
-    assert harness.story()[-1] == (4, "COMMITTED")
+    assert harness.event_log()[-1] == (4, "COMMITTED")
 
 
 def test_allows_overlapping_launches() -> None:
@@ -205,7 +205,7 @@ def test_allows_overlapping_launches() -> None:
     harness = CronHarness(every_second(overlap=OverlapPolicy.ALLOW))
     harness.lead()
     harness.advance(3)
-    assert harness.story() == [(1, "COMMITTED"), (2, "COMMITTED"), (3, "COMMITTED")]
+    assert harness.event_log() == [(1, "COMMITTED"), (2, "COMMITTED"), (3, "COMMITTED")]
 
 
 @pytest.mark.parametrize("everything", [False, True])
@@ -224,14 +224,14 @@ def test_a_pause_launches_nothing_and_says_so(everything: bool) -> None:
 
     pause(True)
     harness.advance(5)
-    assert harness.story() == [(1, "COMMITTED")]
+    assert harness.event_log() == [(1, "COMMITTED")]
     pause(False)
-    assert harness.story()[1:] == [(second, "SKIPPED") for second in range(2, 7)]
+    assert harness.event_log()[1:] == [(second, "SKIPPED") for second in range(2, 7)]
     assert {launch.reason for launch in harness.history()[1:]} == {
         "all jobs were paused" if everything else "the job was paused"
     }
     harness.advance(1)
-    assert harness.story()[6:] == [(7, "COMMITTED")]
+    assert harness.event_log()[6:] == [(7, "COMMITTED")]
 
 
 def test_an_edit_takes_effect_at_once() -> None:
@@ -242,7 +242,7 @@ def test_an_edit_takes_effect_at_once() -> None:
     new = command_pb2.ApplyJob(spec=types_pb2.CronJobSpec(id="tick", schedule="* * * * * *", command=["true"]))
     harness.accept(apply_job=new)
     harness.advance(1)
-    assert harness.story() == [(11, "COMMITTED")]
+    assert harness.event_log() == [(11, "COMMITTED")]
 
 
 # Catch-up
@@ -257,14 +257,14 @@ def test_a_leader_gap_within_the_start_deadline_loses_nothing() -> None:
     harness.control = None
     harness.clock.advance(40)
     harness.lead()
-    assert [second for second, _ in harness.story()] == list(range(1, 44))
+    assert [second for second, _ in harness.event_log()] == list(range(1, 44))
     assert len(harness.orders) == 3 + 3 + 6 + 1  # What was committed is ordered again by the new leader.
     for name in ("w1", "w2", "w3"):
         harness.heartbeat(name, slots_free=100)
     harness.advance(0.95)
     assert len(harness.orders) == 13 + 9
     harness.advance(2.55)
-    assert [state for _, state in harness.story()] == ["COMMITTED"] * (43 + 3)
+    assert [state for _, state in harness.event_log()] == ["COMMITTED"] * (43 + 3)
     assert len({order.launch.key for order in harness.orders}) == 43 + 3
 
 
@@ -285,9 +285,9 @@ def test_catch_up(policy: CatchUpPolicy, window_s: float, limit: int, launched: 
     harness.clock.advance(630)
     harness.lead()
     harness.advance(1)
-    story = harness.story()
-    assert [second for second, _ in story] == list(range(60, 601, 60))
-    assert [second for second, state in story if state == "COMMITTED"] == launched
+    event_log = harness.event_log()
+    assert [second for second, _ in event_log] == list(range(60, 601, 60))
+    assert [second for second, state in event_log if state == "COMMITTED"] == launched
     missed = [launch for launch in harness.history() if launch.state is LaunchState.MISSED]
     assert all(launch.reason.startswith("no leader") for launch in missed)
 
@@ -314,7 +314,7 @@ def test_a_wall_clock_that_steps_back_launches_nothing_twice() -> None:
     harness.advance(5)
     assert len(harness.history()) == 10
     harness.advance(2)
-    assert [second for second, _ in harness.story()] == list(range(1, 13))
+    assert [second for second, _ in harness.event_log()] == list(range(1, 13))
 
 
 def test_a_wall_clock_that_steps_forward_is_caught_up_with() -> None:
@@ -324,7 +324,7 @@ def test_a_wall_clock_that_steps_forward_is_caught_up_with() -> None:
     harness.advance(30)
     harness.clock.step_wall(200)
     harness.advance(1)
-    assert harness.story() == [(60, "MISSED"), (120, "MISSED"), (180, "COMMITTED")]
+    assert harness.event_log() == [(60, "MISSED"), (120, "MISSED"), (180, "COMMITTED")]
     assert harness.launch(60).reason == "the wall clock stepped forward over it"
 
 
@@ -434,11 +434,11 @@ def test_a_suspect_worker_loses_what_it_never_received() -> None:
     harness.expire("w1")
     assert (harness.launch(1).state, harness.launch(1).attempt) == (LaunchState.WAITING, 1)
     harness.report("w1", report_of(order.launch, LaunchState.SUCCEEDED))
-    assert harness.receipts[-1].refusal == "attempt 1 was abandoned; the current attempt is 2"
+    assert harness.acks[-1].refusal == "attempt 1 was abandoned; the current attempt is 2"
     harness.advance(1.1)
     assert (harness.launch(1).worker, harness.launch(1).attempt) == ("w2", 2)
     harness.report("w1", report_of(order.launch, LaunchState.SUCCEEDED))
-    assert harness.receipts[-1].refusal == "attempt 1 was abandoned; the current attempt is 2"
+    assert harness.acks[-1].refusal == "attempt 1 was abandoned; the current attempt is 2"
     assert harness.launch(1).state is LaunchState.COMMITTED
 
 
@@ -471,7 +471,7 @@ def test_a_lost_run_goes_to_the_first_worker_that_appears() -> None:
 
 
 def test_reports_are_committed_before_they_are_receipted() -> None:
-    """Start and result become commands; each receipt follows the entry that holds what was reported."""
+    """Start and result become commands; each ack follows the entry that holds what was reported."""
     harness = CronHarness(every_second())
     harness.lead()
     harness.advance(1)
@@ -479,13 +479,13 @@ def test_reports_are_committed_before_they_are_receipted() -> None:
     [order] = harness.orders
     harness.report("w1", report_of(order.launch, LaunchState.RUNNING))
     harness.report("w1", report_of(order.launch, LaunchState.SUCCEEDED))
-    assert harness.receipts == []
+    assert harness.acks == []
     assert [p.command.WhichOneof("operation") for p in harness.held] == ["start_launch"]
     harness.release()
-    assert [receipt.state for receipt in harness.receipts] == [types_pb2.LAUNCH_STATE_RUNNING]
+    assert [ack.state for ack in harness.acks] == [types_pb2.LAUNCH_STATE_RUNNING]
     assert [p.command.WhichOneof("operation") for p in harness.held] == ["finish_launch"]
     harness.release()
-    assert [(r.state, r.refusal) for r in harness.receipts[1:]] == [(types_pb2.LAUNCH_STATE_SUCCEEDED, "")]
+    assert [(r.state, r.refusal) for r in harness.acks[1:]] == [(types_pb2.LAUNCH_STATE_SUCCEEDED, "")]
     assert harness.launch(1).state is LaunchState.SUCCEEDED
 
 
@@ -493,7 +493,7 @@ def test_what_needs_no_command_is_receipted_at_once() -> None:
     """Repeated reports are confirmed, and those of unknown, foreign or ended launches refused, without a proposal."""
     harness = CronHarness(every_second())
     order = started(harness)
-    harness.receipts.clear()
+    harness.acks.clear()
     proposals = len(harness.proposed)
     harness.report("w1", report_of(order.launch, LaunchState.RUNNING))
     harness.report("w2", report_of(order.launch, LaunchState.SUCCEEDED))
@@ -504,7 +504,7 @@ def test_what_needs_no_command_is_receipted_at_once() -> None:
     harness.report("w1", report_of(order.launch, LaunchState.FAILED))
     harness.report("w1", report_of(order.launch, LaunchState.FAILED))
     harness.report("w1", report_of(order.launch, LaunchState.SUCCEEDED))
-    assert [receipt.refusal for receipt in harness.receipts] == [
+    assert [ack.refusal for ack in harness.acks] == [
         "",
         "this attempt belongs to w1",
         "unknown launch; it was deleted or pruned from the history",
@@ -527,7 +527,7 @@ def test_a_lost_report_proposal_is_proposed_again() -> None:
     harness.hold = False
     harness.advance(RETRY_S)
     assert harness.launch(60).state is LaunchState.SUCCEEDED
-    assert harness.receipts[-1].state == types_pb2.LAUNCH_STATE_SUCCEEDED
+    assert harness.acks[-1].state == types_pb2.LAUNCH_STATE_SUCCEEDED
 
 
 # Sessions and leaders
@@ -552,7 +552,7 @@ def test_what_a_hello_names_counts_as_reported() -> None:
     harness.open_session("w1", report_of(harness.orders[0].launch, LaunchState.SUCCEEDED), session=7)
     assert harness.launch(60).state is LaunchState.SUCCEEDED
     assert len(harness.orders) == 1
-    assert len(harness.receipts) == 1
+    assert len(harness.acks) == 1
 
 
 def test_a_worker_that_comes_back_without_the_run_has_lost_it() -> None:
@@ -595,7 +595,7 @@ def test_a_deleted_job_is_forgotten() -> None:
     harness.advance(3)
     harness.report("w1", report_of(order.launch, LaunchState.SUCCEEDED))
     assert len(harness.orders) == 1
-    assert harness.receipts[-1].refusal.startswith("unknown launch")
+    assert harness.acks[-1].refusal.startswith("unknown launch")
 
 
 def test_a_manual_launch_is_ordered_like_any_other() -> None:

@@ -38,7 +38,7 @@ def test_a_declined_launch_goes_to_a_backup_at_once(retry: RetryPolicy) -> None:
     assert attempts(harness) == [(2, "w2", "COMMITTED")]
     assert orders(harness) == [("w1", 1), ("w2", 2)]
     assert harness.launch(60).reason == "w1 declined: no slot is free"
-    assert {(receipt.attempt, receipt.refusal) for receipt in harness.receipts} == {(1, "")}
+    assert {(ack.attempt, ack.refusal) for ack in harness.acks} == {(1, "")}
     harness.finish(harness.orders[1])
     assert attempts(harness) == [(2, "w2", "SUCCEEDED")]
 
@@ -119,7 +119,7 @@ def test_the_end_of_what_was_given_up_frees_its_slot() -> None:
     harness.advance(55)
     assert attempts(harness, 120) == [(0, "", "WAITING")]
     harness.report("w1", report_of(given_up, LaunchState.CANCELLED))
-    assert harness.receipts[-1].refusal == "the launch has ended as LOST"
+    assert harness.acks[-1].refusal == "the launch has ended as LOST"
     assert attempts(harness, 120) == [(1, "w1", "COMMITTED")]
 
 
@@ -218,15 +218,15 @@ def test_a_decline_is_answered_whatever_became_of_its_launch() -> None:
     first = harness.orders[0]
     harness.decline(first)
     second = harness.orders[1]
-    harness.receipts.clear()
+    harness.acks.clear()
     harness.decline(first)
     harness.finish(second)
     harness.decline(first)
-    assert [receipt.refusal for receipt in harness.receipts if receipt.attempt == 1] == ["", ""]
+    assert [ack.refusal for ack in harness.acks if ack.attempt == 1] == ["", ""]
     harness.advance(60)
     third = harness.orders[-1]
     harness.decline(replace(third, node_id="w3"))
-    assert harness.receipts[-1].refusal == "this attempt belongs to w2"
+    assert harness.acks[-1].refusal == "this attempt belongs to w2"
 
 
 def test_slots_are_a_hint() -> None:

@@ -166,7 +166,7 @@ def test_edits_within_a_second_are_one() -> None:
 
 
 def test_edits_beyond_count_forget_the_first_and_say_so() -> None:
-    """Shows that the state stays bounded whatever is edited, and that the story tells what has no record."""
+    """Shows that the state stays bounded whatever is edited, and that the event log tells what has no record."""
     driver = cluster()
     for number in range(SKIPPED_INTERVALS_MAX):
         apply_job(driver, schedule=OTHER if number % 2 else "@hourly")

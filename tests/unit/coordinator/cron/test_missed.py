@@ -60,7 +60,7 @@ def test_a_pause_of_a_week_makes_few_records(catch_up: CatchUpPolicy) -> None:
     )
     assert harness.orders == []
     harness.advance(1)
-    assert harness.story()[-1] == (WEEK_S + 1, "COMMITTED")
+    assert harness.event_log()[-1] == (WEEK_S + 1, "COMMITTED")
     assert JOBS.of(harness.state)["tick"].skipped_intervals == ()
 
 
@@ -101,7 +101,7 @@ def test_a_leader_that_comes_after_pause_and_edit_knows_all() -> None:
     harness.lead()
     changed, paused = "the schedule was changed", "the job was paused"
     assert reasons(harness) == [(1, changed), (2, changed), (4, paused), (6, paused), (10, paused)]
-    assert harness.story()[5:] == [(15, "COMMITTED"), (20, "COMMITTED")]
+    assert harness.event_log()[5:] == [(15, "COMMITTED"), (20, "COMMITTED")]
 
 
 def test_an_edit_within_a_pause_is_recorded_at_once() -> None:
@@ -135,7 +135,7 @@ def test_a_decision_on_its_way_does_not_survive_an_edit(is_edited_first: bool) -
     harness.release()
     harness.hold = False
     harness.advance(1)
-    assert harness.story() == [(2, "COMMITTED")] if is_edited_first else [(1, "SKIPPED"), (2, "COMMITTED")]
+    assert harness.event_log() == [(2, "COMMITTED")] if is_edited_first else [(1, "SKIPPED"), (2, "COMMITTED")]
 
 
 def test_a_clock_that_steps_over_a_pause_launches_nothing_of_it() -> None:

@@ -37,11 +37,11 @@ def begun(harness: CronHarness) -> list[tuple[int, int]]:
 def test_allow_is_bounded() -> None:
     """With `allow` at most `overlap_limit` launches run at once; what comes beyond is recorded, until one ends."""
     harness = led(3, overlap=OverlapPolicy.ALLOW, overlap_limit=2)
-    assert harness.story() == [(1, "RUNNING"), (2, "COMMITTED"), (3, "SKIPPED")]
+    assert harness.event_log() == [(1, "RUNNING"), (2, "COMMITTED"), (3, "SKIPPED")]
     assert harness.launch(3).reason == "2 launches have not ended, overlap_limit = 2"
     harness.finish(harness.orders[1])
     harness.advance(2)
-    assert harness.story()[3:] == [(4, "COMMITTED"), (5, "SKIPPED")]
+    assert harness.event_log()[3:] == [(4, "COMMITTED"), (5, "SKIPPED")]
 
 
 def test_a_retry_that_waits_has_not_ended() -> None:
@@ -50,7 +50,7 @@ def test_a_retry_that_waits_has_not_ended() -> None:
     harness = led(1, overlap=OverlapPolicy.ALLOW, overlap_limit=1, **fields)
     harness.report("w1", report_of(harness.orders[0].launch, LaunchState.FAILED))
     harness.advance(1)
-    assert harness.story() == [(1, "WAITING"), (2, "SKIPPED")]
+    assert harness.event_log() == [(1, "WAITING"), (2, "SKIPPED")]
     harness = led(1, overlap=OverlapPolicy.SKIP, **fields)
     harness.report("w1", report_of(harness.orders[0].launch, LaunchState.FAILED))
     harness.advance(1)
@@ -65,7 +65,7 @@ def test_a_retry_that_waits_has_not_ended() -> None:
 def test_a_queue_runs_one_at_a_time_in_order() -> None:
     """With `queue` launches wait for the one before, begin when it ends, and beyond the limit are skipped."""
     harness = led(4, overlap=OverlapPolicy.QUEUE, overlap_limit=2)
-    assert harness.story() == [(1, "RUNNING"), (2, "WAITING"), (3, "WAITING"), (4, "SKIPPED")]
+    assert harness.event_log() == [(1, "RUNNING"), (2, "WAITING"), (3, "WAITING"), (4, "SKIPPED")]
     assert harness.launch(2).reason == "waiting for the launch of 12:00:01Z to end"
     assert harness.launch(4).reason == "2 launches already queued, overlap_limit = 2"
     assert begun(harness) == [(1, 1)]
@@ -74,7 +74,7 @@ def test_a_queue_runs_one_at_a_time_in_order() -> None:
     harness.finish(harness.orders[1])
     assert begun(harness) == [(1, 1), (2, 1), (3, 1)]
     harness.advance(1)
-    assert harness.story()[4:] == [(5, "WAITING")]
+    assert harness.event_log()[4:] == [(5, "WAITING")]
 
 
 def test_a_queue_waits_for_retries() -> None:
@@ -137,17 +137,17 @@ def test_the_time_in_a_queue_does_not_count_for_the_start_deadline() -> None:
 def test_cancel_previous_stops_the_run_and_then_launches() -> None:
     """With `cancel_previous` the run is told to stop; the new launch begins once the worker says so."""
     harness = led(2, overlap=CANCEL)
-    assert harness.story() == [(1, "RUNNING"), (2, "WAITING")]
+    assert harness.event_log() == [(1, "RUNNING"), (2, "WAITING")]
     assert [(stop.attempt, stop.reason) for stop in harness.stops] == [(1, "superseded by the launch of 12:00:02Z")]
     harness.report("w1", report_of(harness.orders[0].launch, LaunchState.CANCELLED))
-    assert harness.story() == [(1, "CANCELLED"), (2, "COMMITTED")]
+    assert harness.event_log() == [(1, "CANCELLED"), (2, "COMMITTED")]
     assert begun(harness) == [(1, 1), (2, 1)]
 
 
 def test_the_newest_wins() -> None:
     """While the old run takes its time to stop, of those that wait only the newest is kept; one runs at a time."""
     harness = led(4, overlap=CANCEL)
-    assert harness.story() == [(1, "RUNNING"), (2, "CANCELLED"), (3, "CANCELLED"), (4, "WAITING")]
+    assert harness.event_log() == [(1, "RUNNING"), (2, "CANCELLED"), (3, "CANCELLED"), (4, "WAITING")]
     assert harness.launch(2).reason == "superseded by the launch of 12:00:03Z"
     assert len(harness.stops) == 1
     harness.report("w1", report_of(harness.orders[0].launch, LaunchState.SUCCEEDED))
@@ -199,9 +199,9 @@ def test_a_change_of_the_policy_keeps_what_waits_in_order() -> None:
     harness.finish(harness.orders[1])
     harness.finish(harness.orders[2])
     assert begun(harness) == [(1, 1), (2, 1), (3, 1)]
-    assert harness.story()[3:] == [(4, "SKIPPED")]
+    assert harness.event_log()[3:] == [(4, "SKIPPED")]
     harness.advance(1)
-    assert harness.story()[4:] == [(5, "COMMITTED")]
+    assert harness.event_log()[4:] == [(5, "COMMITTED")]
 
 
 def trigger(harness: CronHarness) -> str:
@@ -258,7 +258,7 @@ def test_a_pause_launches_nothing_that_waits() -> None:
     """What a queue or a catch-up holds is dropped by a pause, and not brought back by the resume."""
     harness = led(3, overlap=OverlapPolicy.QUEUE)
     harness.accept(set_job_paused=command_pb2.SetJobPaused(job_id="tick", paused=True))
-    assert harness.story() == [(1, "RUNNING"), (2, "CANCELLED"), (3, "CANCELLED")]
+    assert harness.event_log() == [(1, "RUNNING"), (2, "CANCELLED"), (3, "CANCELLED")]
     harness.report("w1", report_of(harness.orders[0].launch, LaunchState.SUCCEEDED))
     harness.advance(2)
     harness.accept(set_job_paused=command_pb2.SetJobPaused(job_id="tick", paused=False))
@@ -276,7 +276,7 @@ def test_a_pause_meets_a_begin_that_is_on_its_way() -> None:
     harness.accept(set_job_paused=command_pb2.SetJobPaused(job_id="tick", paused=True))
     harness.hold = False
     harness.advance(3)
-    assert harness.story() == [(1, "SUCCEEDED"), (2, "CANCELLED")]
+    assert harness.event_log() == [(1, "SUCCEEDED"), (2, "CANCELLED")]
     assert begun(harness) == [(1, 1)]
 
 
@@ -312,7 +312,7 @@ def test_jitter_moves_the_start_and_not_the_identity() -> None:
     harness.advance(60 + (spec.jitter_ms - 1) / 1_000)
     assert harness.history() == []
     harness.advance(0.001)
-    assert harness.story() == [(60, "COMMITTED")]
+    assert harness.event_log() == [(60, "COMMITTED")]
     launch = harness.launch(60)
     assert launch.due_ms == START_MS + 60_000 + spec.jitter_ms == launch.committed_ms
     harness.finish(harness.orders[0])
@@ -328,7 +328,7 @@ def test_the_start_deadline_counts_from_when_it_is_due() -> None:
     harness.advance(60 + spec.jitter_ms / 1_000 + 20)
     assert harness.history() == []
     harness.advance(0.01)
-    assert harness.story() == [(60, "MISSED")]
+    assert harness.event_log() == [(60, "MISSED")]
 
 
 def test_clock_steps_with_jitter_double_and_lose_nothing() -> None:
@@ -341,16 +341,16 @@ def test_clock_steps_with_jitter_double_and_lose_nothing() -> None:
     harness.advance(30)
     assert harness.history() == []
     harness.advance(0.5)
-    assert harness.story() == [(60, "COMMITTED")]
+    assert harness.event_log() == [(60, "COMMITTED")]
     harness.clock.step_wall(-40)
     harness.advance(60)
-    assert harness.story() == [(60, "COMMITTED")]
+    assert harness.event_log() == [(60, "COMMITTED")]
     harness.clock.step_wall(200)
     harness.advance(60)
-    seconds = [second for second, _ in harness.story()]
+    seconds = [second for second, _ in harness.event_log()]
     assert seconds == list(range(60, 60 * len(seconds) + 1, 60))
     assert harness.launch(120).reason == "the wall clock stepped forward over it"
-    assert harness.story()[-1][1] == "COMMITTED"
+    assert harness.event_log()[-1][1] == "COMMITTED"
 
 
 def test_another_schedule_or_a_resume_within_the_jitter_never_launches_retroactively() -> None:
@@ -367,10 +367,10 @@ def test_another_schedule_or_a_resume_within_the_jitter_never_launches_retroacti
             harness.accept(set_job_paused=command_pb2.SetJobPaused(job_id="tick", paused=True))
             harness.accept(set_job_paused=command_pb2.SetJobPaused(job_id="tick", paused=False))
         harness.advance(59)
-        assert harness.story() == [(60, "SKIPPED")]
+        assert harness.event_log() == [(60, "SKIPPED")]
         assert harness.launch(60).reason == ("the schedule was changed" if change == "edit" else "the job was paused")
         harness.advance(31)
-        assert harness.story()[1:] == [(120, "COMMITTED")]
+        assert harness.event_log()[1:] == [(120, "COMMITTED")]
 
 
 def test_an_edit_that_leaves_the_times_alone_drops_none() -> None:
@@ -382,7 +382,7 @@ def test_an_edit_that_leaves_the_times_alone_drops_none() -> None:
         harness.advance(60.1)
         harness.accept(apply_job=command_pb2.ApplyJob(spec=job_spec_to_proto(edited)))
         harness.advance(30)
-        assert harness.story() == [(60, "COMMITTED")]
+        assert harness.event_log() == [(60, "COMMITTED")]
         assert harness.launch(60).due_ms == START_MS + 60_000 + edited.jitter_ms
     # A master that begins with another cluster.toml applies it before it decides what passed while nobody led.
     harness = CronHarness(spec)
@@ -390,7 +390,7 @@ def test_an_edit_that_leaves_the_times_alone_drops_none() -> None:
     harness.accept(apply_job=command_pb2.ApplyJob(spec=job_spec_to_proto(replace(spec, catch_up=CatchUpPolicy.NONE))))
     harness.lead()
     harness.advance(0.1)
-    assert harness.story()[0] == (60, "MISSED")
+    assert harness.event_log()[0] == (60, "MISSED")
     assert harness.launch(60).reason == "no leader"
     # One that waits for a worker goes on to wait.
     spec = replace(spec, catch_up=CatchUpPolicy.NONE)

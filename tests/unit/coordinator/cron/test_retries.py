@@ -82,12 +82,12 @@ def test_an_owner_lost_after_the_run_and_before_its_report(retry: RetryPolicy) -
     harness.add_worker("w1", incarnation="2")
     result = report_of(harness.orders[0].launch, LaunchState.SUCCEEDED)
     harness.open_session("w1", result, session=2)
-    receipt = harness.receipts[-1]
+    ack = harness.acks[-1]
     if retry is RetryPolicy.NEVER:
-        assert receipt.refusal == "the launch has ended as LOST"
+        assert ack.refusal == "the launch has ended as LOST"
         assert attempts(harness) == [(1, "w1", "LOST")]
     else:
-        assert receipt.refusal == "attempt 1 was abandoned; the current attempt is 2"
+        assert ack.refusal == "attempt 1 was abandoned; the current attempt is 2"
         harness.advance(1.2)
         assert attempts(harness) == [(1, "w1", "LOST"), (2, "w2", "COMMITTED")]
 
@@ -100,9 +100,7 @@ def test_an_owner_that_is_back_in_time_tells_its_result(retry: RetryPolicy) -> N
     harness.open_session("w1", report_of(harness.orders[0].launch, LaunchState.SUCCEEDED), session=2)
     harness.advance(30)
     assert attempts(harness) == [(1, "w1", "SUCCEEDED")]
-    assert [(receipt.state, receipt.refusal) for receipt in harness.receipts[1:]] == [
-        (types_pb2.LAUNCH_STATE_SUCCEEDED, "")
-    ]
+    assert [(ack.state, ack.refusal) for ack in harness.acks[1:]] == [(types_pb2.LAUNCH_STATE_SUCCEEDED, "")]
     assert len(harness.orders) == 1
 
 
@@ -157,20 +155,20 @@ def test_a_result_on_its_way_is_not_lost_by_a_heartbeat() -> None:
 @pytest.mark.parametrize("state", [LaunchState.FAILED, LaunchState.TIMED_OUT])
 @pytest.mark.parametrize("retry", RetryPolicy)
 def test_a_run_that_fails(retry: RetryPolicy, state: LaunchState) -> None:
-    """Only `on_failure` tries a failed run again, after a pause; the report has its receipt at once."""
+    """Only `on_failure` tries a failed run again, after a pause; the report has its ack at once."""
     harness = ordered(start=True, retry=retry)
     harness.report("w1", report_of(harness.orders[0].launch, state))
-    assert [(receipt.state, receipt.refusal) for receipt in harness.receipts[1:]] == [(state.value, "")]
+    assert [(ack.state, ack.refusal) for ack in harness.acks[1:]] == [(state.value, "")]
     if retry is not RetryPolicy.ON_FAILURE:
         assert attempts(harness) == [(1, "w1", state.name)]
         harness.advance(30)
         assert len(harness.orders) == 1
         return
     assert attempts(harness) == [(1, "w1", state.name), (1, "", "WAITING")]
-    harness.report("w1", report_of(harness.orders[0].launch, state))  # Its receipt was lost: it is confirmed again.
-    assert harness.receipts[-1].refusal == ""
+    harness.report("w1", report_of(harness.orders[0].launch, state))  # Its ack was lost: it is confirmed again.
+    assert harness.acks[-1].refusal == ""
     harness.report("w1", report_of(harness.orders[0].launch, LaunchState.SUCCEEDED))
-    assert harness.receipts[-1].refusal == f"attempt 1 has ended as {state.name}"
+    assert harness.acks[-1].refusal == f"attempt 1 has ended as {state.name}"
     harness.advance(1.2)
     assert attempts(harness) == [(1, "w1", state.name), (2, "w1", "COMMITTED")]  # The owner is still the first choice.
 
@@ -279,7 +277,7 @@ def test_a_cancelled_run_is_stopped() -> None:
     assert harness.stops == [stop, stop]
     harness.report("w1", report_of(harness.launch(60), LaunchState.CANCELLED), session=2)
     assert attempts(harness) == [(1, "w1", "CANCELLED")]
-    assert harness.receipts[-1].refusal == ""
+    assert harness.acks[-1].refusal == ""
     harness.open_session("w1", session=3)
     harness.advance(10)
     assert len(harness.stops) == 2
@@ -408,7 +406,7 @@ def test_what_was_given_up_is_told_to_stop_beside_its_next_attempt() -> None:
 
 
 def test_what_ended_is_not_told_to_stop() -> None:
-    """A heartbeat that names a failed attempt or an ended launch, whose receipt is under way, stops nothing."""
+    """A heartbeat that names a failed attempt or an ended launch, whose ack is under way, stops nothing."""
     harness = ordered(start=True, retry=RetryPolicy.ON_FAILURE, overlap=OverlapPolicy.ALLOW)
     first = harness.orders[0].launch
     harness.report("w1", report_of(first, LaunchState.FAILED))

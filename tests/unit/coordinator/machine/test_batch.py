@@ -108,7 +108,7 @@ def test_what_is_no_batch_is_refused_whole(batch: command_pb2.Batch, request_id:
 @settings(max_examples=100, deadline=None)
 @given(st.lists(commands(), min_size=1, max_size=40))
 def test_a_batch_is_its_commands_one_after_another(entries: list[command_pb2.Command]) -> None:
-    """Shows for random commands that state, results, changes and story are those of the sequence, byte by byte."""
+    """Shows for random commands that state, results, changes and event log are those of the sequence, byte by byte."""
     started = State()
     for number, entry in enumerate(beginning(), start=1):
         started = apply(started, entry, number, START_MS).state

@@ -330,9 +330,9 @@ def test_a_shard_has_one_move_at_a_time() -> None:
 
 
 def test_aborting_before_the_cutover_restores_the_replicas() -> None:
-    """Shows that a move rolled back while copying or ceding leaves the replicas as they were, at a later epoch.
+    """Shows that a move rolled back while copying or handing off leaves the replicas as they were, at a later epoch.
 
-    While the primary was to cede, the next one was the target's, which may have begun it.
+    While the primary was to hand off, the next one was the target's, which may have begun it.
     """
     for promoted in (False, True):
         driver = cluster()
@@ -346,7 +346,7 @@ def test_aborting_before_the_cutover_restores_the_replicas() -> None:
 
 
 def test_losing_the_target_rolls_back() -> None:
-    """Shows that a move whose target is lost while copying or ceding ends aborted, with its old replicas."""
+    """Shows that a move whose target is lost while copying or handing off ends aborted, with its old replicas."""
     for promoted in (False, True):
         driver = cluster()
         move_id = driver.start_move(1, "a", "c", BALANCE)
@@ -401,7 +401,7 @@ def test_a_loss_after_the_cutover(
     assert (shard.primary, "".join(shard.in_sync)) == (primary, in_sync)
 
 
-def test_what_was_never_formed_is_cut_and_joined_at_once() -> None:
+def test_what_was_never_initialized_is_cut_and_joined_at_once() -> None:
     """Shows that a cut keeps the replicas under new ids, and that only neighbours on the same workers are joined."""
     driver = MachineDriver()
     driver.bootstrap()

@@ -55,9 +55,9 @@ def test_who_is_blamed(shards: tuple[str, ...], expected: int | None) -> None:
 
 def test_the_latest_losses_count() -> None:
     """Shows that a loss before the latest ones no longer speaks for the shard that was not there."""
-    story = "abc" * LOSSES_KEPT
-    assert culprit(losses("-" + story[: LOSSES_KEPT - 1], "d"), 3) is None
-    assert culprit(losses("-" + story[:LOSSES_KEPT], "d"), 3) == 0
+    event_log = "abc" * LOSSES_KEPT
+    assert culprit(losses("-" + event_log[: LOSSES_KEPT - 1], "d"), 3) is None
+    assert culprit(losses("-" + event_log[:LOSSES_KEPT], "d"), 3) == 0
 
 
 def series(rng: random.Random, *, is_guilty: bool) -> Iterator[dict[int, list[LostPrimary]]]:

@@ -42,14 +42,14 @@ def test_snapshots_are_made_in_small_pieces() -> None:
 
 
 def test_snapshots_are_read_in_small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Shows that it does not matter where pieces end, and that what was cut or is something else is damaged."""
+    """Shows that it does not matter where pieces end, and that what was cut or is something else is corrupted."""
     data = encode_snapshot(cluster().state)
     for piece_bytes in (1, 100, len(data)):
         monkeypatch.setattr(snapshot, "PIECE_BYTES", piece_bytes)
         assert encode_snapshot(decode_snapshot(data)) == data
-        for damaged in (data[:-1], data + b"\x08", data + b"\xff", b"\x0b" + data):
+        for corrupted in (data[:-1], data + b"\x08", data + b"\xff", b"\x0b" + data):
             with pytest.raises(CorruptData, match="cannot be decoded"):
-                decode_snapshot(damaged)
+                decode_snapshot(corrupted)
 
 
 def test_a_snapshot_of_the_first_format_still_loads() -> None:

@@ -251,7 +251,7 @@ def test_a_lighter_worker_is_relieved_down_to_its_bound() -> None:
 
 
 def test_small_differences_move_nothing() -> None:
-    """Within the band around the fair share nothing moves; a step outside is mended up to the fair share."""
+    """Within the band around the fair share nothing moves; a step outside is repaired up to the fair share."""
     state = cluster(named(2), shards=20, replicas=1)
     for shard_id in range(1, 21):
         state = with_shard(state, shard_id, "w1" if shard_id <= 11 else "w2")

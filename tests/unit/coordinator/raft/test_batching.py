@@ -8,7 +8,7 @@ NOW_S = 100.0
 INSTANT_S = 1e-6
 
 
-def gathering_with(queued: int) -> Batcher:
+def batcher_with(queued: int) -> Batcher:
     batcher = Batcher()
     batcher.queued = queued
     return batcher
@@ -16,7 +16,7 @@ def gathering_with(queued: int) -> Batcher:
 
 def after_a_crowd(callers: int) -> Batcher:
     """So many were seen at once, in two batches; the second, of entries up to 10, is committed and nobody is back."""
-    batcher = gathering_with(1)
+    batcher = batcher_with(1)
     batcher.appended(1, NOW_S - 0.002)
     batcher.queued = callers - 1
     batcher.should_wait(1, NOW_S - 0.001)
@@ -28,7 +28,7 @@ def after_a_crowd(callers: int) -> Batcher:
 
 def test_the_first_command_is_appended_at_once() -> None:
     """Nothing is on its way, so there is nothing to wait for."""
-    assert not gathering_with(1).should_wait(0, NOW_S)
+    assert not batcher_with(1).should_wait(0, NOW_S)
 
 
 def test_a_lone_caller_never_waits() -> None:
@@ -44,7 +44,7 @@ def test_a_lone_caller_never_waits() -> None:
 
 def test_commands_queue_while_a_batch_is_in_flight() -> None:
     """What is proposed before the commit is held, and not longer than COMMIT_WAIT_S_MAX where no commit comes."""
-    batcher = gathering_with(1)
+    batcher = batcher_with(1)
     batcher.appended(1, NOW_S)
     batcher.queued += 1
     assert batcher.should_wait(0, NOW_S + INSTANT_S)
@@ -53,7 +53,7 @@ def test_commands_queue_while_a_batch_is_in_flight() -> None:
 
 def test_the_next_batch_waits_for_as_many_as_were_seen_at_once() -> None:
     """Two got their answer and three wait already: five may be expected."""
-    batcher = gathering_with(2)
+    batcher = batcher_with(2)
     batcher.appended(2, NOW_S)
     batcher.queued = 3
     assert batcher.should_wait(2, NOW_S + 0.001)
@@ -65,7 +65,7 @@ def test_the_next_batch_waits_for_as_many_as_were_seen_at_once() -> None:
 
 def test_callers_that_do_not_come_back_are_not_waited_for() -> None:
     """The wait ends LINGER_S after the commit, and the batch after it expects only who was there."""
-    batcher = gathering_with(8)
+    batcher = batcher_with(8)
     batcher.appended(8, NOW_S)
     batcher.queued = 1
     committed_s = NOW_S + 0.001
@@ -104,7 +104,7 @@ def test_a_caller_who_is_left_alone_waits_once() -> None:
 
 def test_calls_that_come_close_together_are_waited_for() -> None:
     """Both waits go on while each call follows the one before within BURST_GAP_S, to BURST_S_MAX."""
-    batcher = gathering_with(50)
+    batcher = batcher_with(50)
     batcher.appended(50, NOW_S)
     batcher.queued = 1
     committed_s = now_s = NOW_S + 0.001
@@ -117,7 +117,7 @@ def test_calls_that_come_close_together_are_waited_for() -> None:
 
 def test_an_urgent_command_waits_for_nobody() -> None:
     """Neither for a batch on its way nor for company; what is queued goes with it, and the next one waits again."""
-    batcher = gathering_with(4)
+    batcher = batcher_with(4)
     batcher.appended(4, NOW_S)
     batcher.queued = 1
     assert batcher.should_wait(0, NOW_S + INSTANT_S)
@@ -134,7 +134,7 @@ def test_an_urgent_command_waits_for_nobody() -> None:
 
 def test_a_lone_caller_does_not_wait_for_what_was_urgent() -> None:
     """The leader's own command is no caller who comes back: whoever came behind it goes as soon as it is committed."""
-    batcher = gathering_with(1)
+    batcher = batcher_with(1)
     batcher.is_urgent = True
     batcher.appended(1, NOW_S)
     batcher.queued = 1
@@ -144,7 +144,7 @@ def test_a_lone_caller_does_not_wait_for_what_was_urgent() -> None:
 
 def test_a_new_term_owes_nothing_to_the_one_before() -> None:
     """A leader that was deposed with a batch on its way, and leads again, appends its first command without a wait."""
-    batcher = gathering_with(4)
+    batcher = batcher_with(4)
     batcher.appended(50, NOW_S)
     batcher.queued = 1
     # A shorter log took the place of its own: the batch's index is never reached.

@@ -142,7 +142,7 @@ def test_implausible_readings_are_ignored(echo_us: int) -> None:
 
 
 def test_readings_of_any_size_can_be_passed_on() -> None:
-    """Shows that an absurd clock and absurd words about others are stamped, sent and judged without harm."""
+    """Shows that an absurd clock and absurd words about others are stamped, sent and evaluated without harm."""
     side = Side()
     for _ in range(3):
         echo = side.stamp("m2").sent_at_us
@@ -363,7 +363,7 @@ def test_a_bad_clock_with_the_only_whole_log_leads_in_the_end(tmp_path: Path) ->
             net.stop(id)
         net.clocks[bad].step_wall(60.0)
         for id in behind:
-            net.mend(bad, id)
+            net.repair(bad, id)
         began_s = net.now_s
         net.run(lambda: net.leader() is not None, seconds=20.0)
         assert net.leader() == bad
@@ -384,7 +384,7 @@ def test_without_a_good_follower_the_leader_goes_on(tmp_path: Path) -> None:
         net.clocks[old].step_wall(20.0)
         net.commit(old, "on")
         assert net.leader() == old
-        net.mend(old, good)
+        net.repair(old, good)
         net.run(lambda: net.leader() not in (old, None), seconds=4.0)
 
 

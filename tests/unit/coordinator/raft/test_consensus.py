@@ -136,8 +136,8 @@ def test_refused_append_resumes_at_the_commit_index(tmp_path: Path) -> None:
         new = net.leader()
         assert new is not None
         net.commit(new, "kept")
-        net.mend(old, left)
-        net.mend(old, right)
+        net.repair(old, left)
+        net.repair(old, right)
         net.run(lambda: applied(net.masters[old].state) == ["first", "kept"], seconds=0.5)
         converge(net)
 
@@ -154,8 +154,8 @@ def test_overwritten_commands_are_definitely_not_applied(tmp_path: Path) -> None
         new = net.leader()
         assert new is not None
         net.commit(new, "kept")
-        net.mend(old, left)
-        net.mend(old, right)
+        net.repair(old, left)
+        net.repair(old, right)
         net.run(lambda: outcome)
         assert outcome == [(None, FAIL_REASON.DISCARDED)]
         converge(net)

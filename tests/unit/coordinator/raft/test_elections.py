@@ -29,7 +29,7 @@ def cut_off(net: Network, id: str) -> None:
 
 def bring_back(net: Network, id: str) -> None:
     for other in others(net, id):
-        net.mend(id, other)
+        net.repair(id, other)
 
 
 def turn_for(net: Network, seconds: float) -> None:

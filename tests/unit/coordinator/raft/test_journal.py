@@ -126,7 +126,7 @@ def test_corruption_in_the_middle_refuses_to_start(tmp_path: Path) -> None:
 
 
 def test_missing_segment_refuses_to_start(tmp_path: Path) -> None:
-    """A hole in the log is damage."""
+    """A hole in the log is corruption."""
     fill(tmp_path, 50)[1].unlink()
     with pytest.raises(CorruptData, match="begins at entry"):
         open_journal(tmp_path)
@@ -158,8 +158,8 @@ def test_vote_must_be_valid(tmp_path: Path) -> None:
     fill(tmp_path, 2)
     vote = tmp_path / "vote.json"
     content = vote.read_bytes()
-    for damaged in (b"", b"{}", content.replace(b'"term": 0', b'"term": 9')):
-        vote.write_bytes(damaged)
+    for corrupted in (b"", b"{}", content.replace(b'"term": 0', b'"term": 9')):
+        vote.write_bytes(corrupted)
         with pytest.raises(CorruptData, match="vote"):
             open_journal(tmp_path)
     vote.unlink()

@@ -37,7 +37,7 @@ async def test_a_log_is_applied_in_turns(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 async def test_a_corrupt_snapshot_is_written_again_though_nothing_is_new(tmp_path: Path) -> None:
-    """A master with an empty disk gets one from a leader whose file is damaged, also while nobody writes anything."""
+    """A master with an empty disk gets one from a leader whose file is corrupted, also while nobody writes anything."""
     async with cluster(tmp_path) as masters:
         leader, follower = await masters.leader(), (await masters.followers())[0].self_id
         await write(leader)

@@ -72,9 +72,9 @@ def test_file_round_trip() -> None:
 def test_every_corruption_is_found() -> None:
     """Each flipped byte and each cut raises CorruptData with the file's name, never anything else."""
     content = encode_file(snapshot_at(9), MACHINE.encode)
-    damaged = [content[:size] for size in range(len(content))]
-    damaged += [content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :] for at in range(len(content))]
-    for data in damaged:
+    corrupted = [content[:size] for size in range(len(content))]
+    corrupted += [content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :] for at in range(len(content))]
+    for data in corrupted:
         with pytest.raises(CorruptData, match="some file"):
             decode_file(data, "some file", MACHINE.decode)
 
@@ -183,7 +183,7 @@ def test_chunk_without_a_beginning_is_ignored(tmp_path: Path) -> None:
 
 
 def test_corrupt_snapshot_is_not_sent(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """A leader that finds its own file damaged writes a new one instead of spreading it."""
+    """A leader that finds its own file corrupted writes a new one instead of spreading it."""
     late = LateExecutor()
     store = make_store(tmp_path, late)
     asked: list[bool] = []
@@ -236,21 +236,21 @@ def test_the_log_is_needed_from_the_older_snapshot_on(tmp_path: Path) -> None:
     assert sorted(path.name for path in tmp_path.iterdir()) == ["snapshot", "snapshot.previous"]
 
 
-@pytest.mark.parametrize("damage", [b"", b"FCSNAP", b"rubbish" * 10])
-def test_a_corrupt_snapshot_is_skipped(tmp_path: Path, damage: bytes, caplog: pytest.LogCaptureFixture) -> None:
-    """The one before is used, the damaged one named and put aside, and the next write keeps the sound one."""
+@pytest.mark.parametrize("corruption", [b"", b"FCSNAP", b"rubbish" * 10])
+def test_a_corrupt_snapshot_is_skipped(tmp_path: Path, corruption: bytes, caplog: pytest.LogCaptureFixture) -> None:
+    """The one before is used, the corrupted one named and put aside, and the next write keeps the sound one."""
     written(tmp_path, 9, 20)
-    (tmp_path / "snapshot").write_bytes(damage)
+    (tmp_path / "snapshot").write_bytes(corruption)
     assert make_store(tmp_path, LateExecutor()).load() == snapshot_at(9)
     assert f"{tmp_path / 'snapshot'}, offset" in caplog.text
     assert "falling back to" in caplog.text
-    assert (tmp_path / "snapshot.damaged").read_bytes() == damage
+    assert (tmp_path / "snapshot.damaged").read_bytes() == corruption
     assert written(tmp_path, 30).needed_from == 8
     assert make_store(tmp_path, LateExecutor()).load() == snapshot_at(30)
 
 
 def test_a_previous_snapshot_that_would_forget_something_is_not_used(tmp_path: Path) -> None:
-    """Where the log does not go on from it, the damage of the newer one stops the master."""
+    """Where the log does not go on from it, the corruption of the newer one stops the master."""
     written(tmp_path, 9, 20)
     content = (tmp_path / "snapshot").read_bytes()
     (tmp_path / "snapshot").write_bytes(content[:-1])
@@ -267,7 +267,7 @@ def test_a_previous_snapshot_that_would_forget_something_is_not_used(tmp_path: P
 
 
 def test_what_this_software_cannot_read_is_not_skipped(tmp_path: Path) -> None:
-    """A whole file of a newer version, or of a state that does not decode, stops the master: it is no damage."""
+    """A whole file of a newer version, or of a state that does not decode, stops the master: it is no corruption."""
     written(tmp_path, 9, 20)
     content = bytearray((tmp_path / "snapshot").read_bytes())
     content[7] += 1

@@ -17,7 +17,7 @@ def test_ticks_in_time_say_nothing() -> None:
 
 
 def test_a_late_tick_names_the_causes() -> None:
-    """What the disk and the processor took is told apart from what the machine did not give."""
+    """What the disk and the CPU took is told apart from what the machine did not give."""
     stalls = StallDetector(PERIOD_S, ELECTION_S)
     stalls.on_tick(10.0, 2.0, 3.0)
     line = stalls.on_tick(11.0, 2.6, 3.1)

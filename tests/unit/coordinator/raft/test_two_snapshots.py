@@ -1,4 +1,5 @@
-"""The newest snapshot damaged, and a snapshot that takes long to check: nothing acknowledged is lost, nobody waits."""
+"""The newest snapshot corrupted, and a snapshot that takes long to check: nothing acknowledged is lost, nobody
+waits."""
 
 from __future__ import annotations
 
@@ -41,8 +42,8 @@ def test_the_disk_keeps_the_log_after_the_older_snapshot(tmp_path: Path) -> None
         assert net.masters[leader]._journal[0][1] == store.stats.index - 1
 
 
-@pytest.mark.parametrize("damage", ["flip", "cut", "gone"])
-def test_a_master_starts_from_the_snapshot_before_a_corrupt_one(tmp_path: Path, damage: str) -> None:
+@pytest.mark.parametrize("corruption", ["flip", "cut", "gone"])
+def test_a_master_starts_from_the_snapshot_before_a_corrupt_one(tmp_path: Path, corruption: str) -> None:
     """All masters lose their newest snapshot at once: every acknowledged command is there, and it goes on."""
     with network(tmp_path, settings=SETTINGS) as net:
         leader = net.elect()
@@ -53,7 +54,7 @@ def test_a_master_starts_from_the_snapshot_before_a_corrupt_one(tmp_path: Path, 
             path = tmp_path / id / "snapshot"
             content = bytearray(path.read_bytes())
             content[len(content) // 2] ^= 1
-            match damage:
+            match corruption:
                 case "flip":
                     path.write_bytes(content)
                 case "cut":
@@ -73,7 +74,7 @@ def test_a_master_starts_from_the_snapshot_before_a_corrupt_one(tmp_path: Path, 
 
 
 def test_a_leader_s_snapshot_leaves_no_older_one_to_go_back_to(tmp_path: Path) -> None:
-    """A follower whose log was replaced by a snapshot refuses when that is damaged: going back would forget."""
+    """A follower whose log was replaced by a snapshot refuses when that is corrupted: going back would forget."""
     with network(tmp_path, settings=SETTINGS) as net:
         leader = net.elect()
         commit_many(net, leader, 50, "c")

@@ -58,7 +58,7 @@ ADMITTING = Machine(_apply, _encode, _decode)
 
 @dataclass
 class Fleet:
-    """Masters with disks: what Seat does for real ones is done here by `look`."""
+    """Masters with disks: what Voter identity does for real ones is done here by `look`."""
 
     net: Network
     silent: bool = True
@@ -337,7 +337,7 @@ def test_an_admission_revokes_the_old_disk_before_it_is_committed(tmp_path: Path
         fleet_.turns(300)
         assert net.leader() is None
         fleet_.start(leader)
-        net.mend(leader, other)
+        net.repair(leader, other)
         fleet_.run(lambda: net.masters[old].voters.replaced_by == "elsewhere")
         assert net.leader() in (leader, other)
 
@@ -421,7 +421,7 @@ def test_lost_disks_at_random(tmp_path: Path, seed: int) -> None:
                 fleet_.start(id)
             for one, other in combinations(ids, 2):
                 if not net.is_linked(one, other):
-                    net.mend(one, other)
+                    net.repair(one, other)
 
         fleet_.run(lambda: net.leader() is not None)
         for number in range(120):
@@ -437,7 +437,7 @@ def test_lost_disks_at_random(tmp_path: Path, seed: int) -> None:
             elif action < 0.85:
                 one, other = rng.sample(ids, 2)
                 if {one, other} <= net.masters.keys():
-                    (net.cut if net.is_linked(one, other) else net.mend)(one, other)
+                    (net.cut if net.is_linked(one, other) else net.repair)(one, other)
             elif action < 0.92 and len(net.masters) == len(ids):
                 net.stop(rng.choice([id for id in ids if id != learner]))
             else:

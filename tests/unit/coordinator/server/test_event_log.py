@@ -1,4 +1,4 @@
-"""The story as its readers get it: at once, in order, and never with a hole that nobody tells of."""
+"""The event log as its readers get it: at once, in order, and never with a hole that nobody tells of."""
 
 from __future__ import annotations
 

@@ -96,7 +96,7 @@ def test_masters_with_another_file() -> None:
 
 
 def test_a_master_that_does_not_vote() -> None:
-    """It is named with the command that helps, and counts for no majority; before the founding none votes."""
+    """It is named with the command that helps, and counts for no majority; before the bootstrap none votes."""
     learner = master("m2")
     learner.role = "learner"
     said = "master m2 does not vote because its data directory is new; promote it with `clusterctl masters replace m2`"
@@ -249,8 +249,8 @@ def test_quarantine_lost_copies_and_unformed_shards_are_said() -> None:
     lost = replace(
         ALL_WELL, shard_health=[cluster_pb2.ShardHealth(shard_id=2, is_lost=True, unavailable_reason="corrupt")]
     )
-    damaged = replace(ALL_WELL, corrupt_copies=[CorruptCopy(1, "w1", "key 'a' does not match its checksum")])
-    assert problems(state, damaged)[0] == (
+    corrupted = replace(ALL_WELL, corrupt_copies=[CorruptCopy(1, "w1", "key 'a' does not match its checksum")])
+    assert problems(state, corrupted)[0] == (
         "the last copy of shard 1, on w1, is corrupt (key 'a' does not match its checksum); intact data is still "
         "served; start a worker that previously held the shard, or overwrite or delete the key if one is named"
     )

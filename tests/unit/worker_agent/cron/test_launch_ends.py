@@ -20,8 +20,8 @@ from tests.unit.worker_agent.cron.test_launcher import (
     SUCCEEDED,
     WAIT_S,
     Desk,
+    ack_of,
     has_declined,
-    receipt_of,
     script,
 )
 from tests.unit.worker_agent.cron.test_launcher_stops import known, stop_of
@@ -79,7 +79,7 @@ async def test_a_disk_that_takes_nothing_declines_at_once_and_comes_back(tmp_pat
         answer = await desk.final(order)
         assert has_declined(answer, BUSY)
         assert (answer.reason, desk.launcher.slots_free) == (FULL, 0)
-    await desk.launcher.on_ack(receipt_of(await desk.final(orders[0])))
+    await desk.launcher.on_ack(ack_of(await desk.final(orders[0])))
     unanswered = orders[1:]
     assert known(desk) == {token_of(order.launch) for order in unanswered}
     assert desk.launcher.pending_reports() == [await desk.final(order) for order in unanswered]
@@ -148,7 +148,7 @@ async def test_a_disk_that_hangs_declines_and_loses_no_result(
 
 
 async def test_a_result_that_the_disk_does_not_take_is_reported(tmp_path: Path, disk: Disk) -> None:
-    """A run that ends on a full disk has its result; it is named until its receipt, and written when there is room."""
+    """A run that ends on a full disk has its result; it is named until its ack, and written when there is room."""
     desk = Desk(tmp_path / "data")
     await desk.launcher.start()
     gate = tmp_path / "gate"
@@ -161,7 +161,7 @@ async def test_a_result_that_the_disk_does_not_take_is_reported(tmp_path: Path, 
     gate.touch()
     results = [await desk.final(order) for order in orders]
     assert [result.state for result in results] == [SUCCEEDED, SUCCEEDED]
-    await desk.launcher.on_ack(receipt_of(results[0]))
+    await desk.launcher.on_ack(ack_of(results[0]))
     assert desk.launcher.pending_reports() == results[1:]
     disk.is_full = False
     await until_room(desk)
@@ -195,8 +195,8 @@ async def test_an_agent_starts_on_a_full_disk(tmp_path: Path, disk: Disk) -> Non
     await again.launcher.stop()
 
 
-async def test_a_receipt_that_comes_while_the_result_is_written_counts(tmp_path: Path, disk: Disk) -> None:
-    """Else the result would be reported for ever: the receipt of what is acked changes nothing."""
+async def test_an_ack_that_comes_while_the_result_is_written_counts(tmp_path: Path, disk: Disk) -> None:
+    """Else the result would be reported for ever: the ack of what is acked changes nothing."""
     desk = Desk(tmp_path / "data")
     await desk.launcher.start()
     gate = tmp_path / "gate"
@@ -210,7 +210,7 @@ async def test_a_receipt_that_comes_while_the_result_is_written_counts(tmp_path:
     disk.is_syncing.clear()
     disk.is_full = False
     assert await asyncio.to_thread(disk.is_syncing.wait, WAIT_S)
-    await desk.launcher.on_ack(receipt_of(result))
+    await desk.launcher.on_ack(ack_of(result))
     disk.may_go_on.set()
     await until_room(desk)
     assert desk.launcher.pending_reports() == []

@@ -106,7 +106,7 @@ def script(source: str, **fields: object) -> session_pb2.LaunchDispatch:
     return order_of(sys.executable, "-c", source, **fields)  # type: ignore[arg-type]
 
 
-def receipt_of(report: session_pb2.LaunchReport) -> session_pb2.LaunchReportAck:
+def ack_of(report: session_pb2.LaunchReport) -> session_pb2.LaunchReportAck:
     """The leader's answer to a report."""
     return session_pb2.LaunchReportAck(
         job_id=report.job_id,
@@ -406,8 +406,8 @@ async def test_a_token_starts_once(desk: Desk, tmp_path: Path) -> None:
     assert witness.read_text() == "xx"
 
 
-async def test_a_result_survives_a_restart_until_its_receipt(tmp_path: Path) -> None:
-    """A result without a receipt is pending in the next agent too; with one it is known, without what was printed."""
+async def test_a_result_survives_a_restart_until_its_ack(tmp_path: Path) -> None:
+    """A result without an ack is pending in the next agent too; with one it is known, without what was printed."""
     order = script("print('kept')")
     first = Desk(tmp_path)
     await first.launcher.start()
@@ -418,7 +418,7 @@ async def test_a_result_survives_a_restart_until_its_receipt(tmp_path: Path) -> 
     second = Desk(tmp_path)
     await second.launcher.start()
     assert second.launcher.pending_reports() == [result]
-    await second.launcher.on_ack(receipt_of(result))
+    await second.launcher.on_ack(ack_of(result))
     assert second.launcher.pending_reports() == []
     await second.launcher.stop()
 
@@ -455,11 +455,11 @@ async def test_a_run_that_outlives_its_agent_is_ended_and_never_started_again(tm
 
 
 async def test_running_launches_are_named_to_a_new_leader(desk: Desk) -> None:
-    """What runs is pending as RUNNING, also after a receipt for its start; its end replaces that."""
+    """What runs is pending as RUNNING, also after an ack for its start; its end replaces that."""
     order = script("import sys; sys.stdin.read(); import time; time.sleep(60)", timeout_s=60.0)
     await desk.launcher.launch(order)
     await desk.running(order)
-    await desk.launcher.on_ack(receipt_of(desk.reports[0]))
+    await desk.launcher.on_ack(ack_of(desk.reports[0]))
     assert [report.state for report in desk.launcher.pending_reports()] == [RUNNING]
     assert desk.launcher.running == 1
 
@@ -512,7 +512,7 @@ async def test_over_the_limit_an_order_is_declined_at_once(tmp_path: Path) -> No
     assert answer in again.launcher.pending_reports()
     await again.launcher.launch(second)
     assert again.reports == [answer]
-    await again.launcher.on_ack(receipt_of(answer))
+    await again.launcher.on_ack(ack_of(answer))
     assert answer not in again.launcher.pending_reports()
     await again.launcher.launch(second)
     await again.launcher.stop()
@@ -535,7 +535,7 @@ async def test_a_run_of_a_job_that_is_gone_is_told_of_once(desk: Desk, caplog: p
     order = script(f"import os,time\nwhile not os.path.exists({str(gate)!r}): time.sleep(0.01)")
     await desk.launcher.launch(order)
     await desk.running(order)
-    refusal = receipt_of(desk.reports[0])
+    refusal = ack_of(desk.reports[0])
     refusal.refusal = "unknown launch; it was deleted or pruned from the history"
     for _ in range(5):
         await desk.launcher.on_ack(refusal)
@@ -566,7 +566,7 @@ def test_the_journal_drops_a_torn_tail(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("line", [b"{}", b"no json", b'{"token":"b/1/1","report":"%%"}', b'{"token":"x","report":""}'])
-def test_the_journal_refuses_damage(tmp_path: Path, line: bytes) -> None:
+def test_the_journal_refuses_corruption(tmp_path: Path, line: bytes) -> None:
     """A complete line that cannot be read stops the agent, with the file and the line."""
     journal = LaunchJournal(tmp_path)
     journal.begin("b/1/1", "r1")
@@ -578,7 +578,7 @@ def test_the_journal_refuses_damage(tmp_path: Path, line: bytes) -> None:
 
 
 def test_the_journal_stays_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Old launches that have ended and were acked are forgotten, results without a receipt up to a limit."""
+    """Old launches that have ended and were acked are forgotten, results without an ack up to a limit."""
     monkeypatch.setattr(os, "fsync", lambda descriptor: None)
     journal = LaunchJournal(tmp_path)
     journal.begin("running", "r")
@@ -615,7 +615,7 @@ def test_a_launch_that_was_dropped_is_not_written_of_again(tmp_path: Path, monke
     LaunchJournal(tmp_path).close()
 
 
-def test_the_journal_keeps_no_output_behind_a_receipt(tmp_path: Path) -> None:
+def test_the_journal_keeps_no_output_behind_an_ack(tmp_path: Path) -> None:
     """What the masters have is not carried along: neither in memory nor in the file that is written anew."""
     journal = LaunchJournal(tmp_path)
     report = session_pb2.LaunchReport(job_id="a", scheduled_at_unix_ms=1, attempt=1, state=SUCCEEDED, output=b"x" * 999)

@@ -18,9 +18,9 @@ from tests.unit.worker_agent.cron.test_launcher import (
     SUCCEEDED,
     WAIT_S,
     Desk,
+    ack_of,
     find_with_token,
     order_of,
-    receipt_of,
     script,
 )
 from worker_agent.cron.command import key_of, token_of
@@ -390,8 +390,8 @@ async def test_nothing_starts_without_a_lease(tmp_path: Path) -> None:
 # Heartbeats
 
 
-async def test_heartbeats_name_every_launch_until_its_receipt(tmp_path: Path) -> None:
-    """Running, ended without a receipt: named; after the receipt no more."""
+async def test_heartbeats_name_every_launch_until_its_ack(tmp_path: Path) -> None:
+    """Running, ended without an ack: named; after the ack no more."""
     desk = Desk(tmp_path / "data")
     await desk.launcher.start()
     gate = tmp_path / "gate"
@@ -404,9 +404,9 @@ async def test_heartbeats_name_every_launch_until_its_receipt(tmp_path: Path) ->
     gate.touch()
     assert (await desk.final(second)).state == FAILED
     assert known(desk) == both
-    await desk.launcher.on_ack(receipt_of(await desk.final(first)))
+    await desk.launcher.on_ack(ack_of(await desk.final(first)))
     assert known(desk) == {token_of(second.launch)}
-    await desk.launcher.on_ack(receipt_of(await desk.final(second)))
+    await desk.launcher.on_ack(ack_of(await desk.final(second)))
     assert known(desk) == set()
     await desk.launcher.stop()
 

@@ -94,8 +94,8 @@ async def test_a_memory_limit_stops_a_hog(desk: Desk) -> None:
     assert (result.state, b"too much" in result.output) == (SUCCEEDED, True)
 
 
-async def test_a_processor_limit_stops_a_run_that_computes(desk: Desk) -> None:
-    """At the end of its processor time a run is ended by the system."""
+async def test_a_cpu_limit_stops_a_run_that_computes(desk: Desk) -> None:
+    """At the end of its CPU time a run is ended by the system."""
     result = await result_of(desk, script("while True: pass", cpu_s_max=0.5))
     assert (result.state, result.reason) == (FAILED, "ended by SIGXCPU")
 

@@ -18,7 +18,7 @@ def stop(cluster: Cluster, node: Node) -> None:
         assert cluster.deliver(1) or any(each.work(1) for each in cluster.nodes.values()), "it goes on for ever"
 
 
-def test_ceding_hands_over_from_hand_to_hand() -> None:
+def test_handoff_goes_directly_to_the_successor() -> None:
     """The old primary finishes what is in flight and stops; its target serves at once, before the masters decide."""
     cluster = Cluster("w1", "w2")
     old = cluster.form("w1", "w2")
@@ -165,7 +165,7 @@ def test_lent_leases_end_in_time_by_every_clock(old_rate: float, new_rate: float
     assert not new.replica.may_read(new.now)
 
 
-def test_a_ceded_primary_serves_again_at_the_next_epoch() -> None:
+def test_a_handed_off_primary_serves_again_at_the_next_epoch() -> None:
     """A move is rolled back to an epoch behind the successor's; the old primary goes on once that lease is over."""
     cluster = Cluster("w1", "w2")
     old = cluster.form("w1", "w2")
@@ -191,7 +191,7 @@ def test_what_the_old_primary_reports_is_what_it_has_said() -> None:
     cluster.now = Monotonic(cluster.now + TIMES.handoff_wait_s)
     old.advance()
     assert not old.replica.is_serving
-    cluster.mend("w1", "w3")
+    cluster.repair("w1", "w3")
     late = [mail for mail in cluster.mail if mail[1].node_id == "w2"]
     cluster.mail = type(cluster.mail)(mail for mail in cluster.mail if mail[1].node_id != "w2")
     cluster.settle()
@@ -203,7 +203,7 @@ def test_what_the_old_primary_reports_is_what_it_has_said() -> None:
 
 
 def test_a_replica_that_is_lost_takes_nothing_over() -> None:
-    """Damage that is found after the old primary's word, while the last writes are applied, ends all roles."""
+    """Corruption that is found after the old primary's word, while the last writes are applied, ends all roles."""
     cluster = Cluster("w1", "w2")
     old = cluster.form("w1", "w2")
     old.submit(1)

@@ -1,4 +1,4 @@
-"""The replica machine, step by step: writes, leases, failovers, copies, ceding, faults of the store.
+"""The replica machine, step by step: writes, leases, failovers, copies, handing off, faults of the store.
 
 The simulation is tests/sim/test_replica_seeds.py.
 """
@@ -86,7 +86,7 @@ def test_reads_need_the_leases_of_all_needed_replicas() -> None:
     primary.feed(Barrier(9))
     cluster.settle()
     assert 9 not in primary.settled
-    cluster.mend("w1", "w3")
+    cluster.repair("w1", "w3")
     cluster.pass_time(0.5)
     assert primary.settled[9].error is None
     assert primary.replica.may_read(cluster.now)
@@ -228,7 +228,7 @@ def test_the_serving_primary_goes_on_at_the_next_epoch() -> None:
     primary.submit(999)
     cluster.settle()
     assert 999 not in primary.settled, "what was told to be in sync is needed from before"
-    cluster.mend("w1", "w3")
+    cluster.repair("w1", "w3")
     cluster.assign(cluster.view(3, "w1", "w2", "w3"))
     cluster.pass_time(0.5)
     assert primary.settled[999].error is None
@@ -250,7 +250,7 @@ def test_a_replica_that_was_away_gets_what_it_lacks() -> None:
         primary.submit(token)
     cluster.settle()
     assert primary.settled[19].error is None
-    cluster.mend("w1", "w2")
+    cluster.repair("w1", "w2")
     cluster.assign(cluster.view(3, "w1", joining=("w2",)))
     arrived = []
     for _ in range(20):
@@ -279,7 +279,7 @@ def test_a_copy_goes_on_where_it_was() -> None:
     assert cursor != b""
     cluster.cut("w1", "w2")
     joiner.work()
-    cluster.mend("w1", "w2")
+    cluster.repair("w1", "w2")
     cluster.pass_time(1.0)
     assert primary.report.caught_up == ("w2",)
     assert primary.replica.copies()[0].rows < 2 * 300
@@ -300,7 +300,7 @@ def test_a_sealed_shard_is_applied_everywhere() -> None:
         assert (position.last, position.applied) == (5, 5)
 
 
-def test_a_damaged_store_is_reported_as_lost() -> None:
+def test_a_corrupted_store_is_reported_as_lost() -> None:
     """A store that cannot be trusted ends the replica; a primary doubts what was in flight."""
     cluster = Cluster("w1", "w2")
     primary = cluster.form("w1", "w2")
@@ -314,8 +314,8 @@ def test_a_damaged_store_is_reported_as_lost() -> None:
 
 
 @pytest.mark.parametrize("is_initialized", [True, False])
-def test_an_empty_store_of_a_formed_shard_is_a_loss(is_initialized: bool) -> None:
-    """Before the shard is formed an empty store is its beginning; afterwards it is one that was lost."""
+def test_an_empty_store_of_an_initialized_shard_is_a_loss(is_initialized: bool) -> None:
+    """Before the shard is initialized an empty store is its beginning; afterwards it is one that was lost."""
     cluster = Cluster("w1", "w2")
     cluster.assign(cluster.view(1, "w1", "w2", is_initialized=is_initialized))
     cluster.settle()

@@ -49,11 +49,11 @@ def test_a_record_that_somebody_may_have_keeps_its_place_on_a_full_disk() -> Non
     cluster.settle()
     assert isinstance(primary.settled[1].error, OutcomeUnknown)
     assert (backup.store.position().last, primary.store.position().last) == (1, 0)
-    cluster.mend("w1", "w2")
+    cluster.repair("w1", "w2")
     cluster.pass_time(0.1)
     cluster.cut("w1", "w2")
     cluster.pass_time(1.0)
-    cluster.mend("w1", "w2")
+    cluster.repair("w1", "w2")
     primary.store.is_full = False
     cluster.pass_time(1.0)
     primary.submit(2, "b")
@@ -80,7 +80,7 @@ def test_a_last_copy_without_writers_notices_that_its_disk_has_room_again() -> N
 def test_a_primary_whose_disk_hangs_is_not_needed_by_who_follows_it() -> None:
     """Its append never ends; another replica takes over with all that was acknowledged, and nothing is read here."""
     cluster = Cluster("w1", "w2", "w3")
-    primary, heir = cluster.form("w1", "w2", "w3"), cluster.nodes["w2"]
+    primary, successor = cluster.form("w1", "w2", "w3"), cluster.nodes["w2"]
     primary.submit(1)
     cluster.settle()
     primary.is_stuck = True
@@ -88,9 +88,9 @@ def test_a_primary_whose_disk_hangs_is_not_needed_by_who_follows_it() -> None:
     cluster.settle()
     cluster.assign(cluster.view(2, "w2", "w3"))
     cluster.pass_time(PROMISE_S + 0.1)
-    assert (heir.replica.is_serving, primary.replica.may_read(cluster.now)) == (True, False)
+    assert (successor.replica.is_serving, primary.replica.may_read(cluster.now)) == (True, False)
     assert isinstance(primary.settled[2].error, OutcomeUnknown)
-    assert heir.store.get("a") == "v1"
+    assert successor.store.get("a") == "v1"
 
 
 def test_a_replica_with_a_full_disk_lags() -> None:
@@ -159,22 +159,22 @@ def test_stores_of_earlier_processes_are_unconfirmed_until_two_logs_have_met() -
     backup.restart(replace(view, role=ReplicaRole.IN_SYNC))
     cluster.pass_time(5.0)
     assert [node.report.is_unconfirmed for node in (primary, backup)] == [True, True]
-    cluster.mend("w1", "w2")
+    cluster.repair("w1", "w2")
     cluster.settle()
     assert [node.report.is_unconfirmed for node in (primary, backup)] == [False, False]
 
 
-def test_an_heir_whose_assignments_are_far_behind_takes_nothing_over() -> None:
+def test_an_successor_whose_assignments_are_far_behind_takes_nothing_over() -> None:
     """A full disk held back the one that takes the shard away; opened again behind that, it serves by the cutover."""
     cluster = Cluster("w1", "w2")
     cluster.form("w1", "w2")
-    heir = cluster.nodes["w2"]
+    successor = cluster.nodes["w2"]
     cluster.assign(cluster.view(4, "w1", "w2", handoff_to="w2"), "w1")
     cluster.pass_time(3 * TIMES.handoff_wait_s)
-    heir.restart(cluster.view(5, "w2", "w1"))
+    successor.restart(cluster.view(5, "w2", "w1"))
     cluster.assign(cluster.view(5, "w2", "w1"), "w1")
     cluster.pass_time(PROMISE_S + 0.1)
-    assert heir.replica.state == "serving"
+    assert successor.replica.state == "serving"
 
 
 def test_what_was_told_of_one_move_counts_for_no_other() -> None:

@@ -112,7 +112,7 @@ async def test_a_stream_that_ended_with_a_bug_is_opened_again(caplog: pytest.Log
 
 
 @pytest.mark.parametrize("is_response", [False, True])
-async def test_a_peer_that_has_nothing_to_say_gives_receipts(is_response: bool) -> None:
+async def test_a_peer_that_has_nothing_to_say_gives_acks(is_response: bool) -> None:
     """Shows that frames go on coming in either direction, and that their writer hears how far they were read."""
     async with a_pair() as (dialling, listening):
         writer, reader = (listening, dialling) if is_response else (dialling, listening)

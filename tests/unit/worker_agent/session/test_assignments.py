@@ -182,7 +182,7 @@ def test_the_file_round_trips() -> None:
 
 @settings(deadline=None)
 @given(st.data())
-def test_any_damage_to_the_file_is_found(data: st.DataObject) -> None:
+def test_any_corruption_to_the_file_is_found(data: st.DataObject) -> None:
     """A changed byte or a cut file is refused with the file's name and the way out."""
     content = bytearray(encode(Stored("c-1", session_pb2.Assignment(generation=9, shards=[entry(1, 5, PRIMARY)]))))
     position = data.draw(st.integers(0, len(content) - 1))

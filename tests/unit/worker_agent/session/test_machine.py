@@ -245,7 +245,7 @@ def test_a_master_that_greets_and_hangs_up_makes_no_hot_loop(driver: Driver) -> 
 
 
 def test_hello_says_who_the_worker_is_and_what_it_runs(driver: Driver) -> None:
-    """The first message is a Hello with the node, the cluster's name and the launches without a receipt."""
+    """The first message is a Hello with the node, the cluster's name and the launches without an ack."""
     driver.dial()
     launch = session_pb2.LaunchReport(job_id="loop_01", attempt=1, state=types_pb2.LAUNCH_STATE_RUNNING)
     (action,) = driver.feed(StreamOpened(1, (launch,)))
@@ -284,7 +284,7 @@ def test_reports_without_a_session_are_left_to_the_next_welcome(driver: Driver) 
 
 
 def test_launch_reports_are_asked_for_again_and_again(driver: Driver) -> None:
-    """Every five seconds the reports without a receipt are gathered again."""
+    """Every five seconds the reports without an ack are gathered again."""
     driver.open()
     gathered_at = []
     for sequence in range(1, 25):
@@ -489,13 +489,13 @@ def test_an_order_found_after_a_long_pause_is_not_run(driver: Driver) -> None:
     assert driver.grant(1) == ()
 
 
-def test_receipts_are_handed_on(driver: Driver) -> None:
-    """A receipt reaches the launcher, also while the worker leaves."""
+def test_acks_are_handed_on(driver: Driver) -> None:
+    """An ack reaches the launcher, also while the worker leaves."""
     driver.open()
-    receipt = session_pb2.LaunchReportAck(job_id="loop_01", attempt=1)
-    assert driver.say(launch_report_ack=receipt) == (Ack(receipt),)
+    ack = session_pb2.LaunchReportAck(job_id="loop_01", attempt=1)
+    assert driver.say(launch_report_ack=ack) == (Ack(ack),)
     driver.feed(StopRequested("maintenance"))
-    assert driver.say(launch_report_ack=receipt) == (Ack(receipt),)
+    assert driver.say(launch_report_ack=ack) == (Ack(ack),)
 
 
 # Endings

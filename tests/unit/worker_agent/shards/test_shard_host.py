@@ -1,4 +1,4 @@
-"""One hosted shard with a real store: who is told that it serves, and what damage on its disk does to it."""
+"""One hosted shard with a real store: who is told that it serves, and what corruption on its disk does to it."""
 
 from __future__ import annotations
 
@@ -99,11 +99,11 @@ class AssignmentTracker:
         with closing(sqlite3.connect(self.path)) as connection, connection:
             connection.execute("UPDATE entries SET value = x'76616c7566'")
 
-    async def damage_told(self) -> str:
+    async def corruption_reported(self) -> str:
         """What the leader hears."""
-        figure = await self.shard.stats()
-        assert figure is not None
-        return figure.corruption
+        stat = await self.shard.stats()
+        assert stat is not None
+        return stat.corruption
 
     async def scrub(self) -> None:
         """A whole round."""
@@ -236,7 +236,8 @@ async def test_what_follows_from_the_first_half_of_a_batch_is_dropped_with_the_s
 
 
 async def test_the_last_copy_stays_in_service(hosting: AssignmentTracker, caplog: pytest.LogCaptureFixture) -> None:
-    """Damage in the only copy is told in the log, and the shard goes on: what is sound in it is all that there is."""
+    """Corruption in the only copy is told in the log, and the shard goes on: what is sound in it is all that there
+    is."""
     await hosting.put("a")
     await hosting.scrub()
     assert not caplog.records, "a sound store is no news"
@@ -245,38 +246,39 @@ async def test_the_last_copy_stays_in_service(hosting: AssignmentTracker, caplog
     assert "the last copy is corrupt and stays in service" in caplog.text
     assert hosting.shard.is_serving
     await hosting.put("b")
-    assert "does not match" in await hosting.damage_told()
+    assert "does not match" in await hosting.corruption_reported()
     assert (hosting.tally.found, hosting.tally.repaired) == (1, 0)
 
 
-async def test_a_damaged_row_that_is_written_again_is_forgiven(hosting: AssignmentTracker) -> None:
-    """A clean round of the scrub ends what the leader is told, and the copy counts as mended."""
+async def test_a_corrupted_row_that_is_written_again_is_forgiven(hosting: AssignmentTracker) -> None:
+    """A clean round of the scrub ends what the leader is told, and the copy counts as repaired."""
     await hosting.put("a")
     hosting.flip()
     await hosting.scrub()
-    assert await hosting.damage_told()
+    assert await hosting.corruption_reported()
     assert hosting.tally.bytes == 0, "what is damaged does not count as checked"
     await hosting.put("a")
     await hosting.scrub()
-    assert await hosting.damage_told() == ""
+    assert await hosting.corruption_reported() == ""
     assert (hosting.tally.found, hosting.tally.repaired) == (1, 1)
     assert hosting.tally.bytes > len("annavalue")
 
 
-async def test_damage_behind_the_scrub_is_not_forgiven_by_it(hosting: AssignmentTracker) -> None:
-    """A row is found damaged in a round that has passed it: only the next round can say that no damage is left."""
+async def test_corruption_behind_the_scrub_is_not_forgiven_by_it(hosting: AssignmentTracker) -> None:
+    """A row is found corrupted in a round that has passed it: only the next round can say that no corruption is
+    left."""
     await hosting.put("a")
     cursor = await hosting.shard.integrity.scrub(b"")
     assert not hosting.shard.report_corruption(CorruptData("key 'a' does not match"))
     while cursor:
         cursor = await hosting.shard.integrity.scrub(cursor)
-    assert await hosting.damage_told()
+    assert await hosting.corruption_reported()
     await hosting.scrub()
-    assert await hosting.damage_told() == ""
+    assert await hosting.corruption_reported() == ""
 
 
-async def test_a_damaged_last_copy_goes_when_there_is_another(hosting: AssignmentTracker) -> None:
-    """As soon as another worker is in sync the damaged copy is given up, and the files of it are not to be used."""
+async def test_a_corrupted_last_copy_goes_when_there_is_another(hosting: AssignmentTracker) -> None:
+    """As soon as another worker is in sync the corrupted copy is given up, and the files of it are not to be used."""
     await hosting.put("a")
     hosting.corruption()
     await hosting.scrub()
@@ -286,28 +288,28 @@ async def test_a_damaged_last_copy_goes_when_there_is_another(hosting: Assignmen
     assert hosting.reports[-1].progress == session_pb2.REPLICA_PROGRESS_LOST
 
 
-async def test_a_copy_of_a_damaged_last_copy_fails_and_harms_nothing(hosting: AssignmentTracker) -> None:
+async def test_a_copy_of_a_corrupted_last_copy_fails_and_harms_nothing(hosting: AssignmentTracker) -> None:
     """All rows are read before the first is sent, for which its receiver would forget an older copy."""
     for key in ("a", "b"):
         await hosting.put(key)
     hosting.corruption()
     hosting.shard.assign(replace(ALONE, is_initialized=True, epoch=2, joining=("w2",)))
     hosting.shard.feed(PeerConnected("w2"))
-    standing = replication_pb2.ShardMessage(shard_id=1, epoch=2, position=replication_pb2.ReplicaPosition())
+    position = replication_pb2.ShardMessage(shard_id=1, epoch=2, position=replication_pb2.ReplicaPosition())
     await hosting.until(lambda: any(message.HasField("probe") for message in hosting.sent))
-    hosting.shard.feed(PeerMessage("w2", standing, True))
+    hosting.shard.feed(PeerMessage("w2", position, True))
     await hosting.until(lambda: bool(hosting.reports[-1].lagging))
     assert list(hosting.reports[-1].lagging) == ["w1", "w2"]
     assert "w1 cannot read its rows: " in hosting.reports[-1].reason
     assert "w2 cannot be given a copy" in hosting.reports[-1].reason
     assert "will be rebuilt" not in hosting.reports[-1].reason, "there is no other one"
     assert not any(message.HasField("copy_chunk") for message in hosting.sent)
-    assert "does not match" in await hosting.damage_told()
+    assert "does not match" in await hosting.corruption_reported()
     assert hosting.shard.is_serving
     await hosting.put("b")
 
 
-async def test_a_damaged_record_costs_a_last_copy_nothing(
+async def test_a_corrupted_record_costs_a_last_copy_nothing(
     hosting: AssignmentTracker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Who comes back and needs the record is given rows instead, and the shard goes on being served."""
@@ -325,7 +327,7 @@ async def test_a_damaged_record_costs_a_last_copy_nothing(
         hosting.shard.feed(PeerMessage("w2", replication_pb2.ShardMessage(shard_id=1, epoch=2, position=stands), True))
     await hosting.until(lambda: any(message.HasField("copy_chunk") for message in hosting.sent))
     assert hosting.shard.is_serving
-    assert "log record 2 does not match" in await hosting.damage_told()
+    assert "log record 2 does not match" in await hosting.corruption_reported()
 
 
 async def test_a_disk_that_hangs_is_told(hosting: AssignmentTracker, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -350,7 +352,7 @@ async def test_a_disk_that_hangs_is_told(hosting: AssignmentTracker, monkeypatch
     assert not hosting.shard.problem
 
 
-async def test_a_damaged_last_copy_is_not_cut(hosting: AssignmentTracker) -> None:
+async def test_a_corrupted_last_copy_is_not_cut(hosting: AssignmentTracker) -> None:
     """It does not stop for a cut that could not be made of it; a sound one does."""
     await hosting.put("a")
     assert not hosting.shard.report_corruption(CorruptData("a row"))
@@ -384,11 +386,11 @@ async def test_a_write_that_fails_says_nothing_of_the_rows(hosting: AssignmentTr
     assert (hosting.shard.integrity.is_verified, hosting.shard.integrity.verification_error) == (True, "")
 
 
-async def test_a_read_that_finds_damage_gives_the_copy_up(hosting: AssignmentTracker) -> None:
+async def test_a_read_that_finds_corruption_gives_the_copy_up(hosting: AssignmentTracker) -> None:
     """Beside another copy the replica goes at once, not at the next scrub; a last copy stays and tells."""
     await hosting.put("a")
     assert not hosting.shard.report_corruption(CorruptData("a row"))
-    assert (hosting.shard.is_serving, await hosting.damage_told()) == (True, "a row")
+    assert (hosting.shard.is_serving, await hosting.corruption_reported()) == (True, "a row")
     hosting.shard.integrity.corruption = ""
     hosting.shard.assign(replace(ALONE, is_initialized=True, epoch=2, in_sync=("w1", "w2")))
     assert hosting.shard.report_corruption(CorruptData("a row"))
@@ -397,8 +399,8 @@ async def test_a_read_that_finds_damage_gives_the_copy_up(hosting: AssignmentTra
     assert (hosting.tally.found, hosting.serving) == (1, [True, False])
 
 
-async def test_a_damaged_copy_beside_others_is_lost(hosting: AssignmentTracker) -> None:
-    """Where there is another copy, a damaged one stops at once, says LOST, and is not checked any more."""
+async def test_a_corrupted_copy_beside_others_is_lost(hosting: AssignmentTracker) -> None:
+    """Where there is another copy, a corrupted one stops at once, says LOST, and is not checked any more."""
     await hosting.put("a")
     hosting.shard.assign(replace(ALONE, is_initialized=True, epoch=2, in_sync=("w1", "w2")))
     hosting.corruption()
@@ -492,7 +494,7 @@ async def test_a_shard_is_known_as_it_was_handed_over(host: tuple[Shards, Peers]
     assert shard.view.epoch == 2, "an assignment from before the cutover is late"
 
 
-async def test_damage_that_is_found_at_the_start_is_a_loss(host: tuple[Shards, Peers], tmp_path: Path) -> None:
+async def test_corruption_that_is_found_at_the_start_is_a_loss(host: tuple[Shards, Peers], tmp_path: Path) -> None:
     """A store that cannot be opened is reported and never served; it is made anew once others may copy to it."""
     shards, peers = host
     shards.follow([FOLLOWING], {}, 0)

@@ -121,7 +121,7 @@ async def test_a_stale_read_says_how_old_it_may_be() -> None:
 
 
 class Damageable(Rows):
-    """Rows of which one is damaged on the disk."""
+    """Rows of which one is corrupted on the disk."""
 
     def get(self, user: str, keys: Sequence[str]) -> list[StateItem]:
         if "bad" in keys:
@@ -134,7 +134,7 @@ class Damageable(Rows):
 
 
 async def test_a_last_copy_takes_no_write_that_it_could_not_apply() -> None:
-    """A key whose place on the disk is damaged is refused before it is in the log; the shard serves the others on."""
+    """A key whose place on the disk is corrupted is refused before it is in the log; the shard serves the others on."""
     shard = PlayedShard(Damageable())
     shard.in_sync_count = 1
     async with played_workers(PlayedHost(shard)) as [one]:
@@ -143,8 +143,9 @@ async def test_a_last_copy_takes_no_write_that_it_could_not_apply() -> None:
         assert (await one.core.write(put("good", b"1"), scope())).version == 1
 
 
-async def test_damage_is_answered_by_another_copy() -> None:
-    """A read, a batch and a condition that meet damage go on at the next primary; of a last copy the caller hears."""
+async def test_corruption_is_answered_by_another_copy() -> None:
+    """A read, a batch and a condition that meet corruption go on at the next primary; of a last copy the caller
+    hears."""
     good = Rows()
     primary, replica = PlayedShard(Damageable()), PlayedShard(good, node_id="w2")
     async with played_workers(PlayedHost(primary), PlayedHost(replica)) as [one, two]:
@@ -169,7 +170,8 @@ async def test_damage_is_answered_by_another_copy() -> None:
 
 
 async def test_a_refusal_is_a_read() -> None:
-    """A conflict tells what is applied, so without a lease it too waits for the replicas' word, and is judged anew."""
+    """A conflict tells what is applied, so without a lease it too waits for the replicas' word, and is evaluated
+    anew."""
     async with one_worker() as (shard, worker):
         await worker.core.write(put("a"), scope())
         shard.has_lease = False
@@ -192,8 +194,9 @@ def shard_payload(key: str, value: bytes) -> bytes:
 # Writing
 
 
-async def test_a_compare_and_set_waits_for_what_it_is_judged_against() -> None:
-    """While a write of the key is pending nothing is judged; then exactly one of two that expect its version wins."""
+async def test_a_compare_and_set_waits_for_what_it_is_evaluated_against() -> None:
+    """While a write of the key is pending nothing is evaluated; then exactly one of two that expect its version
+    wins."""
     async with one_worker() as (shard, worker):
         shard.is_held = True
         first = asyncio.create_task(worker.core.write(put("a"), scope()))
@@ -291,7 +294,7 @@ async def test_deadlines_say_how_sure_they_are() -> None:
         shard.is_serving = False
         with pytest.raises(NotPrimary, match="is not serving yet"):
             await worker.core.write(put("b"), scope(SOON_S))
-        # What was submitted and given up is judged against all the same.
+        # What was submitted and given up is evaluated against all the same.
         shard.is_serving = shard.has_lease = True
         shard.apply_next()
         assert (await worker.core.read(get("a"), scope())).items[0].version == 1
@@ -302,7 +305,7 @@ async def test_deadlines_say_how_sure_they_are() -> None:
 
 
 async def test_requests_wait_out_a_change_and_are_passed_on() -> None:
-    """Held while the shard cedes, requests go on at the new primary: the clients see a pause and no error."""
+    """Held while the shard hands off, requests go on at the new primary: the clients see a pause and no error."""
     rows = Rows()
     old, new = PlayedShard(rows), PlayedShard(rows, node_id="w2")
     hosts = PlayedHost(old), PlayedHost(new)
@@ -327,14 +330,14 @@ async def test_requests_wait_out_a_change_and_are_passed_on() -> None:
         assert one.service.router.forwarded == 2
 
 
-async def test_what_a_shard_passes_on_that_has_ceded_waits_for_the_next_epoch() -> None:
+async def test_what_a_shard_passes_on_that_has_handed_off_waits_for_the_next_epoch() -> None:
     """Before either has heard of the cutover, the old primary passes on and the new one holds it."""
     rows = Rows()
     old, new = PlayedShard(rows), PlayedShard(rows, node_id="w2")
     hosts = PlayedHost(old), PlayedHost(new)
     async with played_workers(*hosts) as [one, two]:
         old.is_serving = old.is_primary = new.is_serving = new.is_primary = False
-        old.has_ceded, old.primary, new.primary = True, two.place, one.place
+        old.has_handed_off, old.primary, new.primary = True, two.place, one.place
         writing = asyncio.create_task(one.core.write(put("a"), scope(is_idempotent=False)))
         await hosts[1].waits.wait()
         assert not writing.done()
@@ -345,11 +348,11 @@ async def test_what_a_shard_passes_on_that_has_ceded_waits_for_the_next_epoch() 
 
 @asynccontextmanager
 async def after_a_cutover() -> AsyncIterator[tuple[PlayedShard, PlayedWorker, PlayedWorker]]:
-    """A shard at its new primary; the worker that has ceded it, and that one."""
+    """A shard at its new primary; the worker that has handed off it, and that one."""
     rows = Rows()
     old, new = PlayedShard(rows), PlayedShard(rows, node_id="w2")
     async with played_workers(PlayedHost(old), PlayedHost(new)) as [one, two]:
-        old.is_serving, old.is_primary, old.has_ceded, old.primary = False, False, True, two.place
+        old.is_serving, old.is_primary, old.has_handed_off, old.primary = False, False, True, two.place
         yield new, one, two
 
 

@@ -127,7 +127,7 @@ def test_a_condition_waits_for_pending_writes_of_its_key_only() -> None:
 
 
 def test_a_pending_write_that_fails_leaves_no_trace() -> None:
-    """When the pending write is dropped unapplied, the next one is judged as if it had never been."""
+    """When the pending write is dropped unapplied, the next one is evaluated as if it had never been."""
     shard = Shard()
     shard.overlay.drop(shard.submit(put("a"), request_id="r1"))
     assert isinstance(shard.evaluate(write(put("a", expected=0), request_id="r1")), Accept)
@@ -154,7 +154,7 @@ def test_a_request_id_is_one_request() -> None:
     ],
 )
 def test_limits(mutations: Sequence[state_pb2.Mutation], expected: str | None) -> None:
-    """A user keeps at most so many keys, and so many bytes of keys and values; a refusal has both figures."""
+    """A user keeps at most so many keys, and so many bytes of keys and values; a refusal has both stats."""
     verdict = Shard().evaluate(write(*mutations))
     if expected is None:
         assert isinstance(verdict, Accept)
@@ -165,7 +165,8 @@ def test_limits(mutations: Sequence[state_pb2.Mutation], expected: str | None) -
 
 
 def test_limits_count_pending_writes_and_are_exact() -> None:
-    """What might go over waits for the pending writes, and is then judged on exact figures: replacing is not adding."""
+    """What might go over waits for the pending writes, and is then evaluated on exact stats: replacing is not
+    adding."""
     shard = Shard()
     pending = tuple(shard.submit(put(key, b"x" * 30)) for key in "abc")
     assert shard.evaluate(write(put("d"))) == WaitFor(pending)
@@ -215,7 +216,7 @@ def test_what_can_never_be_right_is_refused(request_: state_pb2.WriteRequest, ex
 
 
 def test_a_write_of_many_large_values_is_refused_whole() -> None:
-    """What no message can carry to the replicas is refused before it is judged."""
+    """What no message can carry to the replicas is refused before it is evaluated."""
     large = [put(f"k{number}", b"x" * (1 << 20)) for number in range(9)]
     with pytest.raises(InvalidRequest, match="at most 8388608 bytes"):
         check_write(write(*large), StateSettings())

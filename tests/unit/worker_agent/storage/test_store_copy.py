@@ -132,7 +132,7 @@ def test_a_copy_needs_no_images_in_memory(
 
 
 def test_a_row_at_the_wrong_place_is_not_copied(source: ShardStore) -> None:
-    """A hash that is not the user's is damage: the row would be found nowhere in its copy."""
+    """A hash that is not the user's is corruption: the row would be found nowhere in its copy."""
     with closing(sqlite3.connect(source.path)) as connection, connection:
         connection.execute("UPDATE entries SET hash = hash + 1 WHERE user = CAST('user-3' AS BLOB)")
     with pytest.raises(CorruptData, match="user-3"):

@@ -1,4 +1,4 @@
-"""The store of one shard on a bad day: damage, a full disk, a failed sync, a power cut."""
+"""The store of one shard on a bad day: corruption, a full disk, a failed sync, a power cut."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def copy_of(source: Path, directory: Path) -> Path:
 
 
 def test_a_flipped_bit_is_found_or_does_no_harm(tmp_path: Path) -> None:
-    """Anywhere in the database: once opened and scrubbed, a store answers as before, or said that it is damaged."""
+    """Anywhere in the database: once opened and scrubbed, a store answers as before, or said that it is corrupted."""
     store = filled(tmp_path / "shard.db")
     expected = answers(store)
     store.close()
@@ -221,7 +221,7 @@ def test_a_reader_does_not_return_altered_rows(tmp_path: Path) -> None:
 
 
 def test_a_page_that_cannot_be_read_is_known_before_a_write(tmp_path: Path) -> None:
-    """Where a key has its place on a damaged page, whether it is there or not, the reader says that it is so."""
+    """Where a key has its place on a corrupted page, whether it is there or not, the reader says that it is so."""
     store = filled(tmp_path / "shard.db")
     store.close()
     with closing(sqlite3.connect(store.path)) as connection:
