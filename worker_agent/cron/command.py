@@ -13,19 +13,13 @@ from typing import TypeAlias
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.cron.schedule.parser import format_wall
 from coordinator.model import WallMs
-from coordinator.tasks.model import QUEUES
 from worker_agent.cron.output import LaunchKey
 from worker_agent.process import exec_limited
 from worker_agent.process.child import describe_exit
+from worker_agent.process.environment import SECRET_VARIABLES
 from worker_agent.process.exec_limited import NOT_STARTED_STATUS
 
 IS_POSIX = os.name == "posix"
-SECRET_VARIABLES = (
-    "CONSUL_HTTP_TOKEN",
-    "CLUSTER__DISCOVERY__CONSUL__TOKEN",
-    *(f"CLUSTER__TASKS__QUEUES__{queue.upper()}" for queue in QUEUES),
-)
-"""The agent's own secrets, which runs never inherit."""
 SHARED_VARIABLES = ("PATH", "TZ", "LANG", "LANGUAGE", "LD_LIBRARY_PATH", "PYTHONHOME", "PYTHONPATH")
 """With LC_*, the only variables that a job with a `user` inherits: any other may hold a secret of the worker."""
 

@@ -58,6 +58,9 @@ class BacklogPump:
                 if self._queue not in self._machine.problems:
                     _log.warning("pool %s: queue %s is unavailable: %s", self._machine.pool.name, self._queue, problem)
                 self._machine.problems[self._queue] = problem
+            # A TaskGroup drops a cancellation that coincides with an error, and a Redis outage causes both at once.
+            if (task := asyncio.current_task()) and task.cancelling():
+                raise asyncio.CancelledError
             self.has_tried.set()
             await asyncio.sleep(backoff.next_s())
 
@@ -76,7 +79,7 @@ class BacklogPump:
                     self._unacked.update(task_ids)
                     self._deliver(task_ids)
         finally:
-            await backlog.close()
+            await asyncio.shield(backlog.close())
 
     async def _send(self, backlog: Backlog) -> None:
         self._republish()

@@ -383,6 +383,8 @@ class Dispatcher:
         entries = self.machine.table.entries
         evicted = [each for each in task_ids if each in entries and entries[each].record is None]
         keys = [OPEN + each for each in evicted] + [DONE + each for each in task_ids if each not in entries]
+        if task_ids and not keys:  # Before confirming a duplicate from memory, let a store report lost data.
+            keys = [DONE + task_ids[0]]
         found = await self.records.read(keys)
         if any(each not in found for each in evicted):
             raise BackendUnavailable("the backend has lost task records")

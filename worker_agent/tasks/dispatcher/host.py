@@ -17,6 +17,7 @@ from coordinator.model.errors import CoordinatorError, NotPrimary, TaskNotFound
 from coordinator.tasks import model
 from coordinator.tasks.router import TaskRouter
 from worker_agent.state.interface import ShardHost
+from worker_agent.tasks.backends.brokers import load_client
 from worker_agent.tasks.backends.embedded import EmbeddedStore, locate_primary
 from worker_agent.tasks.dispatcher.driver import Dispatcher
 from worker_agent.tasks.dispatcher.metrics import TaskMetrics
@@ -34,6 +35,9 @@ class Dispatchers:
     def __init__(
         self, worker_id: str, config: ClusterConfig, shards: ShardHost, router: TaskRouter, clock: Clock
     ) -> None:
+        # Report a missing library at start-up, and keep its slow import out of a failover.
+        for url in set(map(config.tasks.queues.url, model.QUEUES)) - {"embedded"}:
+            load_client(url)
         self.worker_id = worker_id
         self.router = router
         self.metrics = TaskMetrics(self.stats)

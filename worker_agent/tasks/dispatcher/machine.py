@@ -380,10 +380,8 @@ class DispatchMachine:
         for lane in skipped:
             if lane.priority == BACKGROUND and self._background_at_s > self._now_s:
                 self._wake(self._background_at_s)
-                continue
-            self._wake(self._now_s + RECHECK_S)
-            if self.table.class_counts[lane.priority, Phase.PUBLISHED]:
-                self.table.ack_early(lane.priority)
+            else:
+                self._wake(self._now_s + RECHECK_S)
         return []
 
     def _yields_to_delivery(self, lane: Lane) -> bool:

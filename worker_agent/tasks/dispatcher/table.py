@@ -19,7 +19,7 @@ from coordinator.api.v1.dispatch_pb2 import DispatcherFrame
 from coordinator.api.v1.task_pb2 import Task
 from coordinator.tasks.model import FINAL_STATES, Priority
 from worker_agent.tasks.dispatcher import lifecycle
-from worker_agent.tasks.dispatcher.queues import FAIR_QUEUE, WAITING_PHASES, Entry, Phase, ReadyQueues
+from worker_agent.tasks.dispatcher.queues import WAITING_PHASES, Entry, Phase, ReadyQueues
 
 CACHED_TASKS_MAX = 2_000
 CACHED_RECORD_BYTES_MAX = 8 << 10
@@ -139,16 +139,9 @@ class TaskTable:
             entry = self.entries.get(task_id)
             if entry is not None and entry.phase is Phase.PUBLISHED and entry.queue == queue:
                 self._set_phase(entry, Phase.READY)
-                # Users can only take turns if the dispatcher sees past the broker's prefetch window.
-                if queue != FAIR_QUEUE:
-                    self._unacked.add(entry)
+                self._unacked.add(entry)
             if entry not in self._unacked:
                 self.turn.acks.append((queue, task_id))
-
-    def ack_early(self, priority: Priority) -> None:
-        """Ack a class's delivered tasks, so that the broker delivers those behind them. Their records remain."""
-        for entry in [entry for entry in self._unacked if entry.priority == priority]:
-            self._ack(entry)
 
     def fire_timers(self, now_ms: int) -> list[Entry]:
         """Release tasks that are due, and return waiting tasks that have expired. The caller must finish those."""

@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import itertools
 import logging
-import os
 import secrets
 import sys
 from collections.abc import Callable
@@ -23,6 +22,7 @@ from coordinator.config.settings import WorkerSettings
 from coordinator.model.errors import ConfigError, TaskCancelled
 from coordinator.tasks.model import LOG_CHARS_MAX
 from worker_agent.process.child import RunProcess, describe_exit
+from worker_agent.process.environment import without_secrets
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.sdk.context import Invocation, Limits
 from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, ChannelClosed
@@ -176,7 +176,9 @@ class HandlerProcess:
             with contextlib.closing(await asyncio.start_server(self._accept, "127.0.0.1", 0)) as self._listener:
                 endpoint = f"{self._listener.sockets[0].getsockname()[1]}:{self._token}"
                 command = [sys.executable, "-P", "-u", "-m", f"{__package__}.handler_main", self._settings.app]
-                self._child = await RunProcess.start(command, {**os.environ, ENDPOINT_VARIABLE: endpoint}, run_id, self)
+                self._child = await RunProcess.start(
+                    command, {**without_secrets(), ENDPOINT_VARIABLE: endpoint}, run_id, self
+                )
                 exited = asyncio.create_task(self._child.wait())
                 exited.add_done_callback(self._end)
                 await self._ending.wait()

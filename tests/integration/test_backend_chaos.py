@@ -1,0 +1,174 @@
+"""Tasks on real processes while instances, the dispatcher and the brokers are killed and the dispatcher's shard moves.
+
+Traffic runs throughout. In addition, each fault hits tasks that are held between a completed step and their commit.
+"""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections import defaultdict
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from coordinator.api.v1.task_pb2 import TASK_STATE_SUCCEEDED, Task
+from coordinator.config.settings import ClusterConfig
+from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.model.errors import BackendUnavailable
+from coordinator.tasks.client import TaskHandle
+from coordinator.tasks.model import DEFAULT_SLOTS
+from coordinator.tasks.settings import PoolSettings, TaskSettings
+from tests.support.brokers import Broker
+
+TIMEOUT_S = 45.0
+PRIORITIES = ("P0", "P2", "P4", "P6")
+"""One class of each queue."""
+
+
+class Workload:
+    """Submits messages and checks what became of them."""
+
+    def __init__(self, cluster: LocalCluster) -> None:
+        self.client = cluster.client()
+        self.journal = cluster.directory / "journal"
+        self.journal.touch()
+        self.stopping = threading.Event()
+        self._histories: defaultdict[str, list[str]] = defaultdict(list)
+        self._finished: dict[str, Task] = {}
+        """The first final record seen for each message."""
+
+    def submit(self, user: str, priority: str, gate: str = "") -> TaskHandle:
+        """Submit the user's next message, retrying with one idempotency key until it is accepted."""
+        message = f"{user}/{len(self._histories[user])}"
+        self._histories[user].append(message)
+        arguments = {"journal": str(self.journal), "message": message, "gate": gate}
+        return wait_until(
+            lambda: self.client.tasks.submit(
+                "append", arguments, user=user, priority=priority, idempotency_key=message
+            ),
+            TIMEOUT_S,
+            f"{message} is accepted",
+        )
+
+    def collect(self, handles: list[TaskHandle]) -> None:
+        for handle in handles:
+            task = handle.wait(TIMEOUT_S)
+            self._finished[json.loads(task.arguments)["message"]] = task
+
+    def converse(self, user: str) -> None:
+        """Send messages through all four queues until stopped."""
+        while not self.stopping.wait(0.05):
+            self.collect([self.submit(user, priority) for priority in reversed(PRIORITIES)])
+
+    @contextmanager
+    def holding(self, name: str) -> Iterator[set[str]]:
+        """Hold two tasks per queue after their step, and yield their instances. Finish them on exit."""
+        gate = self.journal.with_name(name)
+        handles = [self.submit(f"{name}{index}", priority, str(gate)) for index, priority in enumerate(PRIORITIES * 2)]
+        wait_until(lambda: all(handle.get().steps for handle in handles), TIMEOUT_S, f"{name}: steps are stored")
+        yield {handle.get().attempts[-1].instance_id for handle in handles}
+        gate.touch()
+        self.collect(handles)
+
+    def dispatcher(self, other_than: str = "") -> str:
+        """Wait until a worker other than the given one hosts the dispatcher, and return its id."""
+
+        def host() -> set[str]:
+            return {host for pool in self.client.pools.list() for host in pool.dispatchers} - {other_than, ""}
+
+        return wait_until(host, TIMEOUT_S, "a dispatcher answers").pop()
+
+    def check(self) -> None:
+        completed: dict[str, str] = {}
+        for message, event, value in map(str.split, self.journal.read_text().splitlines()):
+            if event == "ran":
+                assert message not in completed, f"the completed step of {message} ran again"
+            else:
+                assert completed.setdefault(message, value) == value
+        assert completed.keys() == self._finished.keys()
+        for message, task in self._finished.items():
+            assert task.state == TASK_STATE_SUCCEEDED, task
+            assert json.loads(task.result) == completed[message]
+            assert self.client.tasks.handle(task.id).get() == task, "a final record changed"
+        for user, history in self._histories.items():
+            entry = self.client.state.get(user, "history")
+            assert entry is not None
+            assert json.loads(entry.value) == history
+        assert not self.client.tasks.list(states=["waiting", "running", "failed"]).tasks
+        assert any(task.failures for task in self._finished.values()), "no attempt was lost"
+
+
+def inject_faults(cluster: LocalCluster, work: Workload, brokers: dict[str, Broker]) -> None:
+    def recover() -> None:
+        cluster.start()
+        cluster.wait_ready(TIMEOUT_S)
+
+    with work.holding("instance") as instances:
+        cluster.kill((instances - {work.dispatcher()}).pop())
+    recover()
+    with work.holding("dispatcher"):
+        cluster.kill(work.dispatcher())
+    recover()
+    for priority, broker in brokers.items():
+        with work.holding(f"broker-{priority}-"):
+            broker.kill()
+            try:
+                wait_until(lambda: any(queue.problem for queue in work.client.queues.list()), TIMEOUT_S, "the outage")
+                with pytest.raises(BackendUnavailable):
+                    work.client.tasks.submit(
+                        "append", {"journal": str(work.journal), "message": "refused"}, user="ann", priority=priority
+                    )
+            finally:
+                broker.start()
+    with work.holding("move"):
+        host = work.dispatcher()
+        work.client.nodes.drain(host)
+        work.dispatcher(other_than=host)
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("profile", ["embedded", "production"])
+def test_accepted_tasks_finish_exactly_once(
+    profile: str, tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Every accepted task reaches one final state, no completed step runs again, and histories are exact."""
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))
+    brokers: dict[str, Broker] = {}
+    if profile == "production":
+        brokers = {"P0": request.getfixturevalue("redis"), "P2": request.getfixturevalue("rabbitmq")}
+        monkeypatch.setenv("CLUSTER__TASKS__QUEUES__CRITICAL", brokers["P0"].url)
+        monkeypatch.setenv("CLUSTER__TASKS__QUEUES__HIGH", brokers["P2"].url)
+
+    def configure(config: ClusterConfig) -> ClusterConfig:
+        pool = PoolSettings("default", balancer="least_connections", slow_start_s=0)
+        return replace(
+            config,
+            placement=replace(config.placement, shards=4),
+            tasks=TaskSettings(lease_s=3, backoff_s=0.05, pools=(pool,)),
+            workers=tuple(replace(worker, app="tests.support.journal_agent:app") for worker in config.workers),
+        )
+
+    with LocalCluster(tmp_path / "cluster", masters=1, workers=4, change=configure) as cluster:
+        cluster.start()
+        cluster.wait_ready(TIMEOUT_S)
+        work = Workload(cluster)
+        wait_until(
+            lambda: any(pool.slots == 4 * DEFAULT_SLOTS for pool in work.client.pools.list()), TIMEOUT_S, "all slots"
+        )
+        with ThreadPoolExecutor() as threads:
+            conversations = [threads.submit(work.converse, user) for user in ("ann", "bob", "eve")]
+            try:
+                inject_faults(cluster, work, brokers)
+            finally:
+                work.stopping.set()
+        for conversation in conversations:
+            conversation.result()
+        work.check()
+    for log in (cluster.directory / "logs").iterdir():
+        assert "hunter2" not in log.read_text(), log
+        assert "Traceback" not in log.read_text(), log

@@ -1,0 +1,220 @@
+"""The behaviour that every queue backend shares, through the real dispatcher and against real servers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import aio_pika
+import pytest
+
+from coordinator.api.v1 import task_pb2
+from coordinator.api.v1.dispatch_pb2 import ExecutorFrame, StepCheckpoint
+from coordinator.model.errors import BackendUnavailable, NotPrimary, OutcomeUnknown, TaskNotFound
+from coordinator.tasks.settings import QueueSettings, TaskSettings
+from tests.support.brokers import ENCODED_PASSWORD, PASSWORD, Broker, RedisServer
+from tests.support.consul import eventually
+from tests.support.dispatcher import CATALOG, LocalPool, ScriptedExecutor, submission
+from worker_agent.tasks.dispatcher.queues import Phase
+
+BROKERS = REDIS, _, RABBITMQ = [
+    pytest.param(name, marks=pytest.mark.full) for name in ("redis", "redis_cluster", "rabbitmq")
+]
+
+
+@pytest.fixture(params=["embedded", *BROKERS])
+def broker(request: pytest.FixtureRequest) -> Broker | None:
+    return None if request.param == "embedded" else request.getfixturevalue(request.param)
+
+
+def all_queues_on(broker: Broker | None) -> QueueSettings:
+    return QueueSettings(*[broker.url if broker else "embedded"] * 4)
+
+
+@pytest.fixture
+async def pool(broker: Broker | None) -> AsyncIterator[LocalPool]:
+    async with LocalPool(TaskSettings(backoff_s=0.01, queues=all_queues_on(broker))) as running:
+        yield running
+
+
+async def submit(pool: LocalPool, *tasks: task_pb2.TaskSubmission) -> list[str]:
+    """Submit tasks in one batch and wait until any broker has delivered them."""
+    dispatcher = await pool.dispatcher()
+    task_ids = [outcome.id for outcome in await dispatcher.submit(tasks, CATALOG)]
+    assert all(task_ids)
+    entries = dispatcher.machine.table.entries.values()
+    await eventually("delivery", lambda: all(entry.phase is not Phase.PUBLISHED for entry in entries))
+    return task_ids
+
+
+async def run(executor: ScriptedExecutor, count: int, outcome: str = "SUCCEEDED") -> list[str]:
+    """Finish the next assignments and return their task ids."""
+    task_ids = []
+    for _ in range(count):
+        assignment = await executor.take()
+        executor.finish(assignment, outcome)
+        task_ids.append(assignment.task_id)
+    return task_ids
+
+
+async def wait_for_queues(pool: LocalPool, *, available: bool) -> None:
+    async def is_reported() -> bool:
+        try:
+            return all((not queue.problem) == available for queue in (await pool.dispatcher()).stats().queues)
+        except NotPrimary:
+            return False
+
+    await eventually(f"all queues report available={available}", is_reported)
+
+
+async def test_classes_run_by_priority_then_in_order(pool: LocalPool) -> None:
+    """The order holds across all four queues."""
+    tasks = [submission(priority=f"P{number}") for number in (6, 5, 4, 3, 2, 1, 0, 2, 0)]
+    await submit(pool, *tasks)
+    assert await run(pool.executor(), len(tasks)) == [task.id for task in sorted(tasks, key=lambda task: task.priority)]
+
+
+async def test_users_take_turns(pool: LocalPool) -> None:
+    """One user's backlog in the normal queue does not delay another user."""
+    task_ids = await submit(pool, *(submission(priority="P4", user=user) for user in ["ann"] * 600 + ["bob"]))
+    assert task_ids[-1] in await run(pool.executor(), 2)
+
+
+@pytest.mark.parametrize(("low", "high"), [("P6", "P0"), ("P3", "P2")])
+async def test_urgent_task_gets_the_next_slot(pool: LocalPool, low: str, high: str) -> None:
+    """It passes 3,000 prefetched tasks, in another queue or in its own."""
+    for _ in range(3):
+        await submit(pool, *(submission(priority=low) for _ in range(1_000)))
+    executor = pool.executor()
+    running = await executor.take()
+    urgent = await pool.submit(submission(priority=high))
+    executor.finish(running)
+    assert await run(executor, 1) == [urgent.id]
+
+
+async def test_delay_deadline_and_cancellation(pool: LocalPool) -> None:
+    """A delayed task starts when it is due. Expired and cancelled tasks never start."""
+    expired, cancelled = await submit(pool, submission(deadline_s=0.01), submission())
+    assert (await pool.cancel(cancelled)).state == task_pb2.TASK_STATE_CANCELLED
+    assert (await pool.wait(expired)).state == task_pb2.TASK_STATE_EXPIRED
+    [delayed] = await submit(pool, submission(delay_s=0.2))
+    assert await run(pool.executor(), 1) == [delayed]
+    task = await pool.wait(delayed)
+    assert task.attempts[0].started_unix_ms >= task.submitted_unix_ms + 200
+
+
+async def test_dead_letter_survives_a_restart_and_is_replayed(pool: LocalPool) -> None:
+    """Three failures make a dead letter."""
+    [task_id] = await submit(pool, submission(priority="P1"))
+    executor = pool.executor()
+    await run(executor, 3, "FAILED")
+    assert (await pool.wait(task_id)).state == task_pb2.TASK_STATE_FAILED
+    await pool.restart()
+    assert await (await pool.dispatcher()).resolve_dead([task_id], drop=False) == 1
+    await run(executor, 1)
+    assert (await pool.wait(task_id)).state == task_pb2.TASK_STATE_SUCCEEDED
+
+
+async def test_new_dispatcher_keeps_attempts_steps_and_order(pool: LocalPool) -> None:
+    """It also fences the previous dispatcher, which is still connected."""
+    task_ids = await submit(pool, *(submission("chat", "P1", user="ann") for _ in range(3)))
+    executor = pool.executor(slots=3)
+    first = await executor.take()
+    executor.send(ExecutorFrame(steps=[StepCheckpoint(task_id=first.task_id, attempt=1, name="ask", value="1")]))
+    task_ids += await submit(pool, submission("chat", "P1", user="ann"))
+    old = await pool.dispatcher()
+    await pool.dispatcher(take_over=True)
+    with pytest.raises((NotPrimary, OutcomeUnknown)):
+        await old.cancel(task_ids[1])
+    executor.finish(first, "FAILED")
+    retry = await executor.take()
+    assert (retry.task_id, retry.attempt, dict(retry.steps)) == (first.task_id, 2, {"ask": "1"})
+    executor.finish(retry)
+    assert await run(executor, 3) == task_ids[1:]
+
+
+async def test_idempotency_key_expires_with_the_result(broker: Broker | None) -> None:
+    """The key is a duplicate while the record exists, and runs again afterwards."""
+    task = submission(idempotency_key="once")
+
+    async def is_gone(pool: LocalPool) -> bool:
+        [found] = await asyncio.gather(pool.get(task.id), return_exceptions=True)
+        return isinstance(found, TaskNotFound)
+
+    async with LocalPool(TaskSettings(result_ttl_s=0.1, queues=all_queues_on(broker))) as pool:
+        executor = pool.executor()
+        for _ in range(2):
+            assert [(await pool.submit(task)).is_duplicate for _ in range(2)] == [False, True]
+            await run(executor, 1)
+            await eventually("the result expires", lambda: is_gone(pool))
+
+
+@pytest.mark.parametrize("broker", BROKERS, indirect=True)
+async def test_outage_refuses_submissions_then_consumption_resumes(
+    pool: LocalPool, broker: Broker, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Tasks accepted before the broker is killed run once, including one that finishes during the outage."""
+    task_ids = await submit(pool, *(submission(priority="P1") for _ in range(3)))
+    executor = pool.executor()
+    first = await executor.take()
+    broker.kill()
+    try:
+        await wait_for_queues(pool, available=False)
+        with pytest.raises(BackendUnavailable, match=r"queue high is unavailable: R\w+ at 127\.0\.0\.1") as raised:
+            await pool.submit(submission())
+        executor.finish(first)
+    finally:
+        await asyncio.to_thread(broker.start)
+    await wait_for_queues(pool, available=True)
+    task_ids += await submit(pool, submission(priority="P1"))
+    assert await run(executor, 3) == task_ids[1:]
+    assert [len((await pool.wait(task_id)).attempts) for task_id in task_ids] == [1] * 4
+    assert "hunter2" not in f"{raised.value} {caplog.text}"
+
+
+async def test_redis_drops_connections_repeatedly(redis: RedisServer) -> None:
+    """Three times, Redis drops all connections and rejects the reconnection. Each outage is reported and ends."""
+    redis.call("ACL", "SETUSER", "fleet", "on", f">{PASSWORD}", "~fleet:*", "+@all")
+    url = f"redis://fleet:{ENCODED_PASSWORD}@127.0.0.1:{redis.port}"
+    async with LocalPool(TaskSettings(queues=QueueSettings(url, url, url, url))) as pool:
+        task_ids = await submit(pool, *(submission(priority="P0") for _ in range(4)))
+        executor = pool.executor()
+        for _ in range(3):
+            assignment = await executor.take()
+            redis.call("ACL", "SETUSER", "fleet", "off")
+            assert redis.call("CLIENT", "KILL", "USER", "fleet")
+            executor.finish(assignment)
+            await wait_for_queues(pool, available=False)
+            redis.call("ACL", "SETUSER", "fleet", "on")
+        await run(executor, 1)
+        assert [len((await pool.wait(task_id)).attempts) for task_id in task_ids] == [1] * 4
+
+
+@pytest.mark.parametrize("broker", [REDIS], indirect=True)
+async def test_idempotency_key_does_not_outlive_lost_data(pool: LocalPool, broker: RedisServer) -> None:
+    """After Redis loses a waiting task, submitting its key again runs it."""
+    task = submission(idempotency_key="once")
+    await pool.submit(task)
+    broker.call("FLUSHALL")
+    assert not (await pool.submit(task)).is_duplicate
+    assert await run(pool.executor(), 1) == [task.id]
+
+
+@pytest.mark.parametrize("broker", [RABBITMQ], indirect=True)
+async def test_handler_outlasts_the_acknowledgement_timeout(
+    pool: LocalPool, broker: Broker, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The task runs once and its queue stays up, while RabbitMQ disconnects a consumer that does hold a message."""
+    [task_id] = await submit(pool, submission())
+    executor = pool.executor(slots=2)
+    assignment = await executor.take()
+    async with await aio_pika.connect(broker.url) as connection:
+        channel = await connection.channel()
+        control = await channel.declare_queue(exclusive=True)
+        await channel.default_exchange.publish(aio_pika.Message(b""), control.name)
+        await control.consume(asyncio.Queue[object]().put)
+        await eventually("the acknowledgement timeout", lambda: channel.is_closed)
+    executor.finish(assignment, result="1")
+    task = await pool.wait(task_id)
+    assert (task.result, len(task.attempts)) == ("1", 1)
+    assert "unavailable" not in caplog.text
