@@ -109,4 +109,7 @@ def discard(session: Session, shard: int, worker: str, accept_data_loss: bool) -
       clusterctl shards discard 17 --from w2 --accept-data-loss
     """
     response = session.client().shards.discard(shard, worker, accept_data_loss=accept_data_loss)
+    if others := ", ".join(map(str, response.kept_for_shard_ids)):
+        session.show(response, lambda: f"kept the copy: it also holds shard {others}; recover or discard that too")
+        return
     session.show(response, lambda: "\n".join(f"deleted the copy on {describe_copy(copy)}" for copy in response.copies))

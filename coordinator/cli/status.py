@@ -38,7 +38,7 @@ def status_text(response: cluster_pb2.GetStatusResponse, pools: Sequence[PoolSum
             "cluster",
             f"{response.cluster_name} ({response.cluster_id})" if response.cluster_id else response.cluster_name,
         ),
-        ("health", f"{len(response.problems)} problems, see above" if response.problems else "good, no problems"),
+        ("health", f"{len(response.problems)} problem(s), see above" if response.problems else "good, no problems"),
         ("leader", f"{response.leader_id or 'none'}, term {response.term}, index {response.index}"),
         ("version", f"cluster version {response.cluster_version}"),
         ("workers", states or "none"),

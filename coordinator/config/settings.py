@@ -176,7 +176,8 @@ class PlacementSettings:
     immediately."""
     replica_wait_s: Annotated[float, Range(0, math.inf)] = 30.0
     """If all replicas of a shard stopped, how long the first to return waits for a second before it serves. Its disk
-    could be out of date. With inf it waits until one returns or you run `clusterctl shards recover`."""
+    could be out of date. With inf it waits until one returns or you run `clusterctl shards recover`. A shard's
+    only in-sync replica does not wait, such as the last of several workers that were stopped one by one."""
     move_cooldown_s: Annotated[float, Range(0, 7 * DAY_S)] = 60.0
     """Time before rebalancing may move the same shard again."""
     users_max: Annotated[int, Range(2, 1_000_000_000)] = 1_200

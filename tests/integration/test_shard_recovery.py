@@ -179,3 +179,20 @@ def test_an_unlimited_wait_and_a_set_aside_copy_end_on_request(start: Start) -> 
     scenario.wait_until_healthy()
     assert not list(scenario.disk(scenario.b).glob("shards/set-aside-*"))
     assert scenario.get() == b"after the fork"
+
+
+def test_discarding_one_half_of_a_split_keeps_the_copy_for_the_other(start: Start) -> None:
+    """A set-aside copy from before a split is deleted only after a decision about both halves."""
+    scenario = start()
+    scenario.restart_primary_from_old_image()
+    assert scenario.get() == b"first"
+    wait_until(lambda: len(scenario.shard().forks) > 0, 30.0, "the fork is recorded")
+    scenario.ctl("shards split 1")
+    scenario.cluster.start([scenario.b])
+    scenario.wait_for_problem("set-aside copy")
+    used = scenario.client.shards.locate(["ann"]).locations[0].shard_id
+    [other] = {2, 3} - {used}
+    assert f"also holds shard {used}" in scenario.ctl(f"shards discard {other} --from {scenario.b} --accept-data-loss")
+    scenario.ctl(f"shards recover {used} --from {scenario.b} --accept-data-loss")
+    assert scenario.get() == b"newer"
+    scenario.wait_until_healthy()

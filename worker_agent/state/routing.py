@@ -135,7 +135,10 @@ def choose_route(found: HostedShard | Elsewhere, scope: Scope, node_id: str) -> 
         if is_behind:
             return Hold(Wait.FOR_ASSIGNMENT, _not_primary(found, node_id))
         if found.is_primary:
-            error = NotPrimary(f"{node_id} is primary of shard {shard_id} but is not serving yet", shard_id=shard_id)
+            advice = f"if this persists its data may be lost: see `clusterctl shards show {shard_id}`"
+            error = NotPrimary(
+                f"{node_id} is primary of shard {shard_id} but is not serving; {advice}", shard_id=shard_id
+            )
             return Hold(Wait.UNTIL_DEADLINE, error)
         if not primary.node_id:
             error = NotPrimary(f"shard {shard_id} has no primary, as far as {node_id} knows", shard_id=shard_id)

@@ -1761,12 +1761,15 @@ class ShardHealth(_message.Message):
     UNAVAILABLE_REASON_FIELD_NUMBER: _builtins.int
     IS_LOST_FIELD_NUMBER: _builtins.int
     COPIES_FIELD_NUMBER: _builtins.int
+    ELIGIBLE_NODE_ID_FIELD_NUMBER: _builtins.int
     shard_id: _builtins.int
     """The shard."""
     unavailable_reason: _builtins.str
     """Why it is not served; empty if it is."""
     is_lost: _builtins.bool
     """True if every in-sync replica reports that its data is missing or corrupt."""
+    eligible_node_id: _builtins.str
+    """A worker whose copy provably has every acknowledged write; empty if there is none."""
     @_builtins.property
     def copies(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.ShardCopy]:
         """Complete or set-aside copies that overlap its key range and do not follow a serving primary, newest first."""
@@ -1778,10 +1781,11 @@ class ShardHealth(_message.Message):
         unavailable_reason: _builtins.str = ...,
         is_lost: _builtins.bool = ...,
         copies: _abc.Iterable[_types_pb2.ShardCopy] | None = ...,
+        eligible_node_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "is_lost", b"is_lost", "shard_id", b"shard_id", "unavailable_reason", b"unavailable_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "eligible_node_id", b"eligible_node_id", "is_lost", b"is_lost", "shard_id", b"shard_id", "unavailable_reason", b"unavailable_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1902,18 +1906,24 @@ class DiscardCopiesResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     COPIES_FIELD_NUMBER: _builtins.int
+    KEPT_FOR_SHARD_IDS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def copies(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.ShardCopy]:
         """The copies."""
+
+    @_builtins.property
+    def kept_for_shard_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Other shards with data in these copies. The files stay until each of them is recovered or discarded too."""
 
     def __init__(
         self,
         *,
         copies: _abc.Iterable[_types_pb2.ShardCopy] | None = ...,
+        kept_for_shard_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "kept_for_shard_ids", b"kept_for_shard_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -61,7 +61,8 @@ class CopyControl:
         self._pending_forks: dict[int, Fork] = {}
         self._waiting_since: dict[int, tuple[int, Monotonic]] = {}
         """By shard: its epoch, and when an eligible replica could first have taken over in that epoch."""
-        self._discarded: list[ShardCopy] = []
+        self._discarded: set[tuple[str, str, int]] = set()
+        """(worker, path, shard) for each set-aside copy that an operator gave up. Such paths are never reused."""
 
     def on_event(self, now: Monotonic, wall: WallMs, event: Event) -> Step:
         """Handle one event."""
@@ -79,7 +80,6 @@ class CopyControl:
                         self._note_fork(fork_from_proto(report.fork))
             case StatsReported():
                 self._copies[event.node_id] = event.copies
-                self._discarded = [copy for copy in self._discarded if copy in self._copies.get(copy.node_id, ())]
                 if event.copies:
                     actions += (*self._review(now, event), *self._elect_eligible(now, event))
             case _:
@@ -105,6 +105,8 @@ class CopyControl:
             for shard in self._overlapping(copy):
                 if shard.id in found and (copy.is_complete or copy.is_set_aside):
                     found[shard.id].copies.append(copy)
+                    if self._is_eligible(shard, copy):
+                        found[shard.id].eligible_node_id = copy.node_id
         return list(found.values())
 
     def plan_recovery(self, now: Monotonic, shard: Shard, node_id: str) -> command_pb2.RecoverShard:
@@ -144,9 +146,13 @@ class CopyControl:
         command.is_lossless = self._is_eligible(shard, command.copies[0])
         return command
 
-    def discard(self, copies: Sequence[ShardCopy]) -> None:
-        """Allow these set-aside copies to be deleted when their worker next reports them."""
-        self._discarded += copies
+    def discard(self, shard_id: int, copies: Sequence[ShardCopy]) -> list[int]:
+        """Give up one shard's claim on set-aside copies, and return the other shards that still need them.
+
+        A copy from before a split holds several shards, and is deleted only after a decision about each.
+        """
+        self._discarded |= {(copy.node_id, copy.path, shard_id) for copy in copies}
+        return sorted({shard.id for copy in copies for shard in self._claimants(copy) if not _continues(shard, copy)})
 
     # Deletion
 
@@ -155,8 +161,8 @@ class CopyControl:
         for copy in event.copies:
             if copy.is_open:
                 continue
-            shards = self._overlapping(copy)
-            if copy in self._discarded:
+            shards = self._claimants(copy)
+            if not shards and self._overlapping(copy):
                 decisions.delete.append(copy)
             elif not copy.is_set_aside and any(_has_diverged(shard, copy) for shard in shards):
                 decisions.set_aside.append(copy)
@@ -166,6 +172,11 @@ class CopyControl:
                 decisions.delete.append(copy)
         if decisions.delete or decisions.set_aside:
             yield SendToNode(event.session, session_pb2.OpenResponse(copy_decisions=decisions))
+
+    def _claimants(self, copy: ShardCopy) -> list[Shard]:
+        return [
+            shard for shard in self._overlapping(copy) if (copy.node_id, copy.path, shard.id) not in self._discarded
+        ]
 
     def _overlapping(self, copy: ShardCopy) -> list[Shard]:
         if (shard := self._state.shards.get(copy.shard_id)) is not None:
@@ -256,10 +267,11 @@ def _has_diverged(shard: Shard, copy: ShardCopy) -> bool:
 
 
 def _continues(shard: Shard, copy: ShardCopy) -> bool:
-    """Return True if the shard resumed exactly where the copy ends, and therefore has all of its writes."""
-    position = (copy.shard_id, copy.last_sequence, copy.last_epoch)
+    """Return True if the shard resumed from the copy's log or an extension of it, and so has all of its writes."""
     return copy.is_complete and any(
-        (fork.shard_id, fork.last_sequence, fork.last_epoch) == position for fork in shard.forks
+        (fork.shard_id, fork.last_epoch) == (copy.shard_id, copy.last_epoch)
+        and fork.last_sequence >= copy.last_sequence
+        for fork in shard.forks
     )
 
 

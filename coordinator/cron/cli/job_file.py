@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import re
 import tomllib
+from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
@@ -17,8 +18,9 @@ import yaml
 
 from coordinator.config.diagnostics import Report
 from coordinator.config.reader import read_settings
+from coordinator.config.settings import ClusterConfig
 from coordinator.cron.model import CronJobSpec
-from coordinator.cron.settings import JobList
+from coordinator.cron.settings import CronSettings, JobList
 from coordinator.model.errors import ConfigError
 
 FORMAT_HINT = "write a list called `jobs`, each with `id`, `schedule`, and `command`, `python` or `task`"
@@ -111,6 +113,13 @@ def _find_jobs(data: object, source: str) -> tuple[tuple[str, ...], object]:
             raise ConfigError([f"{source}: unknown key {unknown[0]}; {advice}"])
         return (), data["jobs"]
     if isinstance(data.get("cron"), dict):
+        # A misspelled table would hide its jobs, and --prune would then delete them.
+        sections = {"cluster", *(field.name for field in fields(ClusterConfig))}
+        options = {field.name for field in fields(CronSettings)}
+        unknown = [str(key) for key in data if key not in sections]
+        unknown += [f"cron.{key}" for key in data["cron"] if key not in options]
+        if unknown:
+            raise ConfigError([f"{source}: unknown key {unknown[0]}; put jobs under cron.jobs"])
         return ("cron",), data["cron"].get("jobs")
     return (), [data] if data.keys() & {"id", "job", "spec"} else None
 

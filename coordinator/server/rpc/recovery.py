@@ -88,7 +88,8 @@ class ClusterRecovery:
                 f"the copy of shard {shard.id} on {request.node_id} may hold writes that exist nowhere else; "
                 "pass --accept-data-loss to delete it"
             )
-        control.discard(copies)
+        if others := control.discard(shard.id, copies):
+            return cluster_pb2.DiscardCopiesResponse(copies=copies, kept_for_shard_ids=others)
         await _wait_for(lambda: not set_aside(), context, f"{request.node_id} to delete its copy of shard {shard.id}")
         return cluster_pb2.DiscardCopiesResponse(copies=copies)
 

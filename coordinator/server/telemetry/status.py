@@ -184,7 +184,13 @@ def _copy_problems(shard_health: Sequence[cluster_pb2.ShardHealth]) -> list[str]
     found = {}
     for health in sorted(shard_health, key=lambda health: (not health.is_lost, health.shard_id)):
         shard_id = health.shard_id
-        if health.is_lost or (health.unavailable_reason and health.copies):
+        if health.unavailable_reason and (eligible := health.eligible_node_id):
+            found[shard_id] = (
+                f"shard {shard_id} is unavailable: {health.unavailable_reason}; {eligible} has every acknowledged "
+                f"write and takes over after replica_wait_s, or now with `clusterctl shards recover {shard_id} "
+                f"--from {eligible}`"
+            )
+        elif health.is_lost or (health.unavailable_reason and health.copies):
             source = f"--from {health.copies[0].node_id}" if health.copies else "--from-backup PATH"
             found[shard_id] = (
                 f"shard {shard_id} is {'lost' if health.is_lost else 'unavailable'}: {health.unavailable_reason}; "
@@ -195,6 +201,7 @@ def _copy_problems(shard_health: Sequence[cluster_pb2.ShardHealth]) -> list[str]
             arguments = f"{shard_id} --from {set_aside[0].node_id}"
             found[shard_id] = (
                 f"shard {shard_id} may lack acknowledged writes that are in a set-aside copy: {_positions(set_aside)}; "
+                "it can also be older than the served data; "
                 f"switch to it with `clusterctl shards recover {arguments}`, or delete it with "
                 f"`clusterctl shards discard {arguments}`"
             )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from types import SimpleNamespace
 
 import click
@@ -17,8 +18,10 @@ from coordinator.cli.times import MOMENT
 from coordinator.cron.cli import formatting
 from coordinator.cron.cli.apply import applied_text
 from coordinator.cron.cli.formatting import job_text, jobs_text, launches_table, next_times_text
+from coordinator.cron.cli.job_file import load_jobs
 from coordinator.cron.codec import job_spec_to_proto
 from coordinator.cron.model import CronJobSpec
+from coordinator.model.errors import ConfigError
 
 NOW_MS = 1_711_825_200_000
 """2024-03-30T19:00:00Z: the night before clocks go forward in Europe."""
@@ -349,3 +352,13 @@ class TestCommands:
             assert said.count("has been pruned") == 1
         assert "has been pruned" not in self.run("history", "tick", "--since", "1h")[2]
         assert "has been pruned" not in self.run("history", "tick", launches_kept=2)[2]
+
+
+@pytest.mark.parametrize("table", ["cron.job", "corn.jobs", "job"])
+def test_a_misspelled_job_table_is_refused(tmp_path: Path, table: str) -> None:
+    """Ignoring the table would let --prune delete its jobs. The other sections of cluster.toml are accepted."""
+    reference, path = Path(__file__).parents[4] / "cluster.toml", tmp_path / "jobs.toml"
+    assert load_jobs(reference)
+    path.write_text(f'{reference.read_text()}\n[[{table}]]\nid = "hidden"\n')
+    with pytest.raises(ConfigError, match="unknown key"):
+        load_jobs(path)
