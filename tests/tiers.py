@@ -33,6 +33,18 @@ FULL_TIER = (
     "tests/integration/test_raft_kill.py::*",
     "tests/integration/test_scrub.py::*",
     "tests/integration/test_snapshot_install.py::*",
+    # Slow variants of features that keep another real-process or simulated test in the default tier.
+    "*/test_shard_recovery.py::test_a_newer_copy_*",
+    "*/test_shard_recovery.py::test_an_unlimited_wait_*",
+    "*/test_shard_recovery.py::test_discarding_*",
+    "*::test_recover_lost_shards_from_a_backup",
+    "*::test_restore_keeps_newer_data_on_a_surviving_worker",
+    "*::test_the_newest_launch_wins_and_its_output_is_followed",
+    "*::test_a_move_is_seen_slowed_down_and_rolled_back",
+    "*::test_users_cut_a_shard_and_join_it_again",
+    "*::test_a_majority_of_lost_disks_elects_nobody",
+    "*::test_join_goes_on_after_a_kill_and_takes_a_drain_back",
+    "tests/sim/test_cron_seeds.py::test_*long_*_accounted_for",
     # These test the simulators rather than the product.
     "tests/sim/*::test_a_seed_decides_everything",
     "tests/sim/*::test_the_seeds_reach_what_they_are_for",

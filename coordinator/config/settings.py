@@ -216,7 +216,7 @@ class StateSettings:
     """User state and its replication.
 
     Failover takes about 3 s. If process pauses stay below 0.3 s, you can halve that: set
-    session.heartbeat_s = 0.2, session.suspect_s = 0.6, and both replica_lease_s and lag_timeout_s to 0.5.
+    session.heartbeat_s = 0.2, session.suspect_s = 0.6, state.replica_lease_s = 0.5 and state.lag_timeout_s = 0.5.
     """
 
     replica_lease_s: Annotated[float, Range(0.05, 600), Compare("less than", "session.session_lease_s")] = 1.5

@@ -39,7 +39,9 @@ from tests.support.peer_port import hello
 NOW = datetime.datetime.now(datetime.UTC)
 TIMEOUT_S = 10.0
 HEALTH = "/grpc.health.v1.Health/Check"
-OF_WORKERS = tuple(f"/coordinator.api.v1.{name}Service/" for name in ("Launch", "State", "Replication"))
+OF_WORKERS = tuple(
+    f"/coordinator.api.v1.{name}Service/" for name in ("Launch", "Task", "Dispatch", "State", "Replication")
+)
 STREAMS_IN = (
     "/coordinator.api.v1.ReplicationService/Open",
     "/coordinator.api.v1.SessionService/Open",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import re
 import time
 from collections.abc import Sequence
 from dataclasses import replace
@@ -223,12 +224,12 @@ def test_the_fast_setting_is_the_documented_one() -> None:
     """Shows that what is measured is what cluster.toml recommends, and that the rest stays."""
     root = Path(__file__).resolve().parents[3]
     text = (root / "cluster.toml").read_text(encoding="utf-8")
-    documented = [line[2:] for line in text.splitlines() if line.startswith("# ") and " = " in line]
+    documented = re.findall(r"\w+\.\w+ = \d+\.\d+", text)
     default = load(root / "cluster.toml")
     changed = fast(default)
     for part, names_of in (("session", ("heartbeat_s", "suspect_s")), ("state", ("replica_lease_s", "lag_timeout_s"))):
         for name in names_of:
-            assert f"{name} = {getattr(getattr(changed, part), name):g}" in documented
+            assert f"{part}.{name} = {getattr(getattr(changed, part), name):g}" in documented
     assert isinstance(changed, ClusterConfig)
     assert replace(changed, session=default.session, state=default.state) == default
 

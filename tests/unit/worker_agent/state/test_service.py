@@ -292,7 +292,7 @@ async def test_deadlines_say_how_sure_they_are() -> None:
         with pytest.raises(Expired, match="to confirm a read"):
             await worker.core.read(get("a"), scope(SOON_S))
         shard.is_serving = False
-        with pytest.raises(NotPrimary, match="is not serving; .*shards show"):
+        with pytest.raises(NotPrimary, match=r"is not serving; .*shards show"):
             await worker.core.write(put("b"), scope(SOON_S))
         # What was submitted and given up is evaluated against all the same.
         shard.is_serving = shard.has_lease = True
