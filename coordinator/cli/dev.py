@@ -26,6 +26,7 @@ from coordinator.client import LINEARIZABLE, STALE, ClusterClient
 from coordinator.client.locator import CONFIG_NAME, quickstart_config
 from coordinator.config.loader import load
 from coordinator.dev import check, quickstart
+from coordinator.dev.app import EXAMPLE_APP, Schemas, has_loop_task, inspect_app, submit_example
 from coordinator.dev.consul_agent import DEFAULT_PORTS, ConsulAgent
 from coordinator.dev.daemons import program
 from coordinator.dev.errors import LocalError
@@ -40,6 +41,11 @@ EXAMPLES = ("status", "shards locate alice bob", "cron list", "nodes drain w1 --
 
 
 @click.command()
+@click.option(
+    "--app",
+    metavar="MODULE:APP",
+    help="The app to run; its module may be in the current directory (default: worker.app, or an example agent).",
+)
 @click.option("--workers", type=click.IntRange(1, 50), help="Number of workers (default: 3, or as many as before).")
 @click.option("--consul", is_flag=True, help="Also start Consul, from PATH, and use it for discovery.")
 @click.option(
@@ -56,22 +62,30 @@ EXAMPLES = ("status", "shards locate alice bob", "cron list", "nodes drain w1 --
 )
 @pass_session
 def dev(
-    session: Session, workers: int | None, consul: bool, directory: Path | None, is_check: bool, keys: Path | None
+    session: Session,
+    app: str | None,
+    workers: int | None,
+    consul: bool,
+    directory: Path | None,
+    is_check: bool,
+    keys: Path | None,
 ) -> int:
     """Run a cluster on this machine until Ctrl-C.
 
     The next start in the same directory resumes with the same data. Masters listen on ports 7101-7103 (gRPC),
     7151-7153 (Raft) and 7201-7203 (HTTP); workers from 7301 (gRPC), 7401 (HTTP) and 7501 (gateway).
 
+    Fifteen example cron jobs submit the app's task `loop(name: str)`. If it has none, they only print a line.
+
     \b
     Examples:
-      clusterctl dev --workers 5
+      clusterctl dev --app my_agent:app --workers 5
       clusterctl dev --check
     """
     if session.config_path or session.addresses:
         raise click.UsageError("dev creates its own cluster; use --dir instead of --config or --address")
-    if is_check and (consul or workers):
-        raise click.UsageError("--check cannot be combined with --consul or --workers")
+    if is_check and (app or consul or workers):
+        raise click.UsageError("--check cannot be combined with --app, --consul or --workers")
     if keys and not is_check:
         raise click.UsageError("--keys requires --check")
     directory = directory.expanduser().absolute() if directory else None
@@ -80,7 +94,7 @@ def dev(
     try:
         if is_check:
             return 0 if _run_check(directory, _read_keys(keys)) else 1
-        _run_cluster(directory or quickstart_config().parent, workers, consul)
+        _run_cluster(directory or quickstart_config().parent, app, workers, consul)
     except WaitTimeout as error:
         raise LocalError(str(error)) from None
     except OSError as error:
@@ -103,13 +117,16 @@ def _stop(cluster: LocalCluster) -> None:
         raise LocalError(f"killed {', '.join(killed)} after the stop timed out; see {cluster.directory / 'logs'}")
 
 
-def _run_cluster(directory: Path, workers: int | None, use_consul: bool) -> None:
+def _run_cluster(directory: Path, app: str | None, workers: int | None, use_consul: bool) -> None:
     saved = quickstart.load_directory(directory)
     count = workers or (len(saved.workers) if saved else 3)
     worker_ids = [f"w{number}" for number in range(1, count + 1)]
     consul = ConsulAgent(directory / "consul", ports=DEFAULT_PORTS) if use_consul else None
     config = quickstart.with_workers(saved or quickstart.default_config(), count)
     config = quickstart.with_discovery(config, consul.address if consul else None)
+    app = app or config.worker.app or EXAMPLE_APP
+    tasks = inspect_app(app)
+    config = quickstart.with_loop_tasks(config, enabled=has_loop_task(tasks))
     quickstart.check_not_in_use(directory, config, worker_ids)
     if config != saved:
         quickstart.save_directory(directory, config)
@@ -118,11 +135,13 @@ def _run_cluster(directory: Path, workers: int | None, use_consul: bool) -> None
     )
     config = load(directory / CONFIG_NAME)  # With environment overrides, as the daemons see it.
     with consul or contextlib.nullcontext(), LocalCluster(directory, existing=config) as cluster:
+        for worker_id in worker_ids:  # Not saved, because the next start may be from another directory.
+            cluster.process(worker_id).arguments = ("--app", app)
         try:
             cluster.start([*cluster.master_ids, *worker_ids])
             client = cluster.client(timeout_s=2.0)  # Short, so that the view reports an outage instead of freezing.
             quickstart.wait_serving(cluster, client, worker_ids)
-            click.echo(_summary(cluster, worker_ids, consul))
+            click.echo(_summary(cluster, worker_ids, consul, app, tasks))
             (_show_live if sys.stdout.isatty() else _show_events)(cluster, client)
         except KeyboardInterrupt:
             click.echo("\nstopping")
@@ -131,7 +150,11 @@ def _run_cluster(directory: Path, workers: int | None, use_consul: bool) -> None
     click.echo(f"stopped; the data remains in {directory}")
 
 
-def _summary(cluster: LocalCluster, worker_ids: Sequence[str], consul: ConsulAgent | None) -> str:
+def _summary(
+    cluster: LocalCluster, worker_ids: Sequence[str], consul: ConsulAgent | None, app: str, tasks: Schemas
+) -> str:
+    instance = cluster.client().tasks.catalog().instances[worker_ids[0]]
+    gateway = f"{'https' if instance.gateway_tls else 'http'}://{instance.gateway_address}/v1/tasks"
     row = "  {0} {1.id:<4} gRPC {1.grpc_address}   health and metrics http://{1.http_address}/health, /metrics"
     command = shlex.join([str(program("clusterctl")), "--config", str(cluster.config_path)])
     return "\n".join(
@@ -139,10 +162,16 @@ def _summary(cluster: LocalCluster, worker_ids: Sequence[str], consul: ConsulAge
             f"\nThe cluster is running; {cluster.wait_leader()} is the leader.",
             *(row.format("master", master) for master in cluster.config.masters),
             *(row.format("worker", worker) for worker in cluster.config.workers if worker.id in worker_ids),
+            f"  app         {app} (tasks: {', '.join(tasks)})",
+            *(
+                [f"  gateway     {gateway} (needs a token: clusterctl tokens create NAME)"]
+                if instance.gateway_address
+                else []
+            ),
             *([f"  Consul      {consul.ui_url}"] if consul else []),
             f"  files       {cluster.directory} (cluster.toml, certificates, data, logs)",
             "\nTry next, in another terminal:",
-            *(f"  {command} {example}" for example in EXAMPLES),
+            *(f"  {command} {example}" for example in (submit_example(tasks), *EXAMPLES)),
             "\nCtrl-C stops everything.\n",
         ]
     )

@@ -18,6 +18,8 @@ from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.config.settings import ClusterConfig, PlacementSettings, SessionSettings
 from coordinator.cron.codec import job_spec_to_proto
 from coordinator.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy
+from coordinator.dev.app import EXAMPLE_APP
+from coordinator.dev.conversations import USERS, converse_during
 from coordinator.dev.errors import LocalError
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.dev.quickstart import READY_TIMEOUT_S, active_workers, is_replicated, wait_serving, with_example_jobs
@@ -37,9 +39,11 @@ APPEND_TOKEN = (
 
 
 def configure(config: ClusterConfig) -> ClusterConfig:
-    """Add the example jobs, shorten the timeouts and allow more concurrent moves."""
+    """Add the example agent and jobs, shorten the timeouts and allow more concurrent moves."""
     return replace(
         with_example_jobs(config),
+        worker=replace(config.worker, app=EXAMPLE_APP),
+        workers=tuple(replace(worker, app=EXAMPLE_APP) for worker in config.workers),
         placement=PlacementSettings(
             repair_delay_s=2.0, move_cooldown_s=0.0, moves_max=64, moves_in_max=32, moves_out_max=32
         ),
@@ -220,6 +224,24 @@ class Check:
             f"{moves} moves, each with the new replica in sync before the old one was removed"
         )
 
+    def hold_conversations(self) -> str:
+        """Verify that conversations survive the simultaneous loss of the leader and their dispatcher's worker."""
+        leader, worker = self._leader(), wait_until(self._dispatcher, READY_TIMEOUT_S, "the pool has a dispatcher")
+
+        def kill() -> None:
+            self._cluster.kill(worker)
+            self._cluster.kill(leader)
+
+        messages = converse_during(self._client, kill)
+        return (
+            f"{USERS} users sent {messages:,} messages; dispatcher {worker} and leader {leader} killed meanwhile\n"
+            "every message and its reply is in its user's history exactly once and in order"
+        )
+
+    def _dispatcher(self) -> str:
+        pools = self._client.pools.list(pool=self._client.tasks.catalog().tasks["chat"].pool)
+        return next((worker for pool in pools for worker in pool.dispatchers), "")
+
     def _sample_replicas(self, done: threading.Event) -> int:
         """Verify the replica counts repeatedly until `done` is set, and return the number of samples."""
         client, samples = self._cluster.client(), 0
@@ -289,6 +311,7 @@ STEPS: dict[str, Callable[[Check], str]] = {
     "kill -9 of a worker: the others take over": Check.kill_worker,
     "a fourth worker receives its share": Check.add_worker,
     "a worker leaves: every shard keeps two replicas": Check.drain_worker,
+    "kill -9 of a worker and the leader: conversations continue": Check.hold_conversations,
 }
 
 

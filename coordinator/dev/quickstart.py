@@ -27,6 +27,7 @@ from coordinator.runtime.files import write_durably
 MARKER_NAME = "quickstart.json"
 READY_TIMEOUT_S = 60.0
 _HEADER = "# Written by `clusterctl dev` and read again at the next start. Omitted options have their defaults.\n\n"
+_LOOP_FUNCTION = "worker_agent.examples.loops:run"
 _EXAMPLE_SCHEDULES = {
     "high": ["*/5 * * * *", "*/10 * * * *"],
     "medium": ["*/15 * * * *"] * 2 + ["*/30 * * * *"] * 2,
@@ -51,19 +52,32 @@ def default_config() -> ClusterConfig:
 
 
 def with_example_jobs(config: ClusterConfig) -> ClusterConfig:
-    """Set the fifteen jobs of the reference cluster.toml, which is not installed with the package."""
+    """Set the fifteen loops of the reference cluster.toml, which is not installed, and make them submit tasks."""
     schedules = [(priority, schedule) for priority, group in _EXAMPLE_SCHEDULES.items() for schedule in group]
     jobs = tuple(
         CronJobSpec(
             id=f"loop_{number:02}",
             schedule=schedule,
             priority_class=PRIORITY_CLASSES[priority],
-            python="worker_agent.examples.loops:run",
+            python=_LOOP_FUNCTION,
             jitter_s=30.0 if number > 1 else 0.0,
         )
         for number, (priority, schedule) in enumerate(schedules, 1)
     )
-    return replace(config, cron=replace(config.cron, jobs=jobs))
+    return with_loop_tasks(replace(config, cron=replace(config.cron, jobs=jobs)), enabled=True)
+
+
+def with_loop_tasks(config: ClusterConfig, *, enabled: bool) -> ClusterConfig:
+    """Make the loops submit the task `loop`, or run the example function. Jobs that run anything else are kept."""
+
+    def switch(job: CronJobSpec) -> CronJobSpec:
+        function = replace(job, python=_LOOP_FUNCTION, task="", task_arguments="", task_user="")
+        task = replace(function, python="", task="loop", task_arguments=json.dumps({"name": job.id}))
+        if job not in (function, task):
+            return job
+        return task if enabled else function
+
+    return replace(config, cron=replace(config.cron, jobs=tuple(map(switch, config.cron.jobs))))
 
 
 def with_discovery(config: ClusterConfig, consul_address: str | None) -> ClusterConfig:
@@ -167,7 +181,7 @@ def is_replicated(client: ClusterClient, replicas: int) -> bool:
 
 
 def wait_serving(cluster: LocalCluster, client: ClusterClient, worker_ids: Sequence[str]) -> None:
-    """Wait until the workers are connected and every shard and job is assigned. Raises LocalError if a daemon exits.
+    """Wait until the workers run their app and every shard and job is assigned. Raises LocalError if a daemon exits.
 
     Unlike `LocalCluster.wait_ready`, this accepts fewer workers than replicas and is not satisfied by the worker
     states that the masters saved before a restart.
@@ -180,6 +194,7 @@ def wait_serving(cluster: LocalCluster, client: ClusterClient, worker_ids: Seque
             active_workers(client) >= set(worker_ids)
             and is_replicated(client, cluster.config.placement.replicas)
             and not client.status().jobs_without_owner
+            and {each.id for each in client.tasks.catalog().instances.values() if each.is_alive} >= set(worker_ids)
         )
 
     wait_until(is_serving, READY_TIMEOUT_S, f"the cluster is not ready; see {cluster.directory / 'logs'}")

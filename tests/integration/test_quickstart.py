@@ -5,27 +5,31 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import signal
 import socket
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from coordinator.config.loader import load
 from coordinator.dev.check import STEPS
+from coordinator.dev.conversations import verify_history
 from coordinator.dev.daemons import running_with
 from coordinator.dev.errors import LocalError
-from coordinator.dev.local_cluster import make_config
+from coordinator.dev.local_cluster import make_config, wait_until
 from coordinator.dev.quickstart import (
     MARKER_NAME,
     default_config,
     load_directory,
     save_directory,
     with_example_jobs,
+    with_loop_tasks,
     with_workers,
 )
 from tools.dev.bootstrap import clusterctl_arguments
@@ -48,7 +52,7 @@ class Running:
         self.log = log
         with open(log, "ab") as output:
             command = [CLUSTERCTL, "dev", "--dir", str(directory), *arguments]
-            self.process = subprocess.Popen(command, stdout=output, stderr=subprocess.STDOUT)
+            self.process = subprocess.Popen(command, stdout=output, stderr=subprocess.STDOUT, cwd=log.parent)
 
     def wait_for(self, text: str, timeout_s: float = 60) -> str:
         """What it printed, once that has `text`."""
@@ -71,6 +75,18 @@ class Running:
         done = self.ctl("-o", "json", *arguments)
         assert done.returncode == 0, done.stderr
         return json.loads(done.stdout)
+
+    def submit_printed_task(self) -> str:
+        """Run the task command that the quickstart suggests, and return its output."""
+        (arguments,) = re.findall(r" (tasks submit .*)", self.log.read_text())
+        done = self.ctl(*shlex.split(arguments))
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def run_loop(self, job: str) -> None:
+        """Trigger a job and wait until it succeeds."""
+        self.json("cron", "trigger", job)
+        wait_until(lambda: "succeeded" in str(self.json("cron", "history", job)), 20, f"{job} succeeds")
 
     def end(self, number: signal.Signals = signal.SIGTERM) -> int:
         """Asks it to stop and waits; its exit status."""
@@ -108,24 +124,35 @@ def test_check_proves_every_point(tmp_path: Path) -> None:
     done = run_quickstart("--check", "--dir", str(directory), timeout_s=280)
     assert done.returncode == 0, done.stdout + done.stderr
     assert re.findall(r"^passed +(.*?) +[\d.]+ s$", done.stdout, re.MULTILINE) == list(STEPS)
+    assert "exactly once and in order" in done.stdout
     assert list(running_with(directory / "cluster.toml")) == []
     assert max(len(line) for line in done.stdout.splitlines()) <= 100
 
 
 def test_second_start_finds_its_state(prepared: Path, tmp_path: Path) -> None:
-    """Shows that a clean stop leaves nothing behind, and that the next start has the cluster of the first."""
+    """A second start keeps the data and can run another app, from the current directory and without a loop task."""
+    (tmp_path / "my_agent.py").write_text(
+        "from worker_agent import App, Context\napp = App()\n@app.task()\n"
+        "async def recall(ctx: Context, index: int):\n    return (await ctx.state.get('history'))[index]\n"
+    )
     first = Running(prepared, tmp_path / "first.log")
     try:
-        first.wait_for("Ctrl-C stops everything")
+        assert re.search(r"gateway +http://127.0.0.1:[1-9]", first.wait_for("Ctrl-C stops everything"))
+        assert "you said 'hi'" in first.submit_printed_task()
+        first.run_loop("loop_14")
+        assert "succeeded" in first.ctl("tasks", "list", "--name", "loop").stdout
         before = first.json("status")
         assert first.ctl("nodes", "set-weight", "w1", "2").returncode == 0
     finally:
         assert first.end(signal.SIGINT) == 0
     assert "stopped" in first.log.read_text()
-    second = Running(prepared, tmp_path / "second.log")
+    second = Running(prepared, tmp_path / "second.log", "--app", "my_agent:app")
     try:
         said = second.wait_for("Ctrl-C stops everything")
         assert "resuming" in said
+        assert "my_agent:app (tasks: recall)" in said
+        assert "you said 'hi'" in second.submit_printed_task()
+        second.run_loop("loop_15")
         after = second.json("status")
         nodes = second.json("nodes", "list")
     finally:
@@ -135,6 +162,33 @@ def test_second_start_finds_its_state(prepared: Path, tmp_path: Path) -> None:
     assert isinstance(nodes, dict)
     assert before["cluster_id"] == after["cluster_id"]
     assert {view["node"]["id"]: view["node"]["weight"] for view in nodes["nodes"]} == {"w1": 2, "w2": 1}
+
+
+def test_import_failure_names_file_and_line(prepared: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A broken app is reported before a new or existing directory is changed."""
+    (tmp_path / "broken.py").write_text("import os\nimport no_such_package\n")
+    monkeypatch.chdir(tmp_path)
+    before = load_directory(prepared)
+    for directory in (prepared, tmp_path / "new"):
+        done = run_quickstart("--dir", str(directory), "--app", "broken:app")
+        assert (done.returncode, done.stdout, done.stderr.count("\n")) == (1, "", 1)
+        assert "broken.py:2: ModuleNotFoundError" in done.stderr
+    assert load_directory(prepared) == before
+    assert not (tmp_path / "new").exists()
+
+
+@pytest.mark.parametrize("history", ["a", "abb", "ba"])
+def test_check_rejects_lost_repeated_and_reordered_messages(history: str) -> None:
+    """Any difference from the transcript fails the check."""
+    with pytest.raises(LocalError, match="history of ann"):
+        verify_history("ann", list(history), ["a", "b"])
+
+
+def test_edited_loops_survive_a_change_of_app() -> None:
+    """A loop that the user pointed at another task is not rewritten."""
+    config = default_config()
+    config = replace(config, cron=replace(config.cron, jobs=(replace(config.cron.jobs[0], task="mine"),)))
+    assert with_loop_tasks(config, enabled=False) == with_loop_tasks(config, enabled=True) == config
 
 
 def test_port_in_use_is_one_clear_line(prepared: Path) -> None:
@@ -169,14 +223,21 @@ def test_directories_that_cannot_be_used(tmp_path: Path) -> None:
 
 def test_wrong_usage_is_two(tmp_path: Path) -> None:
     """Shows that numbers of workers that make no sense are wrong usage."""
-    for arguments in (["--workers", "0"], ["--workers", "many"], ["--check", "--consul"], ["--nosuch"]):
+    for arguments in (
+        ["--workers", "0"],
+        ["--workers", "many"],
+        ["--check", "--consul"],
+        ["--check", "--app=a:b"],
+        ["--nosuch"],
+    ):
         assert run_quickstart(*arguments, "--dir", str(tmp_path / "x")).returncode == 2
     assert not (tmp_path / "x").exists()
 
 
 def test_example_jobs_match_the_reference_configuration() -> None:
     """The installed package runs the same jobs as the cluster.toml in the repository."""
-    assert default_config().cron.jobs == load(ROOT / "cluster.toml").cron.jobs
+    assert {job.task for job in default_config().cron.jobs} == {"loop"}
+    assert with_loop_tasks(default_config(), enabled=False).cron.jobs == load(ROOT / "cluster.toml").cron.jobs
 
 
 def test_configuration_is_found_again(tmp_path: Path) -> None:

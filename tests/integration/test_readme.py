@@ -12,6 +12,7 @@ import pytest
 
 from coordinator.client.locator import CERTIFICATES_VARIABLE, CONFIG_VARIABLE, quickstart_config
 from coordinator.dev.local_cluster import LocalCluster
+from coordinator.dev.quickstart import wait_serving
 
 ROOT = Path(__file__).resolve().parents[2]
 GUIDE = ROOT / "coordinator" / "client" / "README.md"
@@ -44,15 +45,19 @@ def test_examples_find_the_running_quickstart(tmp_path: Path, monkeypatch: pytes
         monkeypatch.delenv(variable, raising=False)
     (tmp_path / "cluster.toml").write_bytes((ROOT / "cluster.toml").read_bytes())
     quickstart_config().parent.mkdir(parents=True)
+    agent, *callers = blocks(ROOT / "README.md", "python")
+    (tmp_path / "my_agent.py").write_text(agent)
+    monkeypatch.chdir(tmp_path)
     with LocalCluster(quickstart_config().parent, workers=2) as cluster:
+        for worker_id in cluster.worker_ids:
+            cluster.process(worker_id).arguments = ("--app", "my_agent:app")
         cluster.start()
-        cluster.wait_ready()
-        monkeypatch.chdir(tmp_path)
+        wait_serving(cluster, cluster.client(), cluster.worker_ids)
         assert cluster.config.name in run(CLUSTERCTL, "status")
         for code in blocks(GUIDE, "python"):
             assert run(sys.executable, "-W", "error", "-c", code).splitlines() == re.findall(r"# prints: (.*)", code)
         for command in "".join(blocks(GUIDE, "console")).split("$ clusterctl ")[1:]:
             line, _, expected = command.partition("\n")
             assert mask_numbers(run(CLUSTERCTL, *shlex.split(line))) == mask_numbers(expected)
-        for code in blocks(ROOT / "README.md", "python"):
-            run(sys.executable, "-W", "error", "-c", code)
+        for code in callers:
+            assert run(sys.executable, "-W", "error", "-c", code).splitlines() == re.findall(r"# prints: (.*)", code)

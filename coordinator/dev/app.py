@@ -1,0 +1,55 @@
+"""Inspect the app that `clusterctl dev` runs."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import subprocess
+import sys
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from coordinator.dev.errors import LocalError
+
+EXAMPLE_APP = "worker_agent.examples.agent:app"
+
+Schemas = Mapping[str, Mapping[str, Any]]
+"""The JSON Schema of each task's arguments, by task name."""
+
+_SAMPLES = {"string": "hi", "integer": 1, "number": 1, "boolean": True, "array": []}
+
+
+def inspect_app(app: str) -> Schemas:
+    """Import the app in a child process and return its tasks. The catalog would also list those of earlier apps.
+
+    Raises:
+        LocalError: The import failed. The message names the file and line.
+    """
+    with tempfile.TemporaryDirectory() as scratch:
+        report = Path(scratch, "app.json")
+        command = [sys.executable, "-P", "-m", "worker_agent.sdk.describe", app, str(report)]
+        status = subprocess.call(command, stdin=subprocess.DEVNULL)
+        if not report.exists():
+            raise LocalError(f"cannot load app {app}: the import exited with status {status}")
+        found = json.loads(report.read_bytes())
+    if "error" in found:
+        raise LocalError(found["error"])
+    return dict(found["tasks"])
+
+
+def has_loop_task(tasks: Schemas) -> bool:
+    """Return whether the app has the task `loop(name: str)`, which the example jobs submit."""
+    schema = tasks.get("loop", {})
+    name = schema.get("properties", {}).get("name")
+    return name is not None and name.get("type", "string") == "string" and set(schema.get("required", ())) <= {"name"}
+
+
+def submit_example(tasks: Schemas) -> str:
+    """Return clusterctl arguments that submit the first task, with placeholder values."""
+    name, schema = next(iter(tasks.items()))
+    arguments = {
+        key: _SAMPLES.get(str(schema["properties"][key].get("type")), {}) for key in schema.get("required", ())
+    }
+    return shlex.join(["tasks", "submit", name, "--user", "ann", "--args", json.dumps(arguments), "--wait"])
