@@ -31,6 +31,10 @@ HELPERS = (
     "redis_cluster",
     "state_load",
     "state_systems",
+    "tasks_app",
+    "tasks_peers",
+    "tasks_sink",
+    "tasks_systems",
 )
 
 
@@ -45,6 +49,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("name", nargs="?", metavar="NAME", help=f"one of: {', '.join(names())}")
     parser.add_argument("--json", action="store_true", help="one JSON object per line, as results come")
     parser.add_argument("--quick", action="store_true", help="a short version, where NAME has one: to see that it runs")
+    parser.add_argument("--trace", type=Path, metavar="PATH", help="replay an Azure LLM inference trace (tasks only)")
     options = parser.parse_args(arguments)
     if options.name is None:
         print("\n".join(names()))
@@ -64,7 +69,12 @@ def main(arguments: list[str]) -> int:
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     begun_s = time.perf_counter()
     module = importlib.import_module(f"tools.benchmarks.{options.name}")
-    (getattr(module, "run_quick", module.run) if options.quick else module.run)(emit)
+    if options.trace:
+        if not hasattr(module, "run_trace"):
+            parser.error(f"the {options.name} benchmark does not take --trace")
+        module.run_trace(emit, options.trace)
+    else:
+        (getattr(module, "run_quick", module.run) if options.quick else module.run)(emit)
     if not options.json:
         print("\n".join(table(results)))
         print(f"\n{options.name}: {len(results)} results in {time.perf_counter() - begun_s:.0f} s")

@@ -1,0 +1,169 @@
+"""Start and stop the systems of `tools/bench tasks`."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass, replace
+from importlib.util import find_spec
+from pathlib import Path
+
+import psutil
+
+from coordinator.client import AsyncClusterClient
+from coordinator.config.settings import ClusterConfig
+from coordinator.dev.daemons import Daemon
+from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.ports import free_ports
+from coordinator.tasks.settings import PoolSettings, QueueSettings, TaskSettings
+from tools.benchmarks import tasks_peers
+from tools.benchmarks.redis_cluster import REDIS, RedisProcess
+from tools.benchmarks.result import OURS
+from tools.benchmarks.tasks_sink import SLOTS_VARIABLE, TIMEOUT_S, Sink
+from tools.dev import debian_package
+from tools.dev.debian_package import PackageError
+from tools.dev.environment import ROOT
+
+
+@dataclass(frozen=True, slots=True)
+class System:
+    """A running system."""
+
+    name: str
+    sink: Sink
+    submit: Callable[[int], Awaitable[object]]
+    results: Callable[[], Awaitable[int]]
+    """Count the stored results of everything that `submit` sent."""
+    processes: dict[str, psutil.Process]
+
+    def cpu_s(self) -> dict[str, float]:
+        """Return the CPU time of the client, of each daemon, and of each daemon's children."""
+        used_s = {"client": sum(psutil.Process().cpu_times()[:2])}
+        for name, process in self.processes.items():
+            used_s[name] = sum(process.cpu_times()[:2])
+            for child in process.children(recursive=True):
+                with suppress(psutil.NoSuchProcess):
+                    used_s[f"{name} children"] = used_s.get(f"{name} children", 0) + sum(child.cpu_times()[:2])
+        return used_s
+
+
+class _Command(Daemon):
+    def __init__(self, log: Path, *arguments: str) -> None:
+        super().__init__(log.stem, log.stem, log, log)
+        self.arguments = arguments
+
+    @property
+    def command(self) -> list[str]:
+        return list(self.arguments)
+
+
+class _Testbed(AsyncExitStack):
+    """A temporary directory, and the processes that are stopped before it is removed."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="coordinator-bench-")))
+        self.sink = Sink(self.directory / "sink")
+        self.processes: dict[str, psutil.Process] = {}
+        os.environ["PYTHONPATH"] = str(ROOT)
+
+    def start(self, name: str, daemon: Daemon) -> None:
+        daemon.start()
+        self.callback(daemon.stop)
+        self.processes[name] = psutil.Process(daemon.process_id)
+
+    def start_redis(self) -> str:
+        (port,) = free_ports(1)
+        server = RedisProcess(debian_package.install(REDIS), port, self.directory / "redis", {"save": ""})
+        self.start("broker", server)
+        wait_until(lambda: "Ready to accept" in server.log.read_text(), TIMEOUT_S, "Redis starts")
+        return f"redis://127.0.0.1:{port}"
+
+    def start_postgres(self) -> str:
+        if not (initdb := shutil.which("initdb")):
+            raise PackageError("initdb not found; install PostgreSQL and add its bin directory to PATH")
+        programs, data, (port,) = Path(initdb).resolve().parent, self.directory / "postgres", free_ports(1)
+        data.mkdir()
+        user = "nobody" if os.geteuid() == 0 else None  # PostgreSQL refuses to run as root.
+        if user:
+            self.directory.chmod(0o711)
+            shutil.chown(data, user)
+
+        def run(program: str, *arguments: str) -> None:
+            command = [str(programs / program), "-D", str(data), *arguments]
+            subprocess.run(command, user=user, cwd=data, check=True, stdout=subprocess.DEVNULL)
+
+        run("initdb", "--username=bench", "--auth=trust", "--encoding=UTF8", "--no-sync")
+        run("pg_ctl", "start", "-l", "log", "-o", f"-h 127.0.0.1 -p {port} -k ''")
+        self.callback(run, "pg_ctl", "stop", "-m", "immediate")
+        self.processes["broker"] = psutil.Process(int((data / "postmaster.pid").read_text().split()[0]))
+        return f"postgresql://bench@127.0.0.1:{port}/postgres"
+
+
+@asynccontextmanager
+async def peer_system(name: str, slots: int) -> AsyncIterator[System]:
+    """Run a peer with `slots` per handler process. Raises PackageError if it is not installed."""
+    kind = tasks_peers.PEERS[name]
+    if not all(map(find_spec, kind.modules)):
+        raise PackageError(f"run `uv pip install --python {sys.executable} {' '.join(kind.modules)}`")
+    async with _Testbed() as testbed:
+        peer = kind(testbed.start_redis() if kind.backend == "redis" else testbed.start_postgres(), slots)
+        await testbed.enter_async_context(peer.connected())
+        command = (sys.executable, "-m", tasks_peers.__name__, name, peer.url, str(slots))
+        for number in range(1, peer.workers + 1):
+            testbed.start(f"worker {number}", _Command(testbed.directory / f"w{number}.log", *command))
+        yield System(name, testbed.sink, peer.submit, peer.results, testbed.processes)
+
+
+@asynccontextmanager
+async def our_system(
+    backend: str,
+    slots: int,
+    *,
+    app: str = "app",
+    workers: int = tasks_peers.PROCESSES,
+    pools: tuple[PoolSettings, ...] = (),
+) -> AsyncIterator[tuple[System, AsyncClusterClient]]:
+    """Run one master, and workers with one handler process each. Raises PackageError if Redis is unavailable."""
+    async with _Testbed() as testbed:
+        url = testbed.start_redis() if backend == "redis" else backend
+        os.environ[SLOTS_VARIABLE] = str(slots)
+
+        def configure(config: ClusterConfig) -> ClusterConfig:
+            return replace(
+                config,
+                placement=replace(config.placement, shards=4, replicas=2),
+                tasks=TaskSettings(queues=QueueSettings(url, url, url, url), pools=pools),
+                workers=tuple(replace(each, app=f"tools.benchmarks.tasks_app:{app}") for each in config.workers),
+            )
+
+        cluster = testbed.enter_context(LocalCluster(testbed.directory, masters=1, workers=workers, change=configure))
+        cluster.start()
+        cluster.wait_ready()
+        list_pools = cluster.client().pools.list
+        wait_until(lambda: {pool.slots for pool in list_pools()} == {workers * slots}, TIMEOUT_S, "all slots are ready")
+        names = {"m1": "master", list_pools()[0].dispatchers[0]: "dispatcher"}
+        for daemon_id in (*cluster.master_ids, *cluster.worker_ids):
+            name = names.get(daemon_id, f"worker {daemon_id[1:]}")
+            testbed.processes[name] = psutil.Process(cluster.process(daemon_id).process_id)
+        client = AsyncClusterClient([cluster.config.masters[0].grpc_address], credentials=cluster.credentials())
+        testbed.push_async_callback(client.close)
+        ids: list[str] = []
+
+        async def submit(number: int) -> None:
+            ids.append((await client.tasks.submit("record", {"number": number})).id)
+
+        async def results() -> int:
+            found = 0
+            for first in range(0, len(ids), 1_000):
+                calls = (client.tasks.handle(each).result(TIMEOUT_S) for each in ids[first : first + 1_000])
+                found += sum(isinstance(each, int) for each in await asyncio.gather(*calls, return_exceptions=True))
+            return found
+
+        yield System(OURS, testbed.sink, submit, results, testbed.processes), client
