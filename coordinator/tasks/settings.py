@@ -66,7 +66,8 @@ class PoolSettings:
     panic_percent: Annotated[int, Range(1, 100)] = 50
     """If a smaller share of instances is routable, ejected and degraded instances receive tasks again."""
     partitions: Annotated[int, Range(1, 256)] = 1
-    """Dispatchers that share the pool by user hash. Fixed when the pool is first registered."""
+    """Dispatchers that share the pool by user hash. Fixed when the pool is first registered. Each
+    instance needs at least as many slots."""
     reserved_slots: Annotated[int, Range(0, 100_000)] = 0
     """Slots per partition that only P0 tasks may use. Other classes always keep at least one slot."""
     waiting_max: Annotated[int, Range(1, 10_000_000)] = 200_000

@@ -40,6 +40,7 @@ class InstanceSummary:
     running: int
     excluded_reason: str
     """Why it gets no tasks; empty if it does."""
+    is_dedicated: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +110,7 @@ def _pool(partitions: Sequence[PartitionStats]) -> PoolSummary:
                 slots=sum(offer.slots for offer in group),
                 running=sum(offer.running for offer in group),
                 excluded_reason=_first(offer.excluded_reason for offer in group),
+                is_dedicated=any(offer.is_dedicated for offer in group),
             )
             for group in _group(offers, lambda offer: offer.id)
         ],

@@ -27,6 +27,7 @@ from coordinator.security.certificates import Role
 from coordinator.security.credentials import daemon_credentials
 from coordinator.tasks.client import TaskHandle
 from coordinator.tasks.model import marker_key
+from coordinator.tasks.settings import PoolSettings
 from tests.support.app_cluster import app_cluster, wait_for_instances
 from tests.unit.worker_agent.sdk.test_sdk import guide_examples
 from worker_agent.process.finder import is_alive
@@ -287,3 +288,25 @@ def test_a_worker_that_wakes_after_its_lease_commits_nothing(tmp_path: Path) -> 
         victim.resume()
         wait_for_instances(cluster)
         assert [entry.value for user in users for entry in client.state.scan(user)] == [b"1"] * len(users)
+
+
+def test_the_callers_limits_apply_to_every_pipeline_stage(client: ClusterClient) -> None:
+    """A caller who forbids retries gets none in later stages either."""
+    handles = [client.tasks.submit("factorial_share", {"n": 1}, attempts_max=1, timeout_s=77) for _ in range(3)]
+    last = handles[0].wait(WAIT_S)
+    assert (last.name, last.attempts_max, last.timeout_s) == ("share", 1, 77)
+
+
+def test_more_partitions_than_slots_are_refused(tmp_path: Path) -> None:
+    """Offering a slot to each partition would run more tasks at once than the app allows."""
+
+    def change(config: ClusterConfig) -> ClusterConfig:
+        workers = tuple(replace(worker, app="worker_agent.examples.agent:app") for worker in config.workers)
+        return replace(
+            config, workers=workers, tasks=replace(config.tasks, pools=(PoolSettings("gpt", partitions=64),))
+        )
+
+    with LocalCluster(tmp_path, masters=1, workers=1, change=change) as cluster:
+        cluster.start(["w1"])
+        wait_until(lambda: cluster.process("w1").exit_status == 1, WAIT_S, "the worker exits")
+        assert "each partition needs a slot" in cluster.process("w1").last_log_line()

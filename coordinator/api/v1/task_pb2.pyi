@@ -219,8 +219,14 @@ class PipelinePosition(_message.Message):
 
     DEFINITION_FIELD_NUMBER: _builtins.int
     STAGE_FIELD_NUMBER: _builtins.int
+    ATTEMPTS_MAX_FIELD_NUMBER: _builtins.int
+    TIMEOUT_S_FIELD_NUMBER: _builtins.int
     stage: _builtins.int
     """Index of the current stage."""
+    attempts_max: _builtins.int
+    """The caller's override for every stage; 0 for each stage's own value."""
+    timeout_s: _builtins.float
+    """The caller's override for every stage; 0 for each stage's own value."""
     @_builtins.property
     def definition(self) -> _catalog_pb2.PipelineDefinition:
         """The pipeline as of submission, so that a deployment does not change items in flight."""
@@ -230,10 +236,12 @@ class PipelinePosition(_message.Message):
         *,
         definition: _catalog_pb2.PipelineDefinition | None = ...,
         stage: _builtins.int = ...,
+        attempts_max: _builtins.int = ...,
+        timeout_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["definition", b"definition", "stage", b"stage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts_max", b"attempts_max", "definition", b"definition", "stage", b"stage", "timeout_s", b"timeout_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1110,6 +1118,7 @@ class InstanceStats(_message.Message):
     SLOTS_FIELD_NUMBER: _builtins.int
     RUNNING_FIELD_NUMBER: _builtins.int
     EXCLUDED_REASON_FIELD_NUMBER: _builtins.int
+    IS_DEDICATED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The worker id."""
     slots: _builtins.int
@@ -1118,6 +1127,8 @@ class InstanceStats(_message.Message):
     """Slots in use."""
     excluded_reason: _builtins.str
     """Why it gets no tasks; empty if it does."""
+    is_dedicated: _builtins.bool
+    """Whether it takes only P0 tasks."""
     def __init__(
         self,
         *,
@@ -1125,10 +1136,11 @@ class InstanceStats(_message.Message):
         slots: _builtins.int = ...,
         running: _builtins.int = ...,
         excluded_reason: _builtins.str = ...,
+        is_dedicated: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["excluded_reason", b"excluded_reason", "id", b"id", "running", b"running", "slots", b"slots"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["excluded_reason", b"excluded_reason", "id", b"id", "is_dedicated", b"is_dedicated", "running", b"running", "slots", b"slots"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -178,7 +178,15 @@ def pools_table(pools: Sequence[PoolSummary]) -> str:
 
 def pool_text(pool: PoolSummary) -> str:
     """Format a pool and its instances."""
-    rows = [[each.id, str(each.slots), str(each.running), each.excluded_reason or "ready"] for each in pool.instances]
+    rows = [
+        [
+            each.id,
+            str(each.slots),
+            str(each.running),
+            each.excluded_reason or ("P0 only" if each.is_dedicated else "ready"),
+        ]
+        for each in pool.instances
+    ]
     columns = [Column("INSTANCE"), *_numbers("SLOTS", "RUNNING"), Column("STATUS", wrap=True)]
     return f"{pools_table([pool])}\n\n{table(columns, rows) if rows else 'no instance is connected'}"
 

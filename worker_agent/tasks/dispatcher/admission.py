@@ -39,7 +39,11 @@ def admit(
         if position.stage >= len(position.definition.stages):
             raise InvalidRequest(f"the pipeline has no stage {position.stage}; leave `pipeline` unset")
     elif submission.name in catalog.pipelines:
-        position = task_pb2.PipelinePosition(definition=catalog.pipelines[submission.name])
+        position = task_pb2.PipelinePosition(
+            definition=catalog.pipelines[submission.name],
+            attempts_max=submission.attempts_max,
+            timeout_s=submission.timeout_s,
+        )
     inherited = (position.definition.priority if position else None) or definition.priority
     priority = submission.priority or inherited or model.DEFAULT_PRIORITY
     if priority not in model.CLASSES:

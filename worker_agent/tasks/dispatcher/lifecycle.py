@@ -125,7 +125,9 @@ def replay(task: Task, now_ms: int) -> None:
 
 def next_stage(task: Task, now_ms: int) -> task_pb2.TaskSubmission:
     """Return the idempotent submission that continues a forwarding pipeline item."""
-    position = task_pb2.PipelinePosition(definition=task.pipeline.definition, stage=task.pipeline.stage + 1)
+    position = task_pb2.PipelinePosition()
+    position.CopyFrom(task.pipeline)
+    position.stage += 1
     stage, result = position.definition.stages[position.stage], task.result or "null"
     return task_pb2.TaskSubmission(
         name=stage.task,
@@ -136,6 +138,8 @@ def next_stage(task: Task, now_ms: int) -> task_pb2.TaskSubmission:
         idempotency_key=f"{task.id}/{task.submitted_unix_ms}",
         trace_context=task.trace_context,
         parent_id=task.id,
+        attempts_max=position.attempts_max,
+        timeout_s=position.timeout_s,
         pipeline=position,
     )
 

@@ -176,7 +176,8 @@ class DispatchMachine:
         """Return the error for a task that has no readable record."""
         if self.table.is_partial:
             return BackendUnavailable(f"cannot look up task {task_id}: {next(iter(self.problems.values()))}")
-        return TaskNotFound(f"task {task_id} not found; results are kept for {self._settings.result_ttl_s:g} s")
+        ttl_s = self._settings.result_ttl_s
+        return TaskNotFound(f"task {task_id} not found; it may have been dropped, and results expire after {ttl_s:g} s")
 
     # Pipelines
 
@@ -507,5 +508,11 @@ class DispatchMachine:
                 row.oldest_ready_s = max(row.oldest_ready_s, (now_ms - lane.head.due_ms) / 1000)
         for name, each in sorted(self.instances.items()):
             reason = self._excluded_reason(each, now_s)
-            stats.instances.add(id=name, slots=each.status.slots, running=len(each.running), excluded_reason=reason)
+            stats.instances.add(
+                id=name,
+                slots=each.status.slots,
+                running=len(each.running),
+                excluded_reason=reason,
+                is_dedicated=each.status.is_dedicated,
+            )
         return stats

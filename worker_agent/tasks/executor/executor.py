@@ -50,6 +50,7 @@ class Executor:
     ) -> None:
         self._settings = settings
         self._lease_s = config.tasks.lease_s
+        self._pool_settings = config.tasks.pool
         self._cluster = cluster
         self._catalog = cluster.task_router.catalog
         self._clock = clock
@@ -73,6 +74,11 @@ class Executor:
         if unknown := set(self._settings.pools) - pools.keys():
             raise ConfigError([f"app {self._settings.app} has no pool {min(unknown)!r}; use {', '.join(pools)}"])
         pools = {name: pools[name] for name in self._settings.pools or pools}
+        for name, (slots, _) in pools.items():
+            if slots < (partitions := self._pool_settings(name).partitions):
+                raise ConfigError(
+                    [f"pool {name} has {partitions} partitions but slots={slots}; each partition needs a slot"]
+                )
         self._registration.instance.slots.update({name: slots for name, (slots, _) in pools.items()})
         self._supervisor.start({name: processes for name, (_, processes) in pools.items()})
 
