@@ -11,11 +11,19 @@ import os
 import pytest
 from hypothesis import settings
 
+from coordinator.dev import ports
 from tests.tiers import mark_full_tier
 
 settings.register_profile("integration", derandomize=True)
 if os.environ.get("CI"):
     settings.load_profile("integration")
+
+# A port looks free until its daemon binds it, so parallel test processes must not draw from the same range.
+if worker := os.environ.get("PYTEST_XDIST_WORKER"):
+    processes = min(int(os.environ["PYTEST_XDIST_WORKER_COUNT"]), 32)
+    width = (ports.LAST + 1 - ports.FIRST) // processes
+    ports.FIRST += width * (int(worker.removeprefix("gw")) % processes)
+    ports.LAST = ports.FIRST + width - 1
 
 
 @pytest.hookimpl(tryfirst=True)  # Before `-m` selects by marker.
