@@ -87,6 +87,11 @@ FEATURES: tuple[Feature, ...] = (
         event_kinds=("app",),
     ),
     Feature(
+        "autoscaling",
+        machine="coordinator.autoscaling.machine:PART",
+        event_kinds=("scale",),
+    ),
+    Feature(
         "edge",
         commands=(
             CliCommand(

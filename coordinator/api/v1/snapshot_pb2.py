@@ -24,23 +24,24 @@ _sym_db = _symbol_database.Default()
 
 from coordinator.api.v1 import catalog_pb2 as coordinator_dot_api_dot_v1_dot_catalog__pb2
 from coordinator.api.v1 import command_pb2 as coordinator_dot_api_dot_v1_dot_command__pb2
+from coordinator.api.v1 import scaling_types_pb2 as coordinator_dot_api_dot_v1_dot_scaling__types__pb2
 from coordinator.api.v1 import token_types_pb2 as coordinator_dot_api_dot_v1_dot_token__types__pb2
 from coordinator.api.v1 import types_pb2 as coordinator_dot_api_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!coordinator/api/v1/snapshot.proto\x12\x12\x63oordinator.api.v1\x1a coordinator/api/v1/catalog.proto\x1a coordinator/api/v1/command.proto\x1a$coordinator/api/v1/token_types.proto\x1a\x1e\x63oordinator/api/v1/types.proto\"x\n\x0c\x43\x61\x63hedResult\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x12\n\nat_unix_ms\x18\x03 \x01(\x03\x12\x31\n\x06result\x18\x04 \x01(\x0b\x32!.coordinator.api.v1.CommandResult\"]\n\x0e\x41\x64mittedMaster\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0f\n\x07\x64isk_id\x18\x02 \x01(\t\x12\x14\n\x0cpeer_address\x18\x03 \x01(\t\x12\x18\n\x10\x61\x64mitted_unix_ms\x18\x04 \x01(\x03\"\x96\x07\n\x08Snapshot\x12\x16\n\x0e\x66ormat_version\x18\x01 \x01(\r\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x14\n\x0ctime_unix_ms\x18\x04 \x01(\x03\x12.\n\x08settings\x18\x05 \x01(\x0b\x32\x1c.coordinator.api.v1.Settings\x12\'\n\x05nodes\x18\x06 \x03(\x0b\x32\x18.coordinator.api.v1.Node\x12)\n\x06shards\x18\x07 \x03(\x0b\x32\x19.coordinator.api.v1.Shard\x12\'\n\x05moves\x18\x08 \x03(\x0b\x32\x18.coordinator.api.v1.Move\x12-\n\x0b\x65nded_moves\x18\t \x03(\x0b\x32\x18.coordinator.api.v1.Move\x12)\n\x04jobs\x18\n \x03(\x0b\x32\x1b.coordinator.api.v1.CronJob\x12,\n\x08launches\x18\x0b \x03(\x0b\x32\x1a.coordinator.api.v1.Launch\x12)\n\x06\x65vents\x18\x0c \x03(\x0b\x32\x19.coordinator.api.v1.Event\x12\x31\n\x07results\x18\r \x03(\x0b\x32 .coordinator.api.v1.CachedResult\x12\x15\n\rnext_shard_id\x18\x0e \x01(\x04\x12\x14\n\x0cnext_move_id\x18\x0f \x01(\x04\x12\x1b\n\x13next_event_sequence\x18\x10 \x01(\x04\x12\x33\n\x07masters\x18\x11 \x03(\x0b\x32\".coordinator.api.v1.AdmittedMaster\x12<\n\x10task_definitions\x18\x18 \x03(\x0b\x32\".coordinator.api.v1.TaskDefinition\x12\x39\n\tpipelines\x18\x19 \x03(\x0b\x32&.coordinator.api.v1.PipelineDefinition\x12\x31\n\x05pools\x18\x1a \x03(\x0b\x32\".coordinator.api.v1.PoolDefinition\x12\x36\n\rapp_instances\x18\x1b \x03(\x0b\x32\x1f.coordinator.api.v1.AppInstance\x12\x17\n\x0f\x63luster_version\x18Z \x01(\r\x12*\n\x06tokens\x18\x82\x01 \x03(\x0b\x32\x19.coordinator.api.v1.Token\"\x99\x01\n\x0c\x42\x61\x63kupHeader\x12\x14\n\x0c\x63luster_name\x18\x01 \x01(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\x15\n\rtaken_unix_ms\x18\x05 \x01(\x03\x12\x11\n\tmaster_id\x18\x06 \x01(\t\x12\x18\n\x10software_version\x18\x07 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!coordinator/api/v1/snapshot.proto\x12\x12\x63oordinator.api.v1\x1a coordinator/api/v1/catalog.proto\x1a coordinator/api/v1/command.proto\x1a&coordinator/api/v1/scaling_types.proto\x1a$coordinator/api/v1/token_types.proto\x1a\x1e\x63oordinator/api/v1/types.proto\"x\n\x0c\x43\x61\x63hedResult\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x12\n\nat_unix_ms\x18\x03 \x01(\x03\x12\x31\n\x06result\x18\x04 \x01(\x0b\x32!.coordinator.api.v1.CommandResult\"]\n\x0e\x41\x64mittedMaster\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0f\n\x07\x64isk_id\x18\x02 \x01(\t\x12\x14\n\x0cpeer_address\x18\x03 \x01(\t\x12\x18\n\x10\x61\x64mitted_unix_ms\x18\x04 \x01(\x03\"\xca\x07\n\x08Snapshot\x12\x16\n\x0e\x66ormat_version\x18\x01 \x01(\r\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x14\n\x0ctime_unix_ms\x18\x04 \x01(\x03\x12.\n\x08settings\x18\x05 \x01(\x0b\x32\x1c.coordinator.api.v1.Settings\x12\'\n\x05nodes\x18\x06 \x03(\x0b\x32\x18.coordinator.api.v1.Node\x12)\n\x06shards\x18\x07 \x03(\x0b\x32\x19.coordinator.api.v1.Shard\x12\'\n\x05moves\x18\x08 \x03(\x0b\x32\x18.coordinator.api.v1.Move\x12-\n\x0b\x65nded_moves\x18\t \x03(\x0b\x32\x18.coordinator.api.v1.Move\x12)\n\x04jobs\x18\n \x03(\x0b\x32\x1b.coordinator.api.v1.CronJob\x12,\n\x08launches\x18\x0b \x03(\x0b\x32\x1a.coordinator.api.v1.Launch\x12)\n\x06\x65vents\x18\x0c \x03(\x0b\x32\x19.coordinator.api.v1.Event\x12\x31\n\x07results\x18\r \x03(\x0b\x32 .coordinator.api.v1.CachedResult\x12\x15\n\rnext_shard_id\x18\x0e \x01(\x04\x12\x14\n\x0cnext_move_id\x18\x0f \x01(\x04\x12\x1b\n\x13next_event_sequence\x18\x10 \x01(\x04\x12\x33\n\x07masters\x18\x11 \x03(\x0b\x32\".coordinator.api.v1.AdmittedMaster\x12<\n\x10task_definitions\x18\x18 \x03(\x0b\x32\".coordinator.api.v1.TaskDefinition\x12\x39\n\tpipelines\x18\x19 \x03(\x0b\x32&.coordinator.api.v1.PipelineDefinition\x12\x31\n\x05pools\x18\x1a \x03(\x0b\x32\".coordinator.api.v1.PoolDefinition\x12\x36\n\rapp_instances\x18\x1b \x03(\x0b\x32\x1f.coordinator.api.v1.AppInstance\x12\x17\n\x0f\x63luster_version\x18Z \x01(\r\x12\x32\n\x0bpool_scales\x18n \x03(\x0b\x32\x1d.coordinator.api.v1.PoolScale\x12*\n\x06tokens\x18\x82\x01 \x03(\x0b\x32\x19.coordinator.api.v1.Token\"\x99\x01\n\x0c\x42\x61\x63kupHeader\x12\x14\n\x0c\x63luster_name\x18\x01 \x01(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\x15\n\rtaken_unix_ms\x18\x05 \x01(\x03\x12\x11\n\tmaster_id\x18\x06 \x01(\t\x12\x18\n\x10software_version\x18\x07 \x01(\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coordinator.api.v1.snapshot_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_CACHEDRESULT']._serialized_start=195
-  _globals['_CACHEDRESULT']._serialized_end=315
-  _globals['_ADMITTEDMASTER']._serialized_start=317
-  _globals['_ADMITTEDMASTER']._serialized_end=410
-  _globals['_SNAPSHOT']._serialized_start=413
-  _globals['_SNAPSHOT']._serialized_end=1331
-  _globals['_BACKUPHEADER']._serialized_start=1334
-  _globals['_BACKUPHEADER']._serialized_end=1487
+  _globals['_CACHEDRESULT']._serialized_start=235
+  _globals['_CACHEDRESULT']._serialized_end=355
+  _globals['_ADMITTEDMASTER']._serialized_start=357
+  _globals['_ADMITTEDMASTER']._serialized_end=450
+  _globals['_SNAPSHOT']._serialized_start=453
+  _globals['_SNAPSHOT']._serialized_end=1423
+  _globals['_BACKUPHEADER']._serialized_start=1426
+  _globals['_BACKUPHEADER']._serialized_end=1579
 # @@protoc_insertion_point(module_scope)

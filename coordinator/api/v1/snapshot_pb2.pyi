@@ -10,6 +10,7 @@ changes when their meaning does, and coordinator/machine/snapshot.py reads every
 from collections import abc as _abc
 from coordinator.api.v1 import catalog_pb2 as _catalog_pb2
 from coordinator.api.v1 import command_pb2 as _command_pb2
+from coordinator.api.v1 import scaling_types_pb2 as _scaling_types_pb2
 from coordinator.api.v1 import token_types_pb2 as _token_types_pb2
 from coordinator.api.v1 import types_pb2 as _types_pb2
 from google.protobuf import descriptor as _descriptor
@@ -124,6 +125,7 @@ class Snapshot(_message.Message):
     POOLS_FIELD_NUMBER: _builtins.int
     APP_INSTANCES_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
+    POOL_SCALES_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
     format_version: _builtins.int
     """Snapshot format version, currently 1."""
@@ -198,6 +200,10 @@ class Snapshot(_message.Message):
         """Workers that have registered an application, sorted by id."""
 
     @_builtins.property
+    def pool_scales(self) -> _containers.RepeatedCompositeFieldContainer[_scaling_types_pb2.PoolScale]:
+        """Desired pool sizes, sorted by pool."""
+
+    @_builtins.property
     def tokens(self) -> _containers.RepeatedCompositeFieldContainer[_token_types_pb2.Token]:
         """Bearer tokens, sorted by name."""
 
@@ -226,11 +232,12 @@ class Snapshot(_message.Message):
         pools: _abc.Iterable[_catalog_pb2.PoolDefinition] | None = ...,
         app_instances: _abc.Iterable[_catalog_pb2.AppInstance] | None = ...,
         cluster_version: _builtins.int = ...,
+        pool_scales: _abc.Iterable[_scaling_types_pb2.PoolScale] | None = ...,
         tokens: _abc.Iterable[_token_types_pb2.Token] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_instances", b"app_instances", "cluster_id", b"cluster_id", "cluster_version", b"cluster_version", "ended_moves", b"ended_moves", "events", b"events", "format_version", b"format_version", "index", b"index", "jobs", b"jobs", "launches", b"launches", "masters", b"masters", "moves", b"moves", "next_event_sequence", b"next_event_sequence", "next_move_id", b"next_move_id", "next_shard_id", b"next_shard_id", "nodes", b"nodes", "pipelines", b"pipelines", "pools", b"pools", "results", b"results", "settings", b"settings", "shards", b"shards", "task_definitions", b"task_definitions", "time_unix_ms", b"time_unix_ms", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_instances", b"app_instances", "cluster_id", b"cluster_id", "cluster_version", b"cluster_version", "ended_moves", b"ended_moves", "events", b"events", "format_version", b"format_version", "index", b"index", "jobs", b"jobs", "launches", b"launches", "masters", b"masters", "moves", b"moves", "next_event_sequence", b"next_event_sequence", "next_move_id", b"next_move_id", "next_shard_id", b"next_shard_id", "nodes", b"nodes", "pipelines", b"pipelines", "pool_scales", b"pool_scales", "pools", b"pools", "results", b"results", "settings", b"settings", "shards", b"shards", "task_definitions", b"task_definitions", "time_unix_ms", b"time_unix_ms", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

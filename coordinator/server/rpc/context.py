@@ -37,6 +37,8 @@ RESPONSE_RESERVE_S = 0.05
 LEADER_POLL_S = 0.02
 LEADER_WAIT_S = 3.0
 """How long a call waits for an election to end before it is refused with NoLeader."""
+VERSION_WAIT_S = 2.0
+"""A new cluster starts at version 1 and is raised once its first leader has reached every master."""
 REQUEST_ID_BYTES_MAX = 200
 
 
@@ -109,10 +111,7 @@ class MasterContext:
         await self.wait_for_leader(min(LEADER_WAIT_S, time_left_s(call)))
         for command, _ in requests:
             if refusal_if_disabled(command, self.raft.state.cluster_version):
-                # This master may not have applied the latest version change yet.
-                await self.raft.read_barrier(time_left_s(call))
-                if refusal := refusal_if_disabled(command, self.raft.state.cluster_version):
-                    raise refusal
+                await self._wait_until_enabled(command, call)
         results: list[command_pb2.CommandResult] = []
         for entry, count in batches([command for command, _ in requests], self.config.raft.command_bytes_max):
             try:
@@ -126,6 +125,17 @@ class MasterContext:
             if result.HasField("refusal"):
                 raise Refused(RefusalReason(result.refusal.code), result.refusal.message)
         return [result.applied for result in results]
+
+    async def _wait_until_enabled(self, command: command_pb2.Command, call: Call | None) -> None:
+        """Wait briefly for the cluster version that a command needs. Raises Refused if it stays too low."""
+        # This master may not have applied the latest version change yet.
+        await self.raft.read_barrier(time_left_s(call))
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + min(VERSION_WAIT_S, time_left_s(call) / 2)
+        while refusal := refusal_if_disabled(command, self.raft.state.cluster_version):
+            if loop.time() >= deadline_s:
+                raise refusal
+            await asyncio.sleep(LEADER_POLL_S)
 
     async def _propose(
         self, entry: command_pb2.Command, count: int, call: Call | None

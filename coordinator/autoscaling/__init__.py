@@ -1,0 +1,1 @@
+"""Autoscaling: decide how many instances each pool needs. See README.md."""
