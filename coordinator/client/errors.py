@@ -37,6 +37,8 @@ _BY_NAME: dict[str, type[CoordinatorError]] = {
         errors.PayloadTooLarge,
         errors.TaskNotFound,
         errors.QueueFull,
+        errors.QuotaTooSmall,
+        errors.QuotaExceeded,
         errors.BackendUnavailable,
         errors.TaskError,
         errors.TaskFailed,

@@ -6,9 +6,11 @@
     │   ├── InvalidRequest        the request is malformed
     │   │   ├── UnknownTask       no application defines the task name
     │   │   ├── InvalidArguments  the arguments do not match the handler
+    │   │   ├── QuotaTooSmall     the amount exceeds what a quota can ever allow
     │   │   └── PayloadTooLarge   a task payload exceeds the limit
     │   ├── TaskNotFound          no such task id, or its record has expired
     │   ├── QueueFull             a task queue or pipeline buffer is full
+    │   ├── QuotaExceeded         a quota is used up for now; says when to retry
     │   ├── BackendUnavailable    a queue's broker is down
     │   ├── ConfigError           the configuration is invalid
     │   ├── Unauthenticated       the caller has no certificate from this cluster
@@ -101,6 +103,20 @@ class InvalidArguments(InvalidRequest):
 
 class PayloadTooLarge(InvalidRequest):
     """A task payload exceeds `tasks.payload_bytes_max`."""
+
+
+class QuotaTooSmall(InvalidRequest):
+    """The amount exceeds what a quota can ever allow, so waiting does not help."""
+
+
+class QuotaExceeded(DefiniteError):
+    """A quota is used up for now."""
+
+    GRPC_STATUS = "RESOURCE_EXHAUSTED"
+
+    def __init__(self, message: str, retry_after_s: float = 1.0) -> None:
+        super().__init__(message)
+        self.retry_after_s = retry_after_s
 
 
 class TaskNotFound(DefiniteError):

@@ -16,6 +16,7 @@ from coordinator.model.keys import SYSTEM_PREFIX, check_key
 from coordinator.tasks.model import STEPS_BYTES_MAX, parse_priority
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.payloads import encode
+from worker_agent.sdk.quota import BlockingQuota, Quota
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -54,6 +55,12 @@ class Runtime(Protocol):
 
     async def emit(self, value: str) -> None:
         """Stream a value to the caller."""
+
+    async def reserve_tokens(self, tokens: float) -> tuple[str, float, str]:
+        """Return a reservation id. If throttled, return an empty id, the seconds to wait and the reason."""
+
+    async def settle_tokens(self, reservation_id: str, tokens: float) -> None:
+        """Close a reservation and charge the actual amount."""
 
     async def submit(self, fields: dict[str, Any]) -> str:
         """Submit a child task, given the fields of a TaskSubmission, and return its id."""
@@ -124,6 +131,7 @@ class Context(_TaskInfo):
     def __init__(self, invocation: Invocation, runtime: Runtime, limits: Limits) -> None:
         super().__init__(invocation)
         self.state = State(invocation.user, runtime, limits.value_bytes_max)
+        self.quota = Quota(runtime)
         self._runtime = runtime
         self._payload_bytes_max = limits.payload_bytes_max
         self._occurrences: dict[str, int] = {}
@@ -243,6 +251,7 @@ class BlockingContext(_TaskInfo):
         self._target = context
         self._loop = asyncio.get_running_loop()
         self.state = BlockingState(context.state)
+        self.quota = BlockingQuota(context.quota)
 
     step: Callable[..., Any] = _blocking(Context.step)
     emit = _blocking(Context.emit)

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import json
+import math
 import secrets
 from collections import defaultdict
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Self
 
 from coordinator.config.settings import StateSettings
@@ -38,6 +39,10 @@ class AppTester:
         """Committed values by user and key. Tests may change them."""
         self.output: list[Any] = []
         """All emitted values."""
+        self.tokens_used: defaultdict[str, float] = defaultdict(float)
+        """Tokens charged, by user. An unsettled reservation counts at its estimate."""
+        self.token_budgets: dict[str, float] = {}
+        """Optional limits on `tokens_used`. Beyond them, `ctx.quota.reserve` raises Throttled."""
         self.children: dict[str, tuple[str, dict[str, Any], str]] = {}
         """The name, arguments and user of each submitted child task, by id."""
 
@@ -98,6 +103,7 @@ class AppTester:
 class _MemoryRuntime:
     tester: AppTester
     invocation: Invocation
+    estimates: dict[str, float] = field(default_factory=dict)
 
     async def read_state(self, key: str) -> str | None:
         state = self.tester.state[self.invocation.user]
@@ -108,6 +114,17 @@ class _MemoryRuntime:
 
     async def emit(self, value: str) -> None:
         self.tester.output.append(json.loads(value))
+
+    async def reserve_tokens(self, tokens: float) -> tuple[str, float, str]:
+        user = self.invocation.user
+        if self.tester.tokens_used[user] + tokens > self.tester.token_budgets.get(user, math.inf):
+            return "", 1.0, f"the token budget of user {user!r} is used up"
+        self.tester.tokens_used[user] += tokens
+        self.estimates[reservation_id := secrets.token_hex(12)] = tokens
+        return reservation_id, 0, ""
+
+    async def settle_tokens(self, reservation_id: str, tokens: float) -> None:
+        self.tester.tokens_used[self.invocation.user] += tokens - self.estimates.pop(reservation_id)
 
     async def submit(self, fields: dict[str, Any]) -> str:
         task_id: str = fields["idempotency_key"]

@@ -18,6 +18,7 @@ from coordinator.api.v1 import task_pb2 as _task_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -28,6 +29,30 @@ else:
     from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class _ThrottleScope:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _ThrottleScopeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ThrottleScope.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    THROTTLE_SCOPE_UNSPECIFIED: _ThrottleScope.ValueType  # 0
+    """Not throttled."""
+    THROTTLE_SCOPE_USER: _ThrottleScope.ValueType  # 1
+    """Those with the same user, name and class."""
+    THROTTLE_SCOPE_POOL: _ThrottleScope.ValueType  # 2
+    """All tasks of the pool."""
+
+class ThrottleScope(_ThrottleScope, metaclass=_ThrottleScopeEnumTypeWrapper):
+    """The tasks that a throttle applies to."""
+
+THROTTLE_SCOPE_UNSPECIFIED: ThrottleScope.ValueType  # 0
+"""Not throttled."""
+THROTTLE_SCOPE_USER: ThrottleScope.ValueType  # 1
+"""Those with the same user, name and class."""
+THROTTLE_SCOPE_POOL: ThrottleScope.ValueType  # 2
+"""All tasks of the pool."""
+Global___ThrottleScope: _TypeAlias = ThrottleScope  # noqa: Y015
 
 @_typing.final
 class AttemptRef(_message.Message):
@@ -232,6 +257,7 @@ class AttemptResult(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     LOG_FIELD_NUMBER: _builtins.int
     RETRY_AFTER_S_FIELD_NUMBER: _builtins.int
+    THROTTLE_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     """The task."""
     attempt: _builtins.int
@@ -246,6 +272,8 @@ class AttemptResult(_message.Message):
     """The tail of the handler's log."""
     retry_after_s: _builtins.float
     """If positive, replaces the backoff before the next attempt."""
+    throttle: Global___ThrottleScope.ValueType
+    """Set with RELEASED if the task was throttled: which other tasks should also wait for `retry_after_s`."""
     def __init__(
         self,
         *,
@@ -256,10 +284,11 @@ class AttemptResult(_message.Message):
         error: _builtins.str = ...,
         log: _builtins.str = ...,
         retry_after_s: _builtins.float = ...,
+        throttle: Global___ThrottleScope.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "log", b"log", "outcome", b"outcome", "result", b"result", "retry_after_s", b"retry_after_s", "task_id", b"task_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "log", b"log", "outcome", b"outcome", "result", b"result", "retry_after_s", b"retry_after_s", "task_id", b"task_id", "throttle", b"throttle"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -277,8 +306,11 @@ class ExecutorFrame(_message.Message):
     STEPS_FIELD_NUMBER: _builtins.int
     OUTPUT_FIELD_NUMBER: _builtins.int
     RESULTS_FIELD_NUMBER: _builtins.int
+    POOL_PAUSE_S_FIELD_NUMBER: _builtins.int
     heartbeat_s: _builtins.float
     """The executor's monotonic clock, to be echoed; 0 for no heartbeat."""
+    pool_pause_s: _builtins.float
+    """If positive, a task in another partition has throttled the pool for this long."""
     @_builtins.property
     def hello(self) -> Global___ExecutorHello:
         """Set in the first frame only."""
@@ -308,10 +340,11 @@ class ExecutorFrame(_message.Message):
         steps: _abc.Iterable[Global___StepCheckpoint] | None = ...,
         output: _abc.Iterable[Global___EmittedOutput] | None = ...,
         results: _abc.Iterable[Global___AttemptResult] | None = ...,
+        pool_pause_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["heartbeat_s", b"heartbeat_s", "hello", b"hello", "output", b"output", "results", b"results", "status", b"status", "steps", b"steps"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["heartbeat_s", b"heartbeat_s", "hello", b"hello", "output", b"output", "pool_pause_s", b"pool_pause_s", "results", b"results", "status", b"status", "steps", b"steps"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -203,6 +203,12 @@ class Attempt:
         self._stream.send(output)
         await self._stream.flushed.wait()
 
+    async def _serve_reserve_tokens(self, tokens: float) -> tuple[str, float, str]:
+        return "unlimited", 0, ""
+
+    async def _serve_settle_tokens(self, reservation_id: str, tokens: float) -> None:
+        pass
+
     async def _serve_submit(self, fields: dict[str, Any]) -> str:
         router, submission = self._services.router, task_pb2.TaskSubmission(**fields)
         task_id = (await router.submit(submission)).id

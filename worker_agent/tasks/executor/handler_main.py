@@ -16,12 +16,12 @@ import traceback
 from pathlib import Path
 from typing import Any
 
-from coordinator.api.v1 import catalog_pb2, task_pb2
+from coordinator.api.v1 import catalog_pb2, dispatch_pb2, task_pb2
 from coordinator.model.errors import ConfigError, InvalidRequest
 from coordinator.tasks.model import ERROR_CHARS_MAX
 from worker_agent.sdk.app import App
 from worker_agent.sdk.context import Invocation, Limits
-from worker_agent.sdk.errors import PermanentError, RetryAfter
+from worker_agent.sdk.errors import PermanentError, RetryAfter, Throttled
 from worker_agent.sdk.loader import load_app, locate_error
 from worker_agent.sdk.logs import AttemptLog, capture_output, current_logs
 from worker_agent.sdk.runner import Runner, describe_error
@@ -74,6 +74,16 @@ class _Service:
         try:
             result, writes = await self._runner.run(Invocation(*invocation), _RemoteRuntime(self.channel, number))
         except BaseException as error:
+            if throttled := _find_throttle(error):
+                return {
+                    "outcome": task_pb2.ATTEMPT_OUTCOME_RELEASED,
+                    "error": _valid_unicode(describe_error(throttled)[:ERROR_CHARS_MAX]),
+                    "log": _valid_unicode(log.text),
+                    "retry_after_s": throttled.delay_s,
+                    "throttle": dispatch_pb2.THROTTLE_SCOPE_POOL
+                    if throttled.pool
+                    else dispatch_pb2.THROTTLE_SCOPE_USER,
+                }, {}
             log.write(traceback.format_exc())
             is_permanent = isinstance(error, PermanentError | InvalidRequest)
             return {
@@ -109,6 +119,14 @@ class _Service:
             await self._runner.close()
         except Exception:
             traceback.print_exc()
+
+
+def _find_throttle(error: BaseException) -> Throttled | None:
+    """Return the error if it is Throttled, or the strongest member of a group that contains nothing else."""
+    if not isinstance(error, BaseExceptionGroup):
+        return error if isinstance(error, Throttled) else None
+    found = [each for each in map(_find_throttle, error.exceptions) if each]
+    return max(found, key=lambda each: (each.pool, each.delay_s)) if len(found) == len(error.exceptions) else None
 
 
 def _valid_unicode(text: str) -> str:

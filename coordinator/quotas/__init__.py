@@ -1,0 +1,1 @@
+"""Quotas: limits on tokens, requests, concurrency and machine resources. See README.md."""

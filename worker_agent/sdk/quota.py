@@ -1,0 +1,75 @@
+"""`ctx.quota`: charge model calls to the quotas of the user, the instance and the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+from coordinator.model.errors import InvalidRequest
+from coordinator.quotas.model import check_amount
+from worker_agent.sdk.errors import Throttled
+
+if TYPE_CHECKING:
+    from worker_agent.sdk.context import Runtime
+
+
+class Reservation:
+    """Tokens held for one call. If it is still open when the attempt ends, the estimate is charged."""
+
+    def __init__(self, runtime: Runtime, reservation_id: str) -> None:
+        self._runtime = runtime
+        self._id = reservation_id
+        self._is_settled = False
+
+    async def settle(self, tokens: float) -> None:
+        """Charge the tokens that the call used, and release the estimate. Raises InvalidRequest the second time."""
+        check_amount("tokens", tokens)
+        if self._is_settled:
+            raise InvalidRequest("the reservation is already settled; reserve again for another call")
+        self._is_settled = True
+        await self._runtime.settle_tokens(self._id, tokens)
+
+
+class Quota:
+    """Reserves tokens for the task's user."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+
+    async def reserve(self, tokens: float) -> Reservation:
+        """Reserve an estimate of tokens, one request and one concurrent call.
+
+        Raises:
+            Throttled: A limit is reached. Let it propagate, and the task runs again later.
+            QuotaTooSmall: The estimate exceeds what a limit can ever allow.
+        """
+        check_amount("tokens", tokens)
+        reservation_id, delay_s, reason = await self._runtime.reserve_tokens(tokens)
+        if not reservation_id:
+            raise Throttled(delay_s, reason)
+        return Reservation(self._runtime, reservation_id)
+
+
+class BlockingReservation:
+    """The blocking form of `Reservation`."""
+
+    def __init__(self, reservation: Reservation, loop: asyncio.AbstractEventLoop) -> None:
+        self._target = reservation
+        self._loop = loop
+
+    def settle(self, tokens: float) -> None:
+        """See `Reservation.settle`."""
+        asyncio.run_coroutine_threadsafe(self._target.settle(tokens), self._loop).result()
+
+
+class BlockingQuota:
+    """The blocking form of `Quota`."""
+
+    def __init__(self, quota: Quota) -> None:
+        self._target = quota
+        self._loop = asyncio.get_running_loop()
+
+    def reserve(self, tokens: float) -> BlockingReservation:
+        """See `Quota.reserve`."""
+        reservation = asyncio.run_coroutine_threadsafe(self._target.reserve(tokens), self._loop).result()
+        return BlockingReservation(reservation, self._loop)
