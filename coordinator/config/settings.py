@@ -11,6 +11,7 @@ from typing import Annotated, Literal
 from coordinator.balancing.settings import HealthSettings
 from coordinator.config.addresses import check_address
 from coordinator.config.diagnostics import Report
+from coordinator.config.sdk import BrowserSettings, CacheSettings
 from coordinator.config.toml import KeyPath
 from coordinator.cron.settings import CronSettings
 from coordinator.model.options import (
@@ -316,6 +317,8 @@ class ClusterConfig:
     state: StateSettings = field(default_factory=StateSettings)
     cron: CronSettings = field(default_factory=CronSettings)
     tasks: TaskSettings = field(default_factory=TaskSettings)
+    cache: CacheSettings = field(default_factory=CacheSettings)
+    browser: BrowserSettings = field(default_factory=BrowserSettings)
     health: HealthSettings = field(default_factory=HealthSettings)
     logging: LoggingSettings = field(default_factory=LoggingSettings)
     worker: WorkerSettings = field(default_factory=WorkerSettings)

@@ -9,9 +9,11 @@ from coordinator.model.options import DAY_S, Compare, Range, TableName, matches
 _LOGIN = r"([\w.~%!$&'()*+,;=:-]*@)?"
 _HOST = r"[\w.-]+(:\d{1,5})?"
 _ADDRESS = rf"({_HOST}|\[[0-9A-Fa-f:]+\](:\d{{1,5}})?)"
+URL_AUTHORITY = _LOGIN + _ADDRESS
+URL_PATH = r"([/?][^\s@#]*)?"
 BACKEND_URL = matches(
-    rf"embedded|((redis|amqp)s?://{_LOGIN}{_ADDRESS}|rediss?\+cluster://{_LOGIN}({_ADDRESS}|{_HOST}(,{_HOST})+))"
-    r"([/?][^\s@#]*)?",
+    rf"embedded|((redis|amqp)s?://{URL_AUTHORITY}|rediss?\+cluster://{_LOGIN}({_ADDRESS}|{_HOST}(,{_HOST})+))"
+    + URL_PATH,
     'is not a backend; use "embedded" or a redis://, redis+cluster:// or amqp:// URL with a percent-encoded password',
 )
 

@@ -7,6 +7,8 @@ from coordinator.tasks.model import QUEUES
 SECRET_VARIABLES = (
     "CONSUL_HTTP_TOKEN",
     "CLUSTER__DISCOVERY__CONSUL__TOKEN",
+    "CLUSTER__CACHE__REDIS_URL",
+    "CLUSTER__CACHE__POSTGRES_URL",
     *(f"CLUSTER__TASKS__QUEUES__{queue.upper()}" for queue in QUEUES),
 )
 """The agent's own secrets, which cron runs and task handlers never inherit."""

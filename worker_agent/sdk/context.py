@@ -17,6 +17,7 @@ from coordinator.tasks.model import STEPS_BYTES_MAX, parse_priority
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.quota import BlockingQuota, Quota
+from worker_agent.sdk.resources import Resources
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -35,13 +36,6 @@ class Invocation(NamedTuple):
     idempotency_key: str
     steps: dict[str, str]
     trace_context: dict[str, str]
-
-
-class Limits(NamedTuple):
-    """Size limits from the cluster's configuration."""
-
-    payload_bytes_max: int
-    value_bytes_max: int
 
 
 class Runtime(Protocol):
@@ -128,12 +122,13 @@ class _TaskInfo:
 class Context(_TaskInfo):
     """The first argument of an async handler."""
 
-    def __init__(self, invocation: Invocation, runtime: Runtime, limits: Limits) -> None:
+    def __init__(self, invocation: Invocation, runtime: Runtime, resources: Resources) -> None:
         super().__init__(invocation)
-        self.state = State(invocation.user, runtime, limits.value_bytes_max)
         self.quota = Quota(runtime)
+        self.state = State(invocation.user, runtime, resources.settings.value_bytes_max)
         self._runtime = runtime
-        self._payload_bytes_max = limits.payload_bytes_max
+        self._payload_bytes_max = resources.settings.payload_bytes_max
+        self._resources = resources
         self._occurrences: dict[str, int] = {}
         self._steps_bytes = sum(len((name + value).encode()) for name, value in invocation.steps.items())
 

@@ -9,9 +9,10 @@ from contextlib import AsyncExitStack, contextmanager, nullcontext
 
 from worker_agent.sdk.app import App
 from worker_agent.sdk.batching import Batcher
-from worker_agent.sdk.context import Context, Invocation, Limits, Runtime
+from worker_agent.sdk.context import Context, Invocation, Runtime
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.payloads import encode
+from worker_agent.sdk.resources import Resources, SdkSettings
 
 
 def describe_error(error: BaseException) -> str:
@@ -22,9 +23,9 @@ def describe_error(error: BaseException) -> str:
 class Runner:
     """Runs one app on the current event loop."""
 
-    def __init__(self, app: App, limits: Limits) -> None:
+    def __init__(self, app: App, settings: SdkSettings) -> None:
         self._app = app
-        self._limits = limits
+        self._resources = Resources(settings)
         self._batchers = {name: Batcher(handler) for name, handler in app.handlers.items() if handler.batch_size}
         self._checks: dict[str, asyncio.Task[str]] = {}
 
@@ -34,22 +35,23 @@ class Runner:
             await invoke(hook)
 
     async def close(self) -> None:
-        """Run all shutdown hooks, even if one fails."""
+        """Run all shutdown hooks, even if one fails, and then close the resources."""
         async with AsyncExitStack() as stack:
+            stack.push_async_callback(self._resources.close)
             for hook in self._app.shutdown_hooks:
                 stack.push_async_callback(invoke, hook)
 
     async def run(self, invocation: Invocation, runtime: Runtime) -> tuple[str, dict[str, str | None]]:
         """Run one attempt. Return its JSON result and uncommitted state changes, or raise the handler's exception."""
         handler = self._app.handlers[invocation.name]
-        context = Context(invocation, runtime, self._limits)
+        context = Context(invocation, runtime, self._resources)
         with _span(invocation) if "opentelemetry.trace" in sys.modules else nullcontext():
             arguments = handler.bind(context, invocation.arguments)
             if handler.batch_size:
                 result = await self._batchers[invocation.name].run(arguments)
             else:
                 result = await invoke(handler.function, **arguments)
-            return encode(result, "the result", self._limits.payload_bytes_max), context.state.writes
+            return encode(result, "the result", self._resources.settings.payload_bytes_max), context.state.writes
 
     async def check_dependencies(self, timeout_s: float) -> dict[str, str]:
         """Run the health checks concurrently. Return each one's error, or "" if it passed."""

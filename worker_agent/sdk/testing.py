@@ -7,20 +7,22 @@ import contextvars
 import json
 import math
 import secrets
+import shutil
+import tempfile
+import weakref
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Self
 
-from coordinator.config.settings import StateSettings
+from coordinator.config.settings import ClusterConfig
 from coordinator.model.errors import InvalidRequest, TaskFailed, UnknownTask
-from coordinator.tasks.settings import TaskSettings
 from worker_agent.sdk.app import App
-from worker_agent.sdk.context import Invocation, Limits
+from worker_agent.sdk.context import Invocation
 from worker_agent.sdk.payloads import encode
+from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
-
-_LIMITS = Limits(TaskSettings().payload_bytes_max, StateSettings().value_bytes_max)
 
 
 class AppTester:
@@ -30,9 +32,12 @@ class AppTester:
     runs when its parent asks for the result.
     """
 
-    def __init__(self, app: App) -> None:
+    def __init__(self, app: App, config: ClusterConfig | None = None) -> None:
         self._app = app
-        self._runner = Runner(app, _LIMITS)
+        directory = Path(tempfile.mkdtemp(prefix="app-tester-"))
+        weakref.finalize(self, shutil.rmtree, directory, ignore_errors=True)
+        self._settings = SdkSettings.from_config(config or ClusterConfig(), directory)
+        self._runner = Runner(app, self._settings)
         self._attempts: dict[str, Invocation] = {}
         self._child_runs: dict[str, asyncio.Task[Any]] = {}
         self.state: defaultdict[str, dict[str, Any]] = defaultdict(dict)
@@ -71,7 +76,7 @@ class AppTester:
             raise UnknownTask(f"unknown task {name!r}; the app has {', '.join(self._app.handlers)}")
         if self._app.handlers[name].definition.serial and not user:
             raise InvalidRequest(f"task {name!r} is serial; submit it with a user")
-        text = encode(arguments or {}, "the arguments", _LIMITS.payload_bytes_max)
+        text = encode(arguments or {}, "the arguments", self._settings.payload_bytes_max)
         previous = self._attempts.get(task_id)
         attempt, steps = (previous.attempt + 1, previous.steps) if previous else (1, {})
         invocation = self._attempts[task_id] = Invocation(task_id, attempt, name, user, text, task_id, steps, {})

@@ -14,6 +14,7 @@ import contextlib
 import logging
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, session_pb2, task_pb2
 from coordinator.client import AsyncClusterClient
@@ -22,7 +23,7 @@ from coordinator.model import Clock
 from coordinator.model.errors import ConfigError, CoordinatorError
 from coordinator.runtime.backoff import Backoff
 from coordinator.tasks import model
-from worker_agent.sdk.context import Limits
+from worker_agent.sdk.resources import SdkSettings
 from worker_agent.tasks.executor.attempt import Services
 from worker_agent.tasks.executor.channel import ChannelClosed
 from worker_agent.tasks.executor.process import CANCEL_GRACE_S
@@ -55,10 +56,10 @@ class Executor:
         self._catalog = cluster.task_router.catalog
         self._clock = clock
         self._metrics = metrics
-        limits = Limits(config.tasks.payload_bytes_max, config.state.value_bytes_max)
-        self._supervisor = Supervisor(settings, limits, self._send_status)
+        sdk = SdkSettings.from_config(config, Path(config.data_directory) / settings.id)
+        self._supervisor = Supervisor(settings, sdk, self._send_status)
         self._state = TaskState(cluster, config.tasks, clock)
-        self._services = Services(self._supervisor, self._state, cluster.task_router, limits.payload_bytes_max)
+        self._services = Services(self._supervisor, self._state, cluster.task_router, sdk.payload_bytes_max)
         self._registration = catalog_pb2.RegisterAppRequest()
         self._registration_problem = "the app is not registered yet"
         self._instance = catalog_pb2.AppInstance(weight=settings.weight)

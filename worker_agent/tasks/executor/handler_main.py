@@ -16,14 +16,17 @@ import traceback
 from pathlib import Path
 from typing import Any
 
+from pydantic import TypeAdapter
+
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, task_pb2
 from coordinator.model.errors import ConfigError, InvalidRequest
 from coordinator.tasks.model import ERROR_CHARS_MAX
 from worker_agent.sdk.app import App
-from worker_agent.sdk.context import Invocation, Limits
+from worker_agent.sdk.context import Invocation
 from worker_agent.sdk.errors import PermanentError, RetryAfter, Throttled
 from worker_agent.sdk.loader import load_app, locate_error
 from worker_agent.sdk.logs import AttemptLog, capture_output, current_logs
+from worker_agent.sdk.resources import SdkSettings
 from worker_agent.sdk.runner import Runner, describe_error
 from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel
 
@@ -47,11 +50,11 @@ class _Service:
         self._app = app
         self._running: dict[int, tuple[asyncio.Task[Any], AttemptLog]] = {}
 
-    async def load(self, limits: list[int]) -> tuple[str, dict[str, Any]]:
+    async def load(self, settings: dict[str, Any]) -> tuple[str, dict[str, Any]]:
         """Return the app's definitions, as a hex-encoded RegisterAppRequest, and its pools."""
         if isinstance(app := self._app, ConfigError):
             raise app
-        self._runner = Runner(app, Limits(*limits))
+        self._runner = Runner(app, TypeAdapter(SdkSettings).validate_python(settings))
         tasks = [handler.definition for handler in app.handlers.values()]
         definitions = catalog_pb2.RegisterAppRequest(tasks=tasks, pipelines=app.pipelines.values())
         return definitions.SerializeToString().hex(), app.pools()

@@ -13,6 +13,7 @@ import logging
 import secrets
 import sys
 from collections.abc import Callable
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 import psutil
@@ -24,7 +25,8 @@ from coordinator.tasks.model import LOG_CHARS_MAX
 from worker_agent.process.child import RunProcess, describe_exit
 from worker_agent.process.environment import without_secrets
 from worker_agent.process.watchdog import Watchdog
-from worker_agent.sdk.context import Invocation, Limits
+from worker_agent.sdk.context import Invocation
+from worker_agent.sdk.resources import SdkSettings
 from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, ChannelClosed
 
 if TYPE_CHECKING:
@@ -49,11 +51,11 @@ class HandlerProcess:
     """Starts a handler process, runs attempts in it, and removes its process tree at the end."""
 
     def __init__(
-        self, settings: WorkerSettings, limits: Limits, watchdog: Watchdog, on_change: Callable[[], None]
+        self, settings: WorkerSettings, sdk: SdkSettings, watchdog: Watchdog, on_change: Callable[[], None]
     ) -> None:
         """Start the process. `on_change` is called when it is retired and when it has exited."""
         self._settings = settings
-        self._limits = limits
+        self._sdk = sdk
         self._watchdog = watchdog
         self._on_change = on_change
         self._loop = asyncio.get_running_loop()
@@ -81,7 +83,7 @@ class HandlerProcess:
             await asyncio.wait_for(self._connected.wait(), IMPORT_TIMEOUT_S)
         except TimeoutError:
             self.kill(f"the import took over {IMPORT_TIMEOUT_S:g} s; move slow work to @app.on_startup")
-        definitions, pools = await self._set_up("load", self._limits)
+        definitions, pools = await self._set_up("load", asdict(self._sdk))
         return catalog_pb2.RegisterAppRequest.FromString(bytes.fromhex(definitions)), pools
 
     async def start(self) -> None:

@@ -1,0 +1,55 @@
+"""The sections of cluster.toml that configure the services of a handler's `ctx`."""
+
+from dataclasses import dataclass, field
+from typing import Annotated
+
+from coordinator.model.options import DAY_S, NO_NUL, Range, matches
+from coordinator.tasks.settings import URL_AUTHORITY, URL_PATH
+
+_ADVICE = "with a percent-encoded password"
+REDIS_URL = matches(rf"(rediss?://{URL_AUTHORITY}{URL_PATH})?", f"is not valid; use a redis:// URL {_ADVICE}")
+POSTGRES_URL = matches(
+    rf"(postgres(ql)?://({URL_AUTHORITY})?{URL_PATH})?", f"is not valid; use a postgresql:// URL {_ADVICE}"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class CacheSettings:
+    """The tiers of ctx.cache: memory, then Redis if configured, then PostgreSQL or the worker's disk."""
+
+    memory_entries_max: Annotated[int, Range(1, 10_000_000)] = 1_000
+    """Entries in each handler process. A large value counts as one entry per 64 KiB."""
+    memory_ttl_s: Annotated[float, Range(0.01, 366 * DAY_S)] = 60.0
+    """Longest time that an entry stays in memory."""
+    redis_url: Annotated[str, REDIS_URL] = field(default="", repr=False)
+    """A redis:// or rediss:// URL; empty for no Redis tier. Needs the redis extra."""
+    redis_ttl_s: Annotated[float, Range(0.01, 366 * DAY_S)] = 300.0
+    """Longest time that an entry stays in Redis."""
+    postgres_url: Annotated[str, POSTGRES_URL] = field(default="", repr=False)
+    """A postgresql:// URL; empty to use the worker's disk instead. Needs the postgres extra."""
+    persistent_ttl_s: Annotated[float, Range(0.01, 366 * DAY_S)] = 86_400.0
+    """Longest time that an entry stays in PostgreSQL or on disk."""
+    disk_bytes_max: Annotated[int, Range(1 << 20, 1 << 44)] = 1_073_741_824
+    """Approximate size limit of each worker's disk tier. The oldest entries are evicted first."""
+
+
+@dataclass(frozen=True, slots=True)
+class BrowserSettings:
+    """The Chromium pool of ctx.browser, one per handler process. Needs the browser extra."""
+
+    executable: Annotated[str, NO_NUL] = ""
+    """Path of Chromium or Chrome; empty searches PATH, then Playwright's downloads."""
+    browsers: Annotated[int, Range(1, 64)] = 1
+    """Browsers to keep running."""
+    tabs_max: Annotated[int, Range(1, 1000)] = 8
+    """Pages open at once in each browser. Further callers wait."""
+    recycle_after_pages: Annotated[int, Range(1, 1_000_000)] = 500
+    """Replace a browser after this many pages, which frees any memory that it leaked."""
+    headless: bool = True
+    """Run without windows. False needs a display."""
+    sandbox: bool = True
+    """Use Chromium's sandbox. It does not work as root or in some containers; disable it only for trusted sites."""
+    blocked_types: tuple[str, ...] = ("image", "media", "font")
+    """Playwright resource types that pages do not load."""
+    blocked_hosts: tuple[str, ...] = ("doubleclick.net", "google-analytics.com", "googlesyndication.com")
+    """Advertising and tracking domains that pages do not load, including their subdomains."""

@@ -1,0 +1,71 @@
+"""The settings of a handler process, and the resources that its tasks share, such as connection pools."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Protocol, Self, TypeVar, cast
+
+from coordinator.config.sdk import BrowserSettings, CacheSettings
+from coordinator.config.settings import ClusterConfig
+
+
+@dataclass(frozen=True)
+class SdkSettings:
+    """The configuration that `ctx` needs. It holds secrets, so the worker sends it over the private channel."""
+
+    cluster_name: str
+    directory: str
+    """The worker's data directory."""
+    payload_bytes_max: int
+    value_bytes_max: int
+    cache: CacheSettings
+    browser: BrowserSettings
+
+    @classmethod
+    def from_config(cls, config: ClusterConfig, directory: Path) -> Self:
+        """Select the settings for the worker whose data is in `directory`."""
+        return cls(
+            cluster_name=config.name,
+            directory=str(directory.absolute()),
+            payload_bytes_max=config.tasks.payload_bytes_max,
+            value_bytes_max=config.state.value_bytes_max,
+            cache=config.cache,
+            browser=config.browser,
+        )
+
+
+class Resource(Protocol):
+    """An object that lives as long as its process. It may be constructed in any thread."""
+
+    async def close(self) -> None:
+        """Release connections and child processes."""
+
+
+R = TypeVar("R", bound=Resource)
+
+
+class Resources:
+    """Creates each resource on first use, so that an app pays only for what it uses."""
+
+    def __init__(self, settings: SdkSettings) -> None:
+        self.settings = settings
+        self._created: dict[object, Resource] = {}
+        self._lock = threading.Lock()
+
+    def get(self, factory: Callable[[SdkSettings], R]) -> R:
+        """Return this process's one result of `factory(settings)`."""
+        with self._lock:
+            if factory not in self._created:
+                self._created[factory] = factory(self.settings)
+            return cast(R, self._created[factory])
+
+    async def close(self) -> None:
+        """Close all resources, newest first, even if one fails."""
+        async with AsyncExitStack() as stack:
+            for resource in self._created.values():
+                stack.push_async_callback(resource.close)
+            self._created.clear()
