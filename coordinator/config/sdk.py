@@ -3,13 +3,12 @@
 from dataclasses import dataclass, field
 from typing import Annotated
 
-from coordinator.model.options import DAY_S, NO_NUL, Range, matches
-from coordinator.tasks.settings import URL_AUTHORITY, URL_PATH
+from coordinator.model.options import DAY_S, NO_NUL, URL_ADDRESS, URL_LOGIN, URL_PATH, Range, matches
 
 _ADVICE = "with a percent-encoded password"
-REDIS_URL = matches(rf"(rediss?://{URL_AUTHORITY}{URL_PATH})?", f"is not valid; use a redis:// URL {_ADVICE}")
+REDIS_URL = matches(rf"(rediss?://{URL_LOGIN}{URL_ADDRESS}{URL_PATH})?", f"is not valid; use a redis:// URL {_ADVICE}")
 POSTGRES_URL = matches(
-    rf"(postgres(ql)?://({URL_AUTHORITY})?{URL_PATH})?", f"is not valid; use a postgresql:// URL {_ADVICE}"
+    rf"(postgres(ql)?://({URL_LOGIN}{URL_ADDRESS})?{URL_PATH})?", f"is not valid; use a postgresql:// URL {_ADVICE}"
 )
 
 
@@ -48,7 +47,7 @@ class BrowserSettings:
     headless: bool = True
     """Run without windows. False needs a display."""
     sandbox: bool = True
-    """Use Chromium's sandbox. It does not work as root or in some containers; disable it only for trusted sites."""
+    """Sandbox Chromium. It is always off for root, and fails in some containers. Keep it for untrusted sites."""
     blocked_types: tuple[str, ...] = ("image", "media", "font")
     """Playwright resource types that pages do not load."""
     blocked_hosts: tuple[str, ...] = ("doubleclick.net", "google-analytics.com", "googlesyndication.com")

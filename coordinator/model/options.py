@@ -78,6 +78,12 @@ _ID = r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
 _ID_ADVICE = "use 1 to 63 letters, digits, dots, hyphens and underscores, starting with a letter or digit"
 _DOTTED_NAME = r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*"
 
+# Strict, because URL parsers take part of an unescaped password for the address, which errors show.
+URL_LOGIN = r"([\w.~%!$&'()*+,;=:-]*@)?"
+URL_HOST = r"[\w.-]+(:\d{1,5})?"
+URL_ADDRESS = rf"({URL_HOST}|\[[0-9A-Fa-f:]+\](:\d{{1,5}})?)"
+URL_PATH = r"([/?][^\s@#]*)?"
+
 NAME = matches(_ID, f"is not a valid name; {_ID_ADVICE}")
 OPTIONAL_NAME = matches(f"({_ID})?", f"is not a valid name; {_ID_ADVICE}")
 IMPORT_PATH = matches(f"({_DOTTED_NAME}:{_DOTTED_NAME})?", 'is not an import path; use "package.module:name"')

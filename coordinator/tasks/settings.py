@@ -3,17 +3,21 @@
 from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
-from coordinator.model.options import DAY_S, Compare, Range, TableName, matches
+from coordinator.model.options import (
+    DAY_S,
+    URL_ADDRESS,
+    URL_HOST,
+    URL_LOGIN,
+    URL_PATH,
+    Compare,
+    Range,
+    TableName,
+    matches,
+)
 
-# Strict, because URL parsers take part of an unescaped password for the address, which errors show.
-_LOGIN = r"([\w.~%!$&'()*+,;=:-]*@)?"
-_HOST = r"[\w.-]+(:\d{1,5})?"
-_ADDRESS = rf"({_HOST}|\[[0-9A-Fa-f:]+\](:\d{{1,5}})?)"
-URL_AUTHORITY = _LOGIN + _ADDRESS
-URL_PATH = r"([/?][^\s@#]*)?"
 BACKEND_URL = matches(
-    rf"embedded|((redis|amqp)s?://{URL_AUTHORITY}|rediss?\+cluster://{_LOGIN}({_ADDRESS}|{_HOST}(,{_HOST})+))"
-    + URL_PATH,
+    rf"embedded|((redis|amqp)s?://{URL_LOGIN}{URL_ADDRESS}"
+    rf"|rediss?\+cluster://{URL_LOGIN}({URL_ADDRESS}|{URL_HOST}(,{URL_HOST})+)){URL_PATH}",
     'is not a backend; use "embedded" or a redis://, redis+cluster:// or amqp:// URL with a percent-encoded password',
 )
 
