@@ -17,6 +17,8 @@ SYSTEM_PREFIX = "\U0010ffff" * 4
 In place of a user, it forms a system key, whose rows the State API cannot reach. Within a user's state, it forms a
 hidden key, which only requests with `include_hidden` can reach. Both are replicated, moved and backed up as usual.
 """
+CACHE_PREFIX = f"{SYSTEM_PREFIX}cache/"
+"""The system keys that hold cache versions. As an exception, reads and writes with `include_hidden` can reach them."""
 HASH_SPACE = 1 << 64
 """Number of key hashes; the `hi` of the last shard."""
 

@@ -14,6 +14,8 @@ from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar, o
 from coordinator.model.errors import InvalidRequest
 from coordinator.model.keys import SYSTEM_PREFIX, check_key
 from coordinator.tasks.model import STEPS_BYTES_MAX, parse_priority
+from worker_agent.sdk.cache.api import Cache
+from worker_agent.sdk.cache.tiered import TieredCache, Versions
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.quota import BlockingQuota, Quota
@@ -38,7 +40,7 @@ class Invocation(NamedTuple):
     trace_context: dict[str, str]
 
 
-class Runtime(Protocol):
+class Runtime(Versions, Protocol):
     """The effects of one attempt, provided by the executor or by a test. Values are JSON text."""
 
     async def read_state(self, key: str) -> str | None:
@@ -145,11 +147,7 @@ class Context(_TaskInfo):
         check_key(name, "step name")
         name = self._unique(name)
         if (text := self._invocation.steps.get(name)) is None:
-            token = _current_step.set(name)
-            try:
-                value = await invoke(function, *args, **kwargs)
-            finally:
-                _current_step.reset(token)
+            value = await _invoke_as_step(name, function, *args, **kwargs)
             self._steps_bytes += len(name.encode())
             text = encode(value, f"the result of step {name!r}", max(0, STEPS_BYTES_MAX - self._steps_bytes))
             self._steps_bytes += len(text.encode())
@@ -206,12 +204,30 @@ class Context(_TaskInfo):
         """Submit a child task and wait for its result. Takes the options of `submit`."""
         return await self.result(await self.submit(name, arguments, **options))
 
+    @property
+    def cache(self) -> Cache:
+        """The tiered cache."""
+        tiers = self._resources.get(TieredCache)
+        return Cache(tiers, self._runtime, self._resources.settings, self.user, self._run_loader)
+
+    async def _run_loader(self, name: str, loader: Callable[[], Any]) -> Any:
+        # A retry may hit the cache and skip the loader, which must not renumber the steps that follow it.
+        return await _invoke_as_step(self._unique(name), loader)
+
     def _unique(self, name: str) -> str:
         """Number the uses of a name within the current step, so that skipping a step does not renumber the rest."""
         name = name.replace("#", "##")
         path = f"{step}/{name}" if (step := _current_step.get()) else name
         count = self._occurrences[path] = self._occurrences.get(path, 0) + 1
         return f"{path}#{count}"
+
+
+async def _invoke_as_step(name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    token = _current_step.set(name)
+    try:
+        return await invoke(function, *args, **kwargs)
+    finally:
+        _current_step.reset(token)
 
 
 def _digest(text: str) -> str:
@@ -238,6 +254,24 @@ class BlockingState:
     delete = _blocking(State.delete)
 
 
+class BlockingCache:
+    """The blocking form of `Cache`."""
+
+    def __init__(self, cache: Cache, loop: asyncio.AbstractEventLoop) -> None:
+        self._target = cache
+        self._loop = loop
+
+    @property
+    def private(self) -> BlockingCache:
+        """See `Cache.private`."""
+        return BlockingCache(self._target.private, self._loop)
+
+    get = _blocking(Cache.get)
+    get_or_load = _blocking(Cache.get_or_load)
+    set = _blocking(Cache.set)
+    delete = _blocking(Cache.delete)
+
+
 class BlockingContext(_TaskInfo):
     """The first argument of a plain handler: `Context` without `await`."""
 
@@ -247,6 +281,11 @@ class BlockingContext(_TaskInfo):
         self._loop = asyncio.get_running_loop()
         self.state = BlockingState(context.state)
         self.quota = BlockingQuota(context.quota)
+
+    @property
+    def cache(self) -> BlockingCache:
+        """The tiered cache."""
+        return BlockingCache(self._target.cache, self._loop)
 
     step: Callable[..., Any] = _blocking(Context.step)
     emit = _blocking(Context.emit)

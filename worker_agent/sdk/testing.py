@@ -19,6 +19,7 @@ from typing import Any, Self
 from coordinator.config.settings import ClusterConfig
 from coordinator.model.errors import InvalidRequest, TaskFailed, UnknownTask
 from worker_agent.sdk.app import App
+from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.context import Invocation
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.resources import SdkSettings
@@ -42,6 +43,9 @@ class AppTester:
         self._child_runs: dict[str, asyncio.Task[Any]] = {}
         self.state: defaultdict[str, dict[str, Any]] = defaultdict(dict)
         """Committed values by user and key. Tests may change them."""
+        self.cache_versions: dict[str, int] = {}
+        """The versions of cache keys. Testers that share this dictionary act as instances of one cluster."""
+        self.cache_tuning = CacheTuning()
         self.output: list[Any] = []
         """All emitted values."""
         self.tokens_used: defaultdict[str, float] = defaultdict(float)
@@ -113,6 +117,13 @@ class _MemoryRuntime:
     async def read_state(self, key: str) -> str | None:
         state = self.tester.state[self.invocation.user]
         return json.dumps(state[key]) if key in state else None
+
+    async def cache_version(self, key: str) -> tuple[int, CacheTuning]:
+        return self.tester.cache_versions.get(key, 0), self.tester.cache_tuning
+
+    async def cache_invalidate(self, key: str) -> tuple[int, CacheTuning]:
+        self.tester.cache_versions[key] = secrets.randbits(64)
+        return await self.cache_version(key)
 
     async def save_step(self, name: str, value: str) -> None:
         self.invocation.steps[name] = value

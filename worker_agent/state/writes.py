@@ -24,7 +24,7 @@ from coordinator.api.v1 import replication_pb2, state_pb2
 from coordinator.config.settings import StateSettings
 from coordinator.model import KEY_BYTES_MAX, check_key
 from coordinator.model.errors import CoordinatorError, InvalidRequest, RefusalReason, Refused, VersionConflict
-from coordinator.model.keys import SYSTEM_PREFIX
+from coordinator.model.keys import CACHE_PREFIX, SYSTEM_PREFIX
 from worker_agent.storage.interface import Reader, StateItem
 
 MUTATIONS_MAX = 1_000
@@ -234,14 +234,14 @@ def _effects(request: state_pb2.WriteRequest) -> replication_pb2.Effects:
 # Request validation
 
 
-def check_user(user: str) -> None:
+def check_user(user: str, include_hidden: bool = False) -> None:
     """Raise InvalidRequest if the user name is invalid."""
-    _check_name("user", user)
+    _check_name("user", user, include_hidden and user.startswith(CACHE_PREFIX))
 
 
 def check_write(request: state_pb2.WriteRequest, settings: StateSettings) -> None:
     """Raise InvalidRequest if the write is malformed or too large."""
-    check_user(request.user)
+    check_user(request.user, request.include_hidden)
     count = len(request.mutations)
     if request.delete_user and count:
         raise InvalidRequest("delete_user cannot be combined with mutations; send two writes")
@@ -272,7 +272,7 @@ def check_write(request: state_pb2.WriteRequest, settings: StateSettings) -> Non
 
 def check_read(request: state_pb2.ReadRequest) -> None:
     """Raise InvalidRequest if the read is malformed or too large."""
-    check_user(request.user)
+    check_user(request.user, request.include_hidden)
     if not 1 <= len(request.keys) <= KEYS_READ_MAX:
         raise InvalidRequest(f"a read must have 1 to {KEYS_READ_MAX} keys, got {len(request.keys)}")
     for key in request.keys:

@@ -14,7 +14,9 @@ from coordinator.api.v1.state_pb2 import Item
 from coordinator.model.errors import CoordinatorError, Expired, InvalidRequest, TaskCancelled, VersionConflict
 from coordinator.tasks import model
 from coordinator.tasks.router import TaskRouter, task_result
+from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.context import Invocation
+from worker_agent.tasks.executor.cache_versions import CacheVersions
 from worker_agent.tasks.executor.channel import ChannelClosed
 from worker_agent.tasks.executor.state import TaskState
 from worker_agent.tasks.executor.supervisor import Supervisor
@@ -37,6 +39,7 @@ class Services(NamedTuple):
     supervisor: Supervisor
     state: TaskState
     router: TaskRouter
+    cache: CacheVersions
     output_bytes_max: int
 
 
@@ -185,6 +188,12 @@ class Attempt:
             self._reads.setdefault(key, await self._services.state.read(self._assignment.user, key))
         item = self._reads[key]
         return item.value.decode(errors="surrogateescape") if item.version else None
+
+    async def _serve_cache_version(self, key: str) -> tuple[int | None, CacheTuning]:
+        return await self._services.cache.read(key), self._services.cache.tuning
+
+    async def _serve_cache_invalidate(self, key: str) -> tuple[int, CacheTuning]:
+        return await self._services.cache.invalidate(key), self._services.cache.tuning
 
     async def _serve_save_step(self, name: str, value: str) -> None:
         step = StepCheckpoint(task_id=self.key[0], attempt=self.key[1], name=name, value=value)

@@ -25,6 +25,7 @@ from coordinator.runtime.backoff import Backoff
 from coordinator.tasks import model
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.tasks.executor.attempt import Services
+from worker_agent.tasks.executor.cache_versions import CacheVersions
 from worker_agent.tasks.executor.channel import ChannelClosed
 from worker_agent.tasks.executor.process import CANCEL_GRACE_S
 from worker_agent.tasks.executor.state import TaskState
@@ -59,7 +60,8 @@ class Executor:
         sdk = SdkSettings.from_config(config, Path(config.data_directory) / settings.id)
         self._supervisor = Supervisor(settings, sdk, self._send_status)
         self._state = TaskState(cluster, config.tasks, clock)
-        self._services = Services(self._supervisor, self._state, cluster.task_router, sdk.payload_bytes_max)
+        self.cache = CacheVersions(cluster)
+        self._services = Services(self._supervisor, self._state, cluster.task_router, self.cache, sdk.payload_bytes_max)
         self._registration = catalog_pb2.RegisterAppRequest()
         self._registration_problem = "the app is not registered yet"
         self._instance = catalog_pb2.AppInstance(weight=settings.weight)

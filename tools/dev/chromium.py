@@ -1,0 +1,69 @@
+"""Install Chromium for tests and benchmarks into the cache, without root and without changing the system.
+
+Chromium needs dozens of libraries, and mirrors keep only its latest versions. So, unlike `debian_package.install`, this
+takes the current version for the machine's own release, with whichever dependencies the machine lacks.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+from pathlib import Path
+
+from filelock import FileLock
+
+from tools.dev.debian_package import APT_CONFIGURATION, PackageError, run_command
+from tools.dev.environment import cache_directory
+
+_LAUNCHER = """\
+#!/bin/sh
+root=$(dirname "$(readlink -f "$0")")
+export LD_LIBRARY_PATH="{libraries}" FONTCONFIG_FILE="$root/fonts.conf"
+exec "$root/usr/lib/chromium/chromium" "$@"
+"""
+_FONTS = """\
+<fontconfig>
+  <dir prefix="relative">usr/share/fonts</dir>
+  <dir>/usr/share/fonts</dir>
+  <cachedir prefix="xdg">fontconfig</cachedir>
+</fontconfig>
+"""
+
+
+def install() -> Path:
+    """Return the executable from PATH or the cache, downloading it if needed. Raises PackageError."""
+    if on_path := shutil.which("chromium") or shutil.which("google-chrome"):
+        return Path(on_path)
+    target = cache_directory() / "chromium"
+    try:
+        target.parent.mkdir(parents=True, exist_ok=True)
+        with FileLock(f"{target}.lock"):
+            if not target.exists():
+                with tempfile.TemporaryDirectory(prefix=".chromium-", dir=target.parent) as scratch:
+                    os.rename(_fetch(Path(scratch)), target)
+    except OSError as error:
+        raise PackageError(f"cannot install into {target}: {error}; add chromium to PATH") from None
+    return target / "chromium"
+
+
+def _fetch(scratch: Path) -> Path:
+    """Download and unpack the packages, and return their directory."""
+    for name in ("state/lists/partial", "cache/archives/partial"):
+        (scratch / name).mkdir(parents=True)
+    shutil.copy("/var/lib/dpkg/status", scratch / "state")
+    machine_sources = 'Dir::Etc::SourceList "sources.list";\nDir::Etc::SourceParts "sources.list.d";\n'
+    (scratch / "apt.conf").write_text(APT_CONFIGURATION.format(scratch=scratch) + machine_sources)
+    apt = ["apt-get", "-c", str(scratch / "apt.conf"), "-qy"]
+    run_command([*apt, "update"], scratch)
+    run_command([*apt, "install", "--download-only", "--no-install-recommends", "chromium"], scratch)
+    root = scratch / "package"
+    for archive in sorted(scratch.glob("cache/archives/*.deb")):
+        run_command(["dpkg", "-x", str(archive), str(root)], scratch)
+    patterns = ("lib/*-linux-*", "usr/lib/*-linux-*", "usr/lib/*-linux-*/pulseaudio", "usr/lib/chromium")
+    libraries = ":".join(f"$root/{path.relative_to(root)}" for pattern in patterns for path in root.glob(pattern))
+    (root / "fonts.conf").write_text(_FONTS)
+    (root / "chromium").write_text(_LAUNCHER.format(libraries=libraries))
+    (root / "chromium").chmod(0o755)
+    run_command([str(root / "chromium"), "--version"], scratch)
+    return root

@@ -1,0 +1,81 @@
+"""The cache as a handler sees it."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, replace
+from typing import Any
+
+from coordinator.model.errors import InvalidRequest
+from coordinator.model.keys import check_key
+from coordinator.model.options import DAY_S
+from worker_agent.sdk.cache.tiered import TieredCache, Versions
+from worker_agent.sdk.payloads import encode
+from worker_agent.sdk.resources import SdkSettings
+
+TTL_S_MAX = 366 * DAY_S
+
+
+@dataclass(frozen=True, repr=False)
+class Cache:
+    """JSON values that all tasks and users share. Changes apply at once, even if the task later fails."""
+
+    _tiers: TieredCache
+    _versions: Versions
+    _settings: SdkSettings
+    _user: str
+    _run_loader: Callable[[str, Callable[[], Any]], Awaitable[Any]]
+    _scope: str = ""
+
+    @property
+    def private(self) -> Cache:
+        """A cache whose keys belong to this task's user alone."""
+        if not self._user:
+            raise InvalidRequest("ctx.cache.private needs a user; submit the task with one")
+        return replace(self, _scope=self._user)
+
+    async def get(self, key: str, default: Any = None) -> Any:
+        """Return a copy of a value, or `default` on a miss."""
+        text = await self._tiers.get(self._versions, self._digest(key))
+        return default if text is None else json.loads(text)
+
+    async def get_or_load(self, key: str, loader: Callable[[], Any], ttl_s: float | None = None) -> Any:
+        """Return a value. On a miss, call an async or plain `loader` and cache its result.
+
+        Concurrent callers share one load. An exception reaches only the caller whose loader raised it.
+        """
+        digest = self._digest(key)
+
+        async def load() -> str:
+            return self._encode(key, await self._run_loader(f"cache loader {digest}", loader))
+
+        return json.loads(await self._tiers.get_or_load(self._versions, digest, load, self._ttl_s(ttl_s)))
+
+    async def set(self, key: str, value: Any, ttl_s: float | None = None) -> None:
+        """Replace a value. Other processes stop serving the old one within a second.
+
+        Raises:
+            CoordinatorError: The cluster did not confirm the invalidation, so the old value may still be served.
+        """
+        await self._tiers.set(self._versions, self._digest(key), self._encode(key, value), self._ttl_s(ttl_s))
+
+    async def delete(self, key: str) -> None:
+        """Invalidate a value, including one that is being loaded. See `set` for the delay and errors."""
+        await self._tiers.delete(self._versions, self._digest(key))
+
+    def _digest(self, key: str) -> str:
+        check_key(key, "cache key")
+        name = json.dumps([self._settings.cluster_name, self._scope, key])
+        return hashlib.blake2b(name.encode(), digest_size=16).hexdigest()
+
+    def _encode(self, key: str, value: Any) -> str:
+        return encode(value, f"the value of cache key {key!r}", self._settings.value_bytes_max)
+
+    def _ttl_s(self, ttl_s: float | None) -> float:
+        if ttl_s is None:
+            return self._settings.cache.persistent_ttl_s
+        if not isinstance(ttl_s, int | float) or not 0 < ttl_s <= TTL_S_MAX:
+            raise InvalidRequest(f"ttl_s must be a number above 0 and at most {TTL_S_MAX}, got {ttl_s!r}")
+        return ttl_s

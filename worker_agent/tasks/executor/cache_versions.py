@@ -1,0 +1,54 @@
+"""Keep the versions of `ctx.cache` keys in the replicated shards, so that invalidation needs no cache server.
+
+Keys hash into a fixed set of about a million rows, so the rows need no garbage collection. A row exists only once one
+of its keys has been set or deleted. Keys that share a row invalidate each other, which costs a miss.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+
+from coordinator.api.v1.state_pb2 import ReadRequest, WriteRequest
+from coordinator.client import AsyncClusterClient
+from coordinator.client.masters import new_request_id
+from coordinator.model.errors import CoordinatorError
+from coordinator.model.keys import CACHE_PREFIX, key_hash
+from worker_agent.sdk.cache.tuning import CacheTuning
+
+SYSTEM_KEYS = 256
+ROWS_PER_SYSTEM_KEY = 4096
+READ_TIMEOUT_S = 2.0
+
+
+class CacheVersions:
+    """The worker's side of its handlers' caches."""
+
+    def __init__(self, cluster: AsyncClusterClient) -> None:
+        self._cluster = cluster
+        self.tuning = CacheTuning()
+        """Assign to this at any time. Each handler process adopts it when it next reads or changes a version."""
+
+    async def read(self, key: str) -> int | None:
+        """Return a key's version, or None if its shard is unavailable."""
+        user, row = _locate(key)
+        try:
+            async with asyncio.timeout(READ_TIMEOUT_S):
+                response = await self._cluster.state.send(ReadRequest(user=user, keys=[row], include_hidden=True))
+        except (CoordinatorError, TimeoutError):
+            return None
+        return int.from_bytes(response.items[0].value) if response.items else 0
+
+    async def invalidate(self, key: str) -> int:
+        """Change a key's version and return it. Raises CoordinatorError."""
+        user, row = _locate(key)
+        version = secrets.token_bytes(8)  # A counter would repeat its values after a restore.
+        request = WriteRequest(user=user, request_id=new_request_id(), include_hidden=True)
+        request.mutations.add(key=row, put=version)
+        await self._cluster.state.send(request)
+        return int.from_bytes(version)
+
+
+def _locate(key: str) -> tuple[str, str]:
+    rest, row = divmod(key_hash(key), ROWS_PER_SYSTEM_KEY)
+    return f"{CACHE_PREFIX}{rest % SYSTEM_KEYS}", str(row)
