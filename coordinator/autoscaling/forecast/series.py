@@ -1,0 +1,56 @@
+"""A regularly sampled load history, and the interface of the models that learn from it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+Floats = NDArray[np.float64]
+Indices = NDArray[np.intp]
+
+DAY_S = 86_400
+WINDOW_STEPS = 60
+"""How many recent samples a model sees."""
+
+
+@dataclass(frozen=True)
+class Series:
+    """A load history without gaps. An *origin* is the index from which a forecast is made."""
+
+    values: Floats
+    """Shape (samples,), oldest first."""
+    step_s: float
+    end_s: float
+    """The Unix time of the last sample."""
+    horizon_steps: int
+
+    @property
+    def day_steps(self) -> int:
+        """The number of samples in a day."""
+        return round(DAY_S / self.step_s)
+
+    def lagged(self, origins: Indices, lags: Indices) -> Floats:
+        """Return the values `lags` steps before each origin, with shape (origins, lags). Lags must not be negative."""
+        return self.values[np.maximum(origins[:, None] - lags, 0)]
+
+    def changes(self, origins: Indices) -> Floats:
+        """Return the change in load over the horizon after each origin. This is what the models learn."""
+        return self.values[origins + self.horizon_steps] - self.values[origins]
+
+
+Predict = Callable[[Series, Indices], Floats]
+"""Return the load one horizon after each origin, using no sample after that origin."""
+
+Fit = Callable[[Series, Indices], Predict]
+"""Train a model on the given origins, which are in ascending order."""
+
+
+def fill_gaps(values: Floats) -> Floats:
+    """Replace each missing sample with the one before it. Interpolating would leak the future into a backtest."""
+    known = np.isfinite(values)
+    if known.all():
+        return values
+    return values[np.maximum.accumulate(np.where(known, np.arange(len(values)), known.argmax()))]

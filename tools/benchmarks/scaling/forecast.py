@@ -1,0 +1,59 @@
+"""Forecast error 15 minutes ahead on the second half of a trace, beside the naive forecasts and statsforecast.
+
+Every system forecasts from the same origins and sees only earlier samples. statsforecast refits at each origin, which
+limits how many origins are affordable.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from importlib import import_module
+from importlib.util import find_spec
+
+import numpy as np
+
+from coordinator.autoscaling.forecast.forecaster import NAIVE, Forecaster, relative_error
+from coordinator.autoscaling.forecast.series import Floats, Series, fill_gaps
+from tools.benchmarks.result import OURS, Result
+
+HORIZON_S = 900
+ORIGIN_STRIDE = 37
+"""A prime number of steps, so that the origins do not line up with hourly peaks."""
+
+
+def measure(values: Sequence[float] | Floats, step_s: float, trace_name: str) -> Iterator[Result]:
+    """Yield each system's weighted absolute percentage error, as a share."""
+    series = Series(fill_gaps(np.asarray(values, dtype=np.float64)), step_s, 0, math.ceil(HORIZON_S / step_s))
+    origins = np.arange(len(values) // 2, len(values) - series.horizon_steps, ORIGIN_STRIDE)
+    forecaster = Forecaster(step_s, HORIZON_S)
+
+    def ours(history: Floats) -> float:
+        forecast = forecaster.predict(history, len(history) * step_s)
+        return forecast.value if forecast else float(history[-1])
+
+    predictions = {
+        system: np.array([predict(series.values[: origin + 1]) for origin in origins])
+        for system, predict in {OURS: ours, **_statsforecast(series)}.items()
+    } | {name: predict(series, origins) for name, predict in NAIVE.items()}
+    for system, predicted in predictions.items():
+        error = relative_error(predicted, series.values[origins + series.horizon_steps])
+        yield Result(
+            "scaling", system, "forecast_error", error, "share", {"trace": trace_name, "origins": len(origins)}
+        )
+
+
+def _statsforecast(series: Series) -> dict[str, Callable[[Floats], float]]:
+    """Return MSTL, statsforecast's model for long seasons, if it is installed and has three days to learn from."""
+    if not find_spec("statsforecast"):
+        print(f"skipping statsforecast: run `uv pip install --python {sys.executable} statsforecast`", file=sys.stderr)
+        return {}
+    if len(series.values) < 6 * series.day_steps:
+        return {}
+    # By default STL fits a regression at every sample, which takes seconds per origin. R interpolates like this.
+    jump = max(1, series.day_steps // 10)
+    model = import_module("statsforecast.models").MSTL(
+        series.day_steps, stl_kwargs={"trend_jump": jump, "low_pass_jump": jump}
+    )
+    return {"statsforecast": lambda history: float(model.forecast(history, series.horizon_steps)["mean"][-1])}
