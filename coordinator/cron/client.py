@@ -56,9 +56,19 @@ class AsyncCronClient:
         request = cron_pb2.SetJobPausedRequest(job_id=job_id, paused=paused, request_id=request_id or new_request_id())
         return await self._masters.call(lambda link: link.stub(CronServiceStub).SetJobPaused, request)
 
-    async def trigger(self, job_id: str, *, force: bool = False, request_id: str = "") -> cron_pb2.TriggerJobResponse:
-        """Launch a job now. Raises Refused if its overlap policy skips the launch, unless `force` is set."""
-        request = cron_pb2.TriggerJobRequest(job_id=job_id, force=force, request_id=request_id or new_request_id())
+    async def trigger(
+        self, job_id: str, *, force: bool = False, scheduled_at_unix_ms: int = 0, request_id: str = ""
+    ) -> cron_pb2.TriggerJobResponse:
+        """Launch a job now, optionally for a past scheduled time.
+
+        Raises Refused if its overlap policy skips the launch, unless `force` is set.
+        """
+        request = cron_pb2.TriggerJobRequest(
+            job_id=job_id,
+            force=force,
+            scheduled_at_unix_ms=scheduled_at_unix_ms,
+            request_id=request_id or new_request_id(),
+        )
         return await self._masters.call(lambda link: link.stub(CronServiceStub).TriggerJob, request)
 
     async def cancel(

@@ -90,7 +90,7 @@ class CronJobSpec:
     """Unique job name."""
     schedule: str
     """"minute hour day month weekday", optionally preceded by seconds; "@hourly", "@daily", "@weekly", "@monthly" or
-    "@yearly"; or an interval such as "@every 1h30m", counted from the Unix epoch."""
+    "@yearly"; an interval such as "@every 1h30m", counted from the Unix epoch; or "@at 2027-01-05T10:00:00Z"."""
     time_zone: str = "UTC"
     """IANA time zone of the schedule."""
     priority_class: Annotated[int, Alias("priority", PRIORITY_CLASSES)] = 5

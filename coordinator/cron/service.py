@@ -20,7 +20,7 @@ from coordinator.cron.machine.tables import JOBS, LAUNCH_TIMES, LAUNCHES, requir
 from coordinator.cron.model import CronJob, CronJobSpec, Launch, LaunchState
 from coordinator.cron.redaction import redact_job, redact_option, restore_redacted
 from coordinator.cron.roles import READ_OUTPUT
-from coordinator.cron.schedule.parser import compile_schedule, format_wall
+from coordinator.cron.schedule.parser import Once, compile_schedule, format_wall
 from coordinator.cron.scheduler.commit_ahead import is_ahead
 from coordinator.machine.state import State
 from coordinator.model import WallMs
@@ -35,6 +35,7 @@ NEXT_MAX = 1_000
 """Maximum upcoming times per job in one response."""
 LATEST_DEFAULT = 100
 LATEST_MAX = 10_000
+BACKFILL_OFFSET_MS_MAX = 900
 JOBS_PER_TURN = 10
 """Jobs processed between yields to the event loop: about 2 ms with 200 launches each."""
 TIMES_PER_TURN = 50
@@ -90,6 +91,8 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
             if job is not None and job.spec == spec:
                 response.unchanged.append(spec.id)
                 continue
+            if job is None or job.spec.schedule != spec.schedule:
+                _require_future_time(spec, self._master.clock.wall_ms())
             (response.created if job is None else response.changed).append(spec.id)
             response.changes.extend(_changes(job.spec if job is not None else None, spec))
             changed.append(spec)
@@ -137,6 +140,11 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
                 RefusalReason.PRECONDITION, f"no worker can run job {job.id!r} now: {no_worker_reason(state, job)}"
             )
         commit = command_pb2.CommitLaunch(job_id=job.id, trigger=types_pb2.LAUNCH_TRIGGER_MANUAL)
+        if past_ms := request.scheduled_at_unix_ms:
+            if not 0 < past_ms <= self._master.clock.wall_ms():
+                raise InvalidRequest(f"scheduled_at_unix_ms = {past_ms} is not in the past; use 0 to launch for now")
+            # Workers never start a token twice, and may remember an earlier backfill that the history has dropped.
+            commit.scheduled_at_unix_ms = past_ms // 1_000 * 1_000 + 1 + state.index % BACKFILL_OFFSET_MS_MAX
         if request.force:
             commit.worker = workers[0]
         else:
@@ -223,6 +231,12 @@ def _without_output(launch: Launch) -> types_pb2.Launch:
 def _cancel(job_id: str, scheduled_at_ms: WallMs, reason: str, cause: str) -> command_pb2.Command:
     cancel = command_pb2.CancelLaunch(job_id=job_id, scheduled_at_unix_ms=scheduled_at_ms, reason=reason)
     return command_pb2.Command(cause=cause, cancel_launch=cancel)
+
+
+def _require_future_time(spec: CronJobSpec, now_ms: WallMs) -> None:
+    schedule = compile_schedule(spec.schedule, spec.time_zone)
+    if isinstance(schedule.rule, Once) and schedule.next_after(now_ms) is None:
+        raise InvalidRequest(f"job {spec.id!r}: schedule {spec.schedule!r} is in the past; use a later time")
 
 
 def _required(job_id: str) -> str:

@@ -6,7 +6,7 @@ from typing import Annotated
 from coordinator.config.diagnostics import Report
 from coordinator.config.toml import KeyPath
 from coordinator.cron.model import REDACTED, CronJobSpec
-from coordinator.cron.schedule.parser import schedule_error, zone_error
+from coordinator.cron.schedule.parser import schedule_error, split_zone, zone_error
 from coordinator.model.keys import KEY_BYTES_MAX
 from coordinator.model.options import DAY_S, Range, parse_json_object
 
@@ -76,6 +76,8 @@ def check_job(job: CronJobSpec, report: Report, path: KeyPath) -> None:
         report.reject((*path, "schedule"), message)
     if message := zone_error(job.time_zone):
         report.reject((*path, "time_zone"), message)
+    elif (zone := split_zone(job.schedule)[0]) and job.time_zone not in ("UTC", zone):
+        report.reject((*path, "time_zone"), f"conflicts with {zone} in the schedule; remove one of them")
     command, python = (*path, "command"), (*path, "python")
     if job.command and job.python:
         report.reject(python, "conflicts with command; set exactly one of them")

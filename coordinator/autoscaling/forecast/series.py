@@ -34,7 +34,8 @@ class Series:
 
     def lagged(self, origins: Indices, lags: Indices) -> Floats:
         """Return the values `lags` steps before each origin, with shape (origins, lags). Lags must not be negative."""
-        return self.values[np.maximum(origins[:, None] - lags, 0)]
+        indices: Indices = np.maximum(origins[:, None] - lags, 0)
+        return self.values[indices]
 
     def changes(self, origins: Indices) -> Floats:
         """Return the change in load over the horizon after each origin. This is what the models learn."""

@@ -12,7 +12,9 @@ from coordinator.cli.table import paragraph
 from coordinator.cli.times import MOMENT
 from coordinator.client import ClusterClient
 from coordinator.cron.cli.apply import apply
+from coordinator.cron.cli.backfill import backfill
 from coordinator.cron.cli.formatting import OPEN, job_text, jobs_text, launches_table
+from coordinator.cron.cli.importing import import_jobs
 from coordinator.cron.cli.logs import logs
 from coordinator.model.errors import RefusalReason, Refused
 
@@ -73,6 +75,8 @@ def show_job(session: Session, job: str, next_count: int) -> None:
 
 
 cron.add_command(apply)
+cron.add_command(backfill)
+cron.add_command(import_jobs)
 cron.add_command(logs)
 
 

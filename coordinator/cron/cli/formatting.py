@@ -12,7 +12,7 @@ from coordinator.cli.session import now_unix_ms
 from coordinator.cli.table import Column, facts, paragraph, table
 from coordinator.cron.codec import job_spec_from_proto
 from coordinator.cron.schedule.daylight_saving import DAY_S, clock_note, next_clock_note
-from coordinator.cron.schedule.parser import Schedule, compile_schedule, load_zone
+from coordinator.cron.schedule.parser import Schedule, compile_schedule, load_zone, split_zone
 from coordinator.model import WallMs
 from coordinator.model.errors import InvalidRequest
 
@@ -121,7 +121,7 @@ def job_text(view: cron_pb2.CronJobView, cron_paused: bool = False) -> str:
     described = facts(
         [
             ("job", f"{spec.id} (P{spec.priority_class}, from {job.source or 'unknown'})"),
-            ("schedule", f"{spec.schedule} ({spec.time_zone})"),
+            ("schedule", f"{spec.schedule} ({_zone_name(spec)})"),
             *[(name, value) for name, value in optional if value],
             ("owner", job.owner or NOTHING),
             ("backups", names(job.backups)),
@@ -203,8 +203,8 @@ def next_times_text(view: cron_pb2.CronJobView, cron_paused: bool = False) -> st
     schedule, zone = _schedule(spec)
     columns = [Column("NEXT, UTC")]
     rows = [[_day_and_time(at, UTC)] for at in view.next_unix_ms]
-    if zone is not None and spec.time_zone != "UTC":
-        columns.insert(0, Column(f"NEXT, {spec.time_zone}"))
+    if zone is not None and _zone_name(spec) != "UTC":
+        columns.insert(0, Column(f"NEXT, {_zone_name(spec)}"))
         rows = [[_day_and_time(at, zone), *row] for at, row in zip(view.next_unix_ms, rows, strict=True)]
     columns.append(Column("IN", right=True))
     notes = [clock_note(schedule, WallMs(at)) if schedule else "" for at in view.next_unix_ms]
@@ -222,10 +222,14 @@ def next_times_text(view: cron_pb2.CronJobView, cron_paused: bool = False) -> st
     return text
 
 
+def _zone_name(spec: types_pb2.CronJobSpec) -> str:
+    return split_zone(spec.schedule)[0] or spec.time_zone
+
+
 def _schedule(spec: types_pb2.CronJobSpec) -> tuple[Schedule | None, tzinfo | None]:
     """Return the schedule and zone, or (None, None) if this client's parser or time zone database lacks support."""
     try:
-        return compile_schedule(spec.schedule, spec.time_zone), load_zone(spec.time_zone)
+        return compile_schedule(spec.schedule, spec.time_zone), load_zone(_zone_name(spec))
     except InvalidRequest:
         return None, None
 

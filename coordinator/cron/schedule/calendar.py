@@ -15,11 +15,13 @@ half-hour or midnight transitions (Lord Howe, Havana). Resolution is one second.
 from __future__ import annotations
 
 import copy
+import re
 from collections.abc import Iterator
 from datetime import datetime, timedelta
 from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
+from cronsim.cronsim import Field
 
 FORMAT_HINT = "five fields (minute hour day month weekday), or six with seconds first"
 _EPOCH = datetime(1970, 1, 1)
@@ -136,13 +138,32 @@ def _parse(expression: str) -> CronSim:
     if len(fields) not in (5, 6):
         raise ValueError(f"is not a cron expression: it has {len(fields)} fields; use {FORMAT_HINT}")
     try:
-        return CronSim(expression, _EPOCH)
+        return CronSim(_normalize(fields), _EPOCH)
     except (CronSimError, ValueError, AssertionError) as error:
         name = str(error).removeprefix("Bad ")
         if name not in _FIELDS:
             raise ValueError(f"is not a cron expression: {str(error) or 'unreadable'}; use {FORMAT_HINT}") from None
         value = ["0", *fields][-6:][list(_FIELDS).index(name)]
         raise ValueError(f'is not a cron expression: bad {name} "{value}"; use {_FIELDS[name]}') from None
+
+
+def _normalize(fields: list[str]) -> str:
+    """Rewrite the forms that cronsim refuses, or reads differently from Debian's cron."""
+    fields = ["0", *map(str.upper, fields)][-6:]
+    for day in (Field.DAY, Field.DOW):
+        if fields[day] == "?":
+            fields[day] = "*"
+    return " ".join(",".join(_normalize_range(field, term) for term in fields[field].split(",")) for field in Field)
+
+
+def _normalize_range(field: Field, term: str) -> str:
+    if not (match := re.fullmatch(r"(\w+)-(\w+)(/0*[1-9][0-9]*)?", term)):
+        return term
+    first, last = field.int(match[1]), field.int(match[2])
+    if match[2] == "SUN" and first:
+        last = 7
+    # cronsim would read 5-5/2 as 5-59/2.
+    return str(first) if first == last else f"{first}-{last}{match[3] or ''}"
 
 
 def _naive(local: datetime) -> datetime:

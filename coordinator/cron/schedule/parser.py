@@ -3,6 +3,8 @@
     */5 * * * *, 30 0 9 * * MON-FRI    a cron expression in the job's time zone (calendar.py)
     @hourly, @daily, ...               a macro for a cron expression
     @every 90s, @every 1h30m           multiples of the interval since the Unix epoch
+    @at 2027-01-05T10:00:00Z           once; without an offset, in the job's time zone
+    CRON_TZ=Asia/Tokyo 0 9 * * *       any of these in another time zone
 
 `@every` needs no time zone or start time, so all masters agree on it and neither restarts nor daylight saving shift it.
 
@@ -12,6 +14,7 @@ to `next_after`. Times are whole seconds.
 
 from __future__ import annotations
 
+import math
 import re
 from datetime import UTC, datetime
 from functools import lru_cache
@@ -43,7 +46,7 @@ _CHECK_FROM_S = 1_704_067_200
 
 
 class Rule(Protocol):
-    """The interface shared by cron expressions and `@every` intervals."""
+    """The interface shared by cron expressions, `@every` and `@at`."""
 
     def next_after_s(self, after_s: int) -> int | None:
         """Return the first scheduled Unix time after `after_s`, or None."""
@@ -63,6 +66,19 @@ class Every:
         return (after_s // self.interval_s + 1) * self.interval_s
 
 
+class Once:
+    """A single Unix time."""
+
+    __slots__ = ("at_s",)
+
+    def __init__(self, at_s: int) -> None:
+        self.at_s = at_s
+
+    def next_after_s(self, after_s: int) -> int | None:
+        """Return the time if it is still to come."""
+        return self.at_s if after_s < self.at_s else None
+
+
 class Schedule:
     """A compiled schedule. Jobs may share an instance, but it is not thread-safe.
 
@@ -73,7 +89,7 @@ class Schedule:
 
     def __init__(self, expression: str, time_zone: str) -> None:
         self.expression = expression
-        self.time_zone = time_zone
+        self.time_zone = split_zone(expression)[0] or time_zone
         zone = load_zone(time_zone)
         try:
             self.rule: Rule = _parse(expression, zone)
@@ -147,9 +163,20 @@ def schedule_error(expression: str) -> str | None:
         rule = _parse(expression, ZoneInfo("UTC"))
     except ValueError as error:
         return str(error)
+    if isinstance(rule, Once):
+        return None
+    # Debian's cron refuses this form, and other schedulers disagree about it. Stored schedules still compile.
+    if step := re.search(r"(?:^|[\s,])(\w+)/(\d+)", split_zone(expression)[1]):
+        return f'has a step without a range; write "{step[1]}-LAST/{step[2]}" or "*/{step[2]}"'
     if rule.next_after_s(_CHECK_FROM_S) is None:
         return "never matches a date; check the day and month fields"
     return None
+
+
+def split_zone(expression: str) -> tuple[str, str]:
+    """Return the zone of a `CRON_TZ=` or `TZ=` prefix, or "" if there is none, and the rest of the expression."""
+    prefix = re.match(r"\s*(?:CRON_)?TZ=(\S+)", expression)
+    return (prefix[1], expression[prefix.end() :]) if prefix else ("", expression)
 
 
 def load_zone(name: str) -> ZoneInfo:
@@ -178,16 +205,34 @@ def _parse(expression: str, zone: ZoneInfo) -> Rule:
     """Parse an expression. Raises ValueError with a message that is meant to follow the expression."""
     if len(expression) > EXPRESSION_LENGTH_MAX:
         raise ValueError(f"has {len(expression)} characters; at most {EXPRESSION_LENGTH_MAX} are allowed")
+    zone_name, expression = split_zone(expression)
+    if zone_name:
+        if message := zone_error(zone_name):
+            raise ValueError(f"names {zone_name!r}, which {message}")
+        zone = ZoneInfo(zone_name)
     parts = expression.split()
     if not parts or not parts[0].startswith("@"):
         return CronCalendar(expression, zone)
     if parts[0] == EVERY:
         return Every(_interval_s(parts[1:]))
+    if parts[0] == "@at":
+        return Once(_time_s(" ".join(parts[1:]), zone))
     if parts[0] not in MACROS:
-        raise ValueError(f"is not known; use {', '.join(MACROS)}, {EVERY} with an interval, or {FORMAT_HINT}")
+        raise ValueError(
+            f"is not known; use {', '.join(MACROS)}, @at with a time, {EVERY} with an interval, or {FORMAT_HINT}"
+        )
     if len(parts) > 1:
         raise ValueError(f"has extra text after {parts[0]}; write {parts[0]} alone")
     return CronCalendar(MACROS[parts[0]], zone)
+
+
+def _time_s(text: str, zone: ZoneInfo) -> int:
+    """Convert an ISO 8601 time to Unix seconds, rounding up. Raises ValueError."""
+    try:
+        moment = datetime.fromisoformat(text)
+        return math.ceil(moment.replace(tzinfo=moment.tzinfo or zone).astimezone(UTC).timestamp())
+    except (ValueError, OverflowError):
+        raise ValueError('has no valid time after @at; use "@at 2027-01-05T10:00:00Z"') from None
 
 
 def _interval_s(parts: list[str]) -> int:

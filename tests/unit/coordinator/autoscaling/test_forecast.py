@@ -19,7 +19,7 @@ def office_load(minutes: int) -> Floats:
     """Return a load that triples at 09:00 for eight hours, on a level that differs from day to day."""
     time = np.arange(minutes)
     noise = np.random.default_rng(1).normal(0, 0.05, minutes)
-    return 10 + 2 * np.sin(time / 600) + 20 * ((time - PEAK_START) % DAY < 480) + noise
+    return np.asarray(10 + 2 * np.sin(time / 600) + 20 * ((time - PEAK_START) % DAY < 480) + noise)
 
 
 def predict(history: Floats, lstm: bool = False) -> Forecast:

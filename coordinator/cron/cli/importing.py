@@ -1,0 +1,67 @@
+"""`clusterctl cron import`: convert crontabs and Kubernetes CronJobs to a job file."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import TextIO
+
+import click
+import yaml
+
+from coordinator.cli.session import Command, Session, pass_session
+from coordinator.config.schema import to_table
+from coordinator.cron.importing.conversion import Conversion
+from coordinator.cron.importing.crontab import convert_crontab
+from coordinator.cron.importing.kubernetes import convert_manifests
+from coordinator.cron.model import CronJobSpec
+from coordinator.cron.schedule.parser import load_zone
+from coordinator.model.errors import InvalidRequest
+
+
+@click.command("import", cls=Command)
+@click.argument("file", type=click.File(encoding="utf-8-sig"))
+@click.option("--time-zone", default="UTC", show_default=True, help="Time zone of schedules that do not name one.")
+@click.option("--system", is_flag=True, help="The crontab has a user field. Implied for etc/crontab and cron.d/*.")
+@pass_session
+def import_jobs(session: Session, file: TextIO, time_zone: str, system: bool) -> None:
+    """Convert a crontab or Kubernetes CronJobs to a job file.
+
+    Prints the file for `cron apply` and needs no cluster. Whatever cannot be converted is named on standard error. The
+    exit status is 1 if an entry was skipped.
+
+    \b
+    Examples:
+      crontab -l | clusterctl cron import - --time-zone Europe/Vienna > jobs.yaml
+      kubectl get cronjobs -o yaml | clusterctl cron import - > jobs.yaml
+    """
+    load_zone(time_zone)
+    conversion = _convert(file, time_zone, system)
+    defaults = to_table(CronJobSpec(id="", schedule=""))
+    jobs = [
+        {key: value for key, value in to_table(job).items() if value != defaults[key]}
+        for job in conversion.jobs.values()
+    ]
+    session.show(
+        {"jobs": list(jobs)}, lambda: yaml.safe_dump({"jobs": jobs}, sort_keys=False, allow_unicode=True).rstrip()
+    )
+    for warning in conversion.warnings:
+        click.echo(f"warning: {warning}", err=True)
+    for entry in conversion.skipped:
+        click.echo(f"skipped {entry}", err=True)
+    if conversion.skipped:
+        raise click.exceptions.Exit(1)
+
+
+def _convert(file: TextIO, time_zone: str, system: bool) -> Conversion:
+    try:
+        text = file.read()
+        if re.search(r"\A\s*\{|^(apiVersion|kind):", text, re.MULTILINE):
+            return convert_manifests(yaml.safe_load_all(text), time_zone)
+    except (UnicodeDecodeError, yaml.YAMLError) as error:
+        # The error's own message quotes the line, which may hold a secret.
+        mark = getattr(error, "problem_mark", None)
+        problem = f"invalid YAML at line {mark.line + 1}" if mark else "not UTF-8 text"
+        raise InvalidRequest(f"{file.name}: {problem}; give a crontab or Kubernetes manifests") from None
+    path = Path(file.name)
+    return convert_crontab(text, time_zone, system or path.match("etc/crontab") or path.match("cron.d/*"))

@@ -1,0 +1,1 @@
+"""Convert the job definitions of other schedulers. Pure."""
