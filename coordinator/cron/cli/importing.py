@@ -14,7 +14,6 @@ from coordinator.config.schema import to_table
 from coordinator.cron.importing.conversion import Conversion
 from coordinator.cron.importing.crontab import convert_crontab
 from coordinator.cron.importing.kubernetes import convert_manifests
-from coordinator.cron.model import CronJobSpec
 from coordinator.cron.schedule.parser import load_zone
 from coordinator.model.errors import InvalidRequest
 
@@ -37,11 +36,7 @@ def import_jobs(session: Session, file: TextIO, time_zone: str, system: bool) ->
     """
     load_zone(time_zone)
     conversion = _convert(file, time_zone, system)
-    defaults = to_table(CronJobSpec(id="", schedule=""))
-    jobs = [
-        {key: value for key, value in to_table(job).items() if value != defaults[key]}
-        for job in conversion.jobs.values()
-    ]
+    jobs = [to_table(job) for job in conversion.jobs.values()]
     session.show(
         {"jobs": list(jobs)}, lambda: yaml.safe_dump({"jobs": jobs}, sort_keys=False, allow_unicode=True).rstrip()
     )
