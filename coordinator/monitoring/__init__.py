@@ -1,0 +1,1 @@
+"""Metrics, their history, the expression language and capacity planning. See README.md."""

@@ -1,0 +1,1 @@
+"""The metrics and capacity commands of clusterctl."""

@@ -1,0 +1,61 @@
+"""Record metrics in a handler process. The worker collects them about once per second.
+
+Recording is thread-safe and does no I/O. The names are defined in coordinator/monitoring/registry.py.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+from coordinator.monitoring.registry import find_metric
+
+current_pool: ContextVar[str] = ContextVar("current_pool", default="")
+"""The pool of the running task."""
+
+_lock = threading.Lock()
+_recorded: dict[tuple[str, str], tuple[float, int]] = {}
+_gauges: Counter[tuple[str, str]] = Counter()
+
+
+def record(name: str, value: float = 1) -> None:
+    """Add an amount to a rate, or one observation to a mean. Raises InvalidRequest for an unknown metric.
+
+    A negative or non-finite value is dropped: bad data from a provider must not fail the task.
+    """
+    key = current_pool.get(), find_metric(name, "node").name
+    if 0 <= value < math.inf:
+        with _lock:
+            total, count = _recorded.get(key, (0.0, 0))
+            _recorded[key] = total + value, count + 1
+
+
+@contextmanager
+def in_progress(name: str) -> Iterator[None]:
+    """Raise a gauge by one within the block."""
+    key = current_pool.get(), find_metric(name, "node").name
+    with _lock:
+        _gauges[key] += 1
+    try:
+        yield
+    finally:
+        with _lock:
+            _gauges[key] -= 1
+
+
+def drain() -> list[tuple[str, str, float, int]]:
+    """Return (pool, metric, total, count) for everything recorded since the last call."""
+    with _lock:
+        rows = [(*key, *amounts) for key, amounts in _recorded.items()]
+        _recorded.clear()
+    return rows
+
+
+def gauges() -> list[tuple[str, str, int]]:
+    """Return (pool, metric, value) for every gauge that has been used."""
+    with _lock:
+        return [(*key, value) for key, value in _gauges.items()]
