@@ -15,7 +15,14 @@ import pytest
 DEFAULT_SEEDS = 8
 """A test with a `seed` parameter runs only this many seeds in the default tier."""
 
-EXTERNAL_FIXTURES = {"consul_binary", "faketime", "rabbitmq_binary", "redis_binary"}
+EXTERNAL_FIXTURES = {
+    "chromium_binary",
+    "consul_binary",
+    "postgres_binary",
+    "faketime",
+    "rabbitmq_binary",
+    "redis_binary",
+}
 """Fixtures that download a program."""
 
 FULL_TIER = (

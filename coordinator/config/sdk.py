@@ -1,10 +1,14 @@
 """The sections of cluster.toml that configure the services of a handler's `ctx`."""
 
+import re
 from dataclasses import dataclass, field
-from typing import Annotated
+from typing import Annotated, Literal
 
+from coordinator.config.diagnostics import Report
+from coordinator.config.toml import KeyPath
 from coordinator.model.options import DAY_S, NO_NUL, URL_ADDRESS, URL_LOGIN, URL_PATH, Range, matches
 
+ResourceType = Literal["image", "media", "font", "stylesheet", "script"]
 _ADVICE = "with a percent-encoded password"
 REDIS_URL = matches(rf"(rediss?://{URL_LOGIN}{URL_ADDRESS}{URL_PATH})?", f"is not valid; use a redis:// URL {_ADVICE}")
 POSTGRES_URL = matches(
@@ -48,7 +52,17 @@ class BrowserSettings:
     """Run without windows. False needs a display."""
     sandbox: bool = True
     """Sandbox Chromium. It is always off for root, and fails in some containers. Keep it for untrusted sites."""
-    blocked_types: tuple[str, ...] = ("image", "media", "font")
-    """Playwright resource types that pages do not load."""
-    blocked_hosts: tuple[str, ...] = ("doubleclick.net", "google-analytics.com", "googlesyndication.com")
+    blocked_types: tuple[ResourceType, ...] = ("image", "media", "font")
+    """Resource types that pages do not load. You can also block "stylesheet" and "script"."""
+    blocked_hosts: tuple[str, ...] = (
+        "doubleclick.net",
+        "google-analytics.com",
+        "googlesyndication.com",
+    )
     """Advertising and tracking domains that pages do not load, including their subdomains."""
+
+    def check(self, report: Report, path: KeyPath) -> None:
+        """Require plain domain names, because Chromium ignores a rule that it cannot parse."""
+        for host in self.blocked_hosts:
+            if not re.fullmatch(r"[\w-]+(\.[\w-]+)*", host):
+                report.reject((*path, "blocked_hosts"), f'contains {host!r}; use domains such as "example.com"')

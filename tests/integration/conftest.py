@@ -10,7 +10,8 @@ import pytest
 from coordinator.dev.consul_agent import ConsulAgent
 from tests.support import brokers
 from tests.support.brokers import RABBITMQ, RabbitServer, RedisCluster, RedisServer
-from tests.support.programs import require_program
+from tests.support.postgres import POSTGRES, PostgresServer, running_postgres
+from tests.support.programs import require_chromium, require_program
 from tools.benchmarks.redis_cluster import REDIS
 from tools.dev.debian_package import CONSUL
 
@@ -38,6 +39,25 @@ def redis_binary() -> Path:
 def rabbitmq_binary() -> Path:
     """The RabbitMQ start script."""
     return require_program(RABBITMQ)
+
+
+@pytest.fixture(scope="session")
+def chromium_binary() -> Path:
+    """The Chromium executable, for Playwright's `executable_path`."""
+    return require_chromium()
+
+
+@pytest.fixture(scope="session")
+def postgres_binary() -> Path:
+    """The PostgreSQL executable."""
+    return require_program(POSTGRES)
+
+
+@pytest.fixture(scope="session")
+def postgres(postgres_binary: Path) -> Iterator[PostgresServer]:
+    """A shared PostgreSQL server. A test that stops it must restart it."""
+    with running_postgres(postgres_binary) as server:
+        yield server
 
 
 @pytest.fixture

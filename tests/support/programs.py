@@ -2,10 +2,11 @@
 
 import os
 from pathlib import Path
+from typing import NoReturn
 
 import pytest
 
-from tools.dev import conda_package, debian_package
+from tools.dev import chromium, conda_package, debian_package
 from tools.dev.run_tests import SERVERS_REQUIRED
 
 
@@ -17,6 +18,18 @@ def require_program(package: debian_package.Package | conda_package.CondaPackage
         return conda_package.install(package)
     except debian_package.PackageError as error:
         message = f"cannot install {package.name}: {error}"
+    _fail_or_skip(message)
+
+
+def require_chromium() -> Path:
+    """Return the Chromium executable. See `require_program`."""
+    try:
+        return chromium.install()
+    except debian_package.PackageError as error:
+        _fail_or_skip(f"cannot install chromium: {error}")
+
+
+def _fail_or_skip(message: str) -> NoReturn:
     if os.environ.get(SERVERS_REQUIRED):
         pytest.fail(message, pytrace=False)
     pytest.skip(message)

@@ -41,7 +41,9 @@ class Pool(NamedTuple):
 class App:
     """The tasks that `worker-agent --app module:app` runs. Its decorators return the function unchanged."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, browser: bool = False) -> None:
+        """Create an app. With `browser`, each handler process launches its browsers before it takes tasks."""
+        self.launches_browser = browser
         self.handlers: dict[str, Handler] = {}
         self.pipelines: dict[str, PipelineDefinition] = {}
         self.startup_hooks: list[Hook] = []

@@ -14,6 +14,8 @@ from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar, o
 from coordinator.model.errors import InvalidRequest
 from coordinator.model.keys import SYSTEM_PREFIX, check_key
 from coordinator.tasks.model import STEPS_BYTES_MAX, parse_priority
+from worker_agent.sdk.browser.api import BlockingBrowser, Browser
+from worker_agent.sdk.browser.pool import BrowserPool
 from worker_agent.sdk.cache.api import Cache
 from worker_agent.sdk.cache.tiered import TieredCache, Versions
 from worker_agent.sdk.invoke import invoke
@@ -210,6 +212,11 @@ class Context(_TaskInfo):
         tiers = self._resources.get(TieredCache)
         return Cache(tiers, self._runtime, self._resources.settings, self.user, self._run_loader)
 
+    @property
+    def browser(self) -> Browser:
+        """The browser pool."""
+        return Browser(self._resources.get(BrowserPool), self.user, self.task_id)
+
     async def _run_loader(self, name: str, loader: Callable[[], Any]) -> Any:
         # A retry may hit the cache and skip the loader, which must not renumber the steps that follow it.
         return await _invoke_as_step(self._unique(name), loader)
@@ -286,6 +293,11 @@ class BlockingContext(_TaskInfo):
     def cache(self) -> BlockingCache:
         """The tiered cache."""
         return BlockingCache(self._target.cache, self._loop)
+
+    @property
+    def browser(self) -> BlockingBrowser:
+        """The browser pool."""
+        return BlockingBrowser(self._target.browser, self._loop)
 
     step: Callable[..., Any] = _blocking(Context.step)
     emit = _blocking(Context.emit)

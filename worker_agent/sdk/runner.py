@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack, contextmanager, nullcontext
 
 from worker_agent.sdk.app import App
 from worker_agent.sdk.batching import Batcher
+from worker_agent.sdk.browser.pool import BrowserPool
 from worker_agent.sdk.context import Context, Invocation, Runtime
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.payloads import encode
@@ -30,9 +31,11 @@ class Runner:
         self._checks: dict[str, asyncio.Task[str]] = {}
 
     async def start(self) -> None:
-        """Run the startup hooks."""
+        """Run the startup hooks, and launch the browsers if the app asks for them."""
         for hook in self._app.startup_hooks:
             await invoke(hook)
+        if self._app.launches_browser:
+            await self._resources.get(BrowserPool).start()
 
     async def close(self) -> None:
         """Run all shutdown hooks, even if one fails, and then close the resources."""

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -27,6 +26,7 @@ from worker_agent.sdk.cache.entry import Entry
 from worker_agent.sdk.cache.stores import DiskStore, PostgresStore, RedisStore
 from worker_agent.sdk.cache.tier import Tier
 from worker_agent.sdk.cache.tuning import CacheTuning
+from worker_agent.sdk.metrics import record
 from worker_agent.sdk.resources import SdkSettings
 
 STALE_S_MAX = 1.0
@@ -34,6 +34,7 @@ LOAD_LEASE_S = 5.0
 """How long other processes wait for a load whose process has died."""
 ENTRY_CHARS = 64 << 10
 """A value counts as one memory entry per this many characters, which bounds the tier's size in bytes."""
+_LEVELS = {"memory": 1, "redis": 2, "postgres": 3, "disk": 3}
 
 
 class Versions(Protocol):
@@ -72,8 +73,6 @@ class TieredCache:
         else:
             disk = DiskStore(Path(settings.directory, "cache", "entries.db"), options.disk_bytes_max)
             self._tiers.append(Tier("disk", disk, options.persistent_ttl_s))
-        self.lookups: Counter[str] = Counter()
-        """Lookups by their source: a tier's name, "coalesced" for a concurrent caller's result, or "miss"."""
 
     async def close(self) -> None:
         """Finish background writes and disconnect."""
@@ -95,7 +94,7 @@ class TieredCache:
             if (running := self._loads.get((key, version))) is None:
                 break
             if (text := await asyncio.shield(running)) is not None:
-                self._count("coalesced")
+                self._count("memory")
                 return text
         self._loads[key, version] = asyncio.get_running_loop().create_future()
         try:
@@ -222,4 +221,9 @@ class TieredCache:
                 self._remember(*old.popitem())
 
     def _count(self, source: str) -> None:
-        self.lookups[source] += 1
+        """Record a hit in the tier named `source`, and a miss in each tier above it."""
+        record("cache_hit_percent", 100 * (source != "miss"))
+        for name in ("memory", *(tier.name for tier in self._tiers)):
+            record(f"cache_l{_LEVELS[name]}_hit_percent", 100 * (name == source))
+            if name == source:
+                break

@@ -62,6 +62,8 @@ class _Service:
     async def start(self) -> None:
         try:
             await self._runner.start()
+        except ConfigError:
+            raise
         except Exception as error:
             traceback.print_exc()
             # The reason is shown in /health, so leave out the message, which could contain a secret.

@@ -1,0 +1,116 @@
+"""ctx.cache in handlers, with AppTester and on real workers."""
+
+import math
+import sys
+import time
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from coordinator.config.sdk import CacheSettings
+from coordinator.config.settings import ClusterConfig
+from coordinator.model.errors import ConfigError, InvalidRequest
+from tests.integration.cache.app import app
+from tests.support.app_cluster import app_cluster
+from tests.support.brokers import RedisServer
+from worker_agent import App, Context
+from worker_agent.sdk.cache.tiered import STALE_S_MAX
+from worker_agent.sdk.testing import AppTester
+
+APP = "tests.integration.cache.app:app"
+
+
+def call(method: str, *arguments: Any, private: bool = False) -> tuple[str, dict[str, Any]]:
+    return "first", {"method": method, "arguments": arguments, "private": private}
+
+
+def one_pool_per_worker(config: ClusterConfig) -> ClusterConfig:
+    workers = zip(config.workers, ("first", "second"), strict=True)
+    return replace(config, workers=tuple(replace(worker, pools=(pool,)) for worker, pool in workers))
+
+
+@pytest.mark.parametrize("value", [0, False, "", [], None])
+async def test_falsy_values_are_hits(value: Any) -> None:
+    """Neither the default nor the loader replaces a falsy value."""
+    async with AppTester(app) as tester:
+        await tester.run(*call("set", "key", value))
+        assert await tester.run(*call("get", "key", "default")) == value
+        assert await tester.run("second", {"key": "key", "loaded": "loaded"}) == value
+
+
+async def test_private_keys() -> None:
+    """A private key is invisible to other users and to the shared cache."""
+    async with AppTester(app) as tester:
+        await tester.run(*call("set", "key", "secret", private=True), user="ann")
+        assert await tester.run(*call("get", "key", private=True), user="ann") == "secret"
+        assert await tester.run(*call("get", "key", private=True), user="bob") is None
+        assert await tester.run(*call("get", "key"), user="ann") is None
+        with pytest.raises(InvalidRequest, match="needs a user"):
+            await tester.run(*call("get", "key", private=True))
+
+
+async def test_bad_input_keeps_the_old_value() -> None:
+    """Invalid keys, values and lifetimes are refused before anything is invalidated."""
+    local = App()
+    cases: list[Any] = [("", 1), (7, 1), ("key", object()), ("key", "x" * (2 << 20))]
+    cases += [("key", 1, ttl_s) for ttl_s in (0, -1, math.nan, math.inf, "5")]
+
+    @local.task
+    async def misuse(ctx: Context) -> Any:
+        await ctx.cache.set("key", "old")
+        for arguments in cases:
+            with pytest.raises(InvalidRequest):
+                await ctx.cache.set(*arguments)
+        return await ctx.cache.get("key")
+
+    async with AppTester(local) as tester:
+        assert await tester.run("misuse") == "old"
+
+
+async def test_a_skipped_loader_does_not_shift_steps() -> None:
+    """When a retry hits the cache, a later step does not get the checkpoint of a step inside the loader."""
+    local = App()
+
+    @local.task
+    async def ask(ctx: Context) -> str:
+        await ctx.cache.get_or_load("key", lambda: ctx.step("ask", lambda: "inner"))
+        return await ctx.step("ask", lambda: "outer")
+
+    async with AppTester(local) as tester:
+        assert [await tester.run("ask", task_id="same") for _ in range(2)] == ["outer", "outer"]
+
+
+async def test_missing_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The error gives the install command."""
+    monkeypatch.setitem(sys.modules, "psycopg", None)
+    async with AppTester(app, ClusterConfig(cache=CacheSettings(postgres_url="postgresql://host"))) as tester:
+        with pytest.raises(ConfigError, match=r"pip install 'fleet-coordinator\[postgres\]'"):
+            await tester.run(*call("get", "key"))
+
+
+def test_invalidation_across_workers_without_servers(tmp_path: Path) -> None:
+    """A change on one worker invalidates another worker's memory and disk tiers within the bound."""
+    with app_cluster(tmp_path, APP, change=one_pool_per_worker) as cluster:
+        client = cluster.client()
+
+        def read(loaded: str) -> Any:
+            return client.tasks.submit("second", {"key": "key", "loaded": loaded}).result(timeout_s=30)
+
+        client.tasks.submit(*call("delete", "key")).result(timeout_s=30)
+        assert [read("old"), read("unused")] == ["old", "old"]
+        client.tasks.submit(*call("set", "key", "new")).result(timeout_s=30)
+        deadline_s = time.monotonic() + STALE_S_MAX
+        while (started_s := time.monotonic()) and read("new") == "old":
+            assert started_s < deadline_s
+        assert list(client.state.users()) == []
+
+
+def test_workers_share_redis(tmp_path: Path, redis: RedisServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A secret URL in the worker's environment reaches the cache, but not the handler's environment."""
+    monkeypatch.setenv("CLUSTER__CACHE__REDIS_URL", redis.url)
+    with app_cluster(tmp_path / "cluster", APP, change=one_pool_per_worker) as cluster:
+        tasks = cluster.client().tasks
+        tasks.submit(*call("set", "key", "shared")).result(timeout_s=30)
+        assert tasks.submit("second", {"key": "key", "loaded": "unused"}).result(timeout_s=30) == "shared"

@@ -1,0 +1,1 @@
+"""`ctx.browser`: Playwright pages from a pool of running Chromium browsers."""

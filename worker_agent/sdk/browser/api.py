@@ -1,0 +1,50 @@
+"""The browser pool as a handler sees it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import AbstractAsyncContextManager
+from typing import TYPE_CHECKING, TypeVar, get_args
+
+from coordinator.config.sdk import ResourceType
+from coordinator.model.errors import InvalidRequest
+
+if TYPE_CHECKING:
+    from playwright.async_api import Page
+
+    from worker_agent.sdk.browser.pool import BrowserPool
+
+T = TypeVar("T")
+
+
+class Browser:
+    """Opens pages that share cookies, storage and cached resources only with the same user's other pages."""
+
+    def __init__(self, pool: BrowserPool, user: str, task_id: str) -> None:
+        self._pool = pool
+        self._owner = f"user/{user}" if user else f"task/{task_id}"
+
+    def page(self, *, block: Collection[ResourceType] | None = None) -> AbstractAsyncContextManager[Page]:
+        """Borrow a blank Playwright page for an `async with` block. `block` replaces `browser.blocked_types`."""
+        block = self._pool.settings.blocked_types if block is None else block
+        if not set(block) <= set(known := get_args(ResourceType)):
+            raise InvalidRequest(f"cannot block {block!r}; pass a list with any of {', '.join(known)}")
+        return self._pool.page(self._owner, block)
+
+
+class BlockingBrowser:
+    """`Browser` for plain handlers. Playwright objects belong to the event loop, so a thread cannot hold a page."""
+
+    def __init__(self, browser: Browser, loop: asyncio.AbstractEventLoop) -> None:
+        self._browser = browser
+        self._loop = loop
+
+    def run(self, function: Callable[[Page], Awaitable[T]], *, block: Collection[ResourceType] | None = None) -> T:
+        """Call an async function with a page, and return its result."""
+
+        async def visit() -> T:
+            async with self._browser.page(block=block) as page:
+                return await function(page)
+
+        return asyncio.run_coroutine_threadsafe(visit(), self._loop).result()

@@ -1,0 +1,114 @@
+"""The users' contexts and pages within one browser.
+
+Invariant: a browser context, with its cookies, storage and HTTP cache, serves one user only, and a page serves one
+caller only. Blank pages are opened ahead of demand, because starting a renderer is most of the cost of a page.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Collection, Coroutine
+from typing import TYPE_CHECKING, Any, TypeVar
+
+if TYPE_CHECKING:
+    from playwright.async_api import Browser, BrowserContext, Page
+
+OPEN_TIMEOUT_S = 30.0
+CLOSE_TIMEOUT_S = 10.0
+"""A browser that takes longer to open or close a page is considered hung."""
+
+T = TypeVar("T")
+
+
+class _Session:
+    """One user's context."""
+
+    def __init__(self, context: asyncio.Task[BrowserContext]) -> None:
+        self.context = context
+        self.blank_page: asyncio.Task[Page] | None = None
+        self.callers = 0
+        self.visits = 0
+        self.is_closed = False
+
+
+class Sessions:
+    """Keeps the contexts that are in use, and those of the `idle_max` most recent other users."""
+
+    def __init__(self, browser: Browser, idle_max: int) -> None:
+        self._browser = browser
+        self._idle_max = idle_max
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._by_owner: dict[str, _Session] = {}
+        """Least recently used first."""
+        self._unused: _Session | None = self._new_session()
+
+    async def close(self) -> None:
+        """Stop the background work. The contexts end with the browser."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    @contextlib.asynccontextmanager
+    async def page(self, owner: str, block: Collection[str]) -> AsyncIterator[Page]:
+        """Open a page in the owner's context. After any exception, the browser must be replaced."""
+        session = self._by_owner.pop(owner, None)
+        if session is None or session.is_closed:
+            session, self._unused = self._unused or self._new_session(), None
+        self._by_owner[owner] = session
+        session.callers += 1
+        session.visits += 1
+        blank, session.blank_page = session.blank_page, None
+        async with asyncio.timeout(OPEN_TIMEOUT_S):
+            page = await (blank or _new_page(session))
+            await _block(page, block)
+        yield page
+        session.callers -= 1
+        closing: list[Page | BrowserContext] = [page] if session.callers else [*page.context.pages]  # With pop-ups.
+        self._unused = self._unused or self._new_session()
+        if not session.callers and session.visits > 1:  # A user who returned once will probably return again.
+            session.blank_page = self._spawn(_new_page(session))
+        idle = [name for name, each in self._by_owner.items() if not each.callers]
+        closing += [self._by_owner.pop(name).context.result() for name in idle[: -self._idle_max]]
+        async with asyncio.timeout(CLOSE_TIMEOUT_S):
+            for each in closing:
+                await each.close()
+
+    def _new_session(self) -> _Session:
+        async def new_context() -> BrowserContext:
+            context = await self._browser.new_context()
+            context.on("close", lambda _: setattr(session, "is_closed", True))
+            return context
+
+        session = _Session(self._spawn(new_context()))
+        session.blank_page = self._spawn(_new_page(session))
+        return session
+
+    def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        self._tasks.add(task := asyncio.create_task(work))
+        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # Nobody may ever need the result.
+        return task
+
+
+async def _new_page(session: _Session) -> Page:
+    return await (await asyncio.shield(session.context)).new_page()
+
+
+async def _block(page: Page, types: Collection[str]) -> None:
+    """Fail a page's requests for these resource types.
+
+    `page.route` would turn off the HTTP cache and send every request through Python.
+    """
+    if not types:
+        return
+    devtools = await page.context.new_cdp_session(page)
+
+    async def refuse(event: dict[str, Any]) -> None:
+        with contextlib.suppress(Exception):  # The page may have closed.
+            await devtools.send(
+                "Fetch.failRequest", {"requestId": event["requestId"], "errorReason": "BlockedByClient"}
+            )
+
+    devtools.on("Fetch.requestPaused", refuse)
+    await devtools.send("Fetch.enable", {"patterns": [{"resourceType": each.title()} for each in types]})
