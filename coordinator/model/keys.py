@@ -31,6 +31,8 @@ def check_key(key: str, what: str = "key") -> bytes:
     """
     try:
         encoded = key.encode("utf-8")
+    except AttributeError:
+        raise InvalidRequest(f"a {what} must be a string, got {type(key).__name__}") from None
     except UnicodeEncodeError:
         raise InvalidRequest(f"{what} {key!r} is not valid Unicode; use text that encodes as UTF-8") from None
     if not 1 <= len(encoded) <= KEY_BYTES_MAX:
