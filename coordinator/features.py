@@ -73,6 +73,33 @@ FEATURES: tuple[Feature, ...] = (
         event_kinds=("token",),
     ),
     Feature(
+        "enrolment",
+        machine="coordinator.enrolment.machine:PART",
+        server="coordinator.enrolment.server:PART",
+        roles="coordinator.enrolment.roles:ROLES",
+        commands=(
+            CliCommand(
+                "join-tokens",
+                "coordinator.enrolment.cli.commands:join_tokens",
+                "Create, list or revoke tokens that admit new workers.",
+            ),
+        ),
+    ),
+    Feature(
+        "provisioning",
+        machine="coordinator.provisioning.machine:PART",
+        server="coordinator.provisioning.server:PART",
+        roles="coordinator.provisioning.roles:ROLES",
+        commands=(
+            CliCommand(
+                "instances",
+                "coordinator.provisioning.cli.commands:instances",
+                "List or replace the instances that the autoscaler started.",
+            ),
+        ),
+        event_kinds=("instance",),
+    ),
+    Feature(
         "tasks",
         machine="coordinator.tasks.catalog:PART",
         server="coordinator.tasks.server:PART",

@@ -6,14 +6,14 @@ This module is outside `server/` because features sit below the daemon and must 
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from typing import Any, Protocol
 
 from grpc import aio
 from prometheus_client import CollectorRegistry
 
-from coordinator.api.v1 import cluster_pb2, command_pb2
+from coordinator.api.v1 import cluster_pb2, command_pb2, session_pb2
 from coordinator.config.settings import ClusterConfig
 from coordinator.features import load_parts
 from coordinator.machine.state import State, Transition
@@ -40,6 +40,11 @@ class Master(Protocol):
 
     async def read(self, consistency: cluster_pb2.Consistency.ValueType, call: Call | None) -> State:
         """Return the state at the requested consistency."""
+        ...
+
+    @property
+    def heartbeat(self) -> Callable[[str], session_pb2.NodeMetrics | None]:
+        """Returns a worker's latest metrics on the leader. None if they are out of date, and on other masters."""
         ...
 
     async def submit(self, command: command_pb2.Command, request_id: str, call: Call | None) -> command_pb2.Applied:
@@ -87,6 +92,8 @@ class ServerPart:
     """Returns warnings for `clusterctl status`."""
     drain_problems: Callable[[State, str], Iterable[str]] = lambda state, node_id: ()
     """Returns the reasons why a worker cannot be drained safely."""
+    http_posts: Mapping[str, Callable[[Master, bytes], Coroutine[Any, Any, bytes]]] = field(default_factory=dict)
+    """POST handlers by path. The HTTP port is neither encrypted nor authenticated."""
     fill_status: Callable[[cluster_pb2.GetStatusResponse, State], None] = lambda response, state: None
     fill_nodes: Callable[[Sequence[cluster_pb2.NodeView], State], None] = lambda views, state: None
     health: Callable[[State], Mapping[str, Any]] = lambda state: {}

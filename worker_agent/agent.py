@@ -19,7 +19,6 @@ import asyncio
 import logging
 import random
 import secrets
-import socket
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack
@@ -35,7 +34,7 @@ from coordinator.discovery import make_discovery
 from coordinator.discovery.interface import Discovery, Registration
 from coordinator.model import NEVER_MS, Clock, SystemClock
 from coordinator.runtime.files import read_if_exists
-from coordinator.runtime.http import HttpServer, join_address, split_address
+from coordinator.runtime.http import HttpServer, join_address, local_ip_for, split_address
 from coordinator.runtime.lock import DirectoryLock
 from coordinator.runtime.threads import in_thread
 from coordinator.security import certificates
@@ -317,7 +316,7 @@ class WorkerAgent:
         if host not in WILDCARD_HOSTS or not self._config.masters:
             return bound
         master = self._config.masters[0].grpc_address
-        return join_address(await in_thread(_local_ip_for, master, host), port)
+        return join_address(await in_thread(local_ip_for, master, host), port)
 
     def _registration(self) -> Registration:
         held = self._assignments.views
@@ -443,15 +442,3 @@ def _start_tasks(*coroutines: Coroutine[Any, Any, None]) -> Callable[[], Awaitab
 def _log_failure(task: asyncio.Task[None]) -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
         _log.error("background task failed", exc_info=error)
-
-
-def _local_ip_for(address: str, default: str) -> str:
-    """Return the local IP that routes to `address`, or `default`. Connecting a UDP socket sends no packets."""
-    host, port = split_address(address)
-    try:
-        family = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0][0]
-        with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect((host, port))
-            return str(probe.getsockname()[0])
-    except OSError:
-        return default

@@ -16,8 +16,10 @@ import threading
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from coordinator import __version__
 from coordinator.config.loader import load, worker_settings
@@ -35,6 +37,11 @@ GC_THRESHOLD = 10_000
 _log = logging.getLogger(__name__)
 
 
+def _option(flag: str, *names: str, **attributes: Any) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Declare an option that can also be set with the variable WORKER_AGENT_<FLAG>."""
+    return click.option(flag, *names, envvar=f"WORKER_AGENT_{flag[2:].upper()}", show_envvar=True, **attributes)
+
+
 @click.command(context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
 @click.option(
     "--config",
@@ -44,10 +51,18 @@ _log = logging.getLogger(__name__)
     show_default=True,
     help="Cluster configuration file, the same on all masters and workers.",
 )
-@click.option("--id", "worker_id", required=True, help="Name of this worker, for example w1.")
-@click.option("--app", default="", metavar="MODULE:APP", help="Run this application's tasks. Overrides worker.app.")
-@click.option("--pool", "pools", multiple=True, metavar="NAME", help="Serve only this pool of the app. Repeatable.")
-@click.option("--stateless", is_flag=True, help="Only run tasks, and take no shards or cron jobs.")
+@_option("--id", "worker_id", required=True, help="Name of this worker, for example w1.")
+@_option("--join", metavar="HOST:PORT,...", help="HTTP address of one or more masters. Replaces --config.")
+@_option("--token", default="", help="With --join: a join token. Only the first start needs one.")
+@_option(
+    "--dir",
+    "directory",
+    type=click.Path(file_okay=False, path_type=Path),
+    help="With --join: where to keep the key and data (default: ~/.local/state/coordinator/workers/ID).",
+)
+@_option("--app", default="", metavar="MODULE:APP", help="Run this application's tasks. Overrides worker.app.")
+@_option("--pool", "pools", multiple=True, metavar="NAME", help="Serve only this pool of the app. Repeatable.")
+@_option("--stateless", is_flag=True, help="Only run tasks, and take no shards or cron jobs.")
 @click.option(
     "--accept-cluster",
     default="",
@@ -60,20 +75,35 @@ _log = logging.getLogger(__name__)
 )
 @click.version_option(__version__, prog_name="worker-agent")
 def main(
-    config_path: Path, worker_id: str, app: str, pools: tuple[str, ...], stateless: bool, accept_cluster: str
+    config_path: Path,
+    worker_id: str,
+    join: str | None,
+    token: str,
+    directory: Path | None,
+    app: str,
+    pools: tuple[str, ...],
+    stateless: bool,
+    accept_cluster: str,
 ) -> None:
     """Run a worker.
 
     The worker discovers the masters, keeps a session with the leader, and runs the shards and jobs assigned to it. A
     worker that is not listed in the configuration uses the [worker] settings. It stores its files in DATA_DIRECTORY/ID.
 
+    With --join and a token from `clusterctl join-tokens create`, it needs no files. It obtains its certificate and
+    configuration from the masters.
+
     SIGTERM or Ctrl-C starts a graceful shutdown. A second signal exits immediately.
     """
+    if join and click.get_current_context().get_parameter_source("config_path") is not ParameterSource.DEFAULT:
+        raise click.UsageError("--join gets the configuration from the masters; omit --config")
+    if not join and (token or directory):
+        raise click.UsageError("--token and --dir require --join")
     # Must be set before gRPC is imported. Child processes always exec, so gRPC's fork handlers would only add noise to
     # standard error.
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
     try:
-        config = load(config_path)
+        config = _join(join, token, worker_id, directory) if join else load(config_path)
         settings = worker_settings(config, worker_id)
         settings = replace(
             settings, app=app or settings.app, pools=pools or settings.pools, stateless=stateless or settings.stateless
@@ -89,6 +119,13 @@ def main(
     if end.exit_status != 0:
         _fail(end.reason)
     _log.info("worker %s ended: %s", worker_id, end.reason)
+
+
+def _join(addresses: str, token: str, worker_id: str, directory: Path | None) -> ClusterConfig:
+    from coordinator.client.locator import state_directory
+    from coordinator.enrolment.join import join_cluster
+
+    return join_cluster(addresses, token, worker_id, directory or state_directory() / "workers" / worker_id)
 
 
 def _run(config: ClusterConfig, settings: WorkerSettings, accept_cluster: str) -> End:

@@ -22,12 +22,15 @@ from coordinator.client import ClusterClient
 from coordinator.client.locator import quickstart_config, state_directory
 from coordinator.config.loader import load, worker_settings
 from coordinator.config.settings import ClusterConfig, WorkerSettings
+from coordinator.dev.app import inspect_app
 from coordinator.dev.consul_agent import consul_get
 from coordinator.dev.daemons import last_line
 from coordinator.dev.errors import LocalError
-from coordinator.dev.local_worker import LocalWorker, is_alive, stop_process
-from coordinator.model.errors import IndefiniteError
-from coordinator.security.credentials import PLAINTEXT
+from coordinator.dev.local_worker import LocalWorker, stop_process
+from coordinator.model.errors import Forbidden, IndefiniteError
+from coordinator.provisioning.provisioners.local import is_alive
+from coordinator.security.certificates import Role
+from coordinator.security.credentials import PLAINTEXT, daemon_credentials
 
 IN_SERVICE = (types_pb2.NODE_STATE_ACTIVE, types_pb2.NODE_STATE_DRAINING)
 DEREGISTER_TIMEOUT_S = 60.0
@@ -45,6 +48,11 @@ dry_run_option = click.option("--dry-run", is_flag=True, help="Show what would h
 @click.command(cls=Command)
 @click.argument("node")
 @directory_option
+@click.option("--join", "masters", metavar="HOST:PORT,...", envvar="WORKER_AGENT_JOIN", help="A master's HTTP address.")
+@click.option("--token", default="", envvar="WORKER_AGENT_TOKEN", show_envvar=True, help="With --join: a join token.")
+@click.option("--app", metavar="MODULE:APP", help="The app to run (default: worker.app, or the other workers' app).")
+@click.option("--pool", "pools", multiple=True, metavar="NAME", help="Serve only this pool of the app. Repeatable.")
+@click.option("--stateless/--no-stateless", default=None, help="Only run tasks, and take no shards or cron jobs.")
 @click.option("--zone", help="Failure domain; the replicas of a shard prefer different zones.")
 @click.option("--weight", type=float, help="Share of the load relative to other workers.")
 @click.option("--grpc-address", metavar="HOST:PORT", help="Address for masters, workers and clients.")
@@ -53,23 +61,42 @@ dry_run_option = click.option("--dry-run", is_flag=True, help="Show what would h
 @dry_run_option
 @pass_session
 def join(
-    session: Session, /, node: str, directory: Path | None, wait_timeout: float, dry_run: bool, **options: Any
+    session: Session,
+    /,
+    node: str,
+    directory: Path | None,
+    masters: str | None,
+    token: str,
+    wait_timeout: float,
+    dry_run: bool,
+    **options: Any,
 ) -> None:
     """Start a worker on this machine, and wait until it has its share.
 
     Writes the worker's configuration, issues its certificate and starts it in the background. Safe to repeat.
+    With --join and a token from `clusterctl join-tokens create`, this machine needs no configuration or keys.
 
     \b
-    Example:
+    Examples:
+      clusterctl nodes join w4 --join 10.0.0.1:7201 --token TOKEN --app my_agent:app
       clusterctl --config cluster.toml nodes join w4 --grpc-address 10.0.0.14:7301
     """
+    if token and not masters:
+        raise click.UsageError("--token requires --join")
+    if masters and (dry_run or session.config_path):
+        raise click.UsageError("--join cannot be combined with --config or --dry-run")
     worker = _local_worker(node, directory)
     if worker.config.exists() and worker.joined_id() is None:
         raise LocalError(f"joining would overwrite {worker.config}; choose another --dir")
-    # The cluster's file may have changed since the last join, so it takes precedence over the worker's copy.
-    is_implicit = not session.config_path and session.find_config() == quickstart_config()
-    cluster, source = _connect(session, worker, prefer_saved=is_implicit)
-    config = worker.build_config(cluster, **options)
+    if masters:
+        cluster, source = _enrol(session, worker, masters, token), worker.config
+    else:
+        # The cluster's file may have changed since the last join, so it takes precedence over the worker's copy.
+        is_implicit = not session.config_path and session.find_config() in (None, quickstart_config())
+        cluster, source = _connect(session, worker, prefer_saved=is_implicit)
+    if options["app"] is None and worker.joined_id() is None:
+        options["app"] = worker_settings(cluster, node).app or _common_app(session)
+    config = worker.build_config(cluster, **options | {"pools": options["pools"] or None})
     view, process = _find_node(session.client(), node), worker.process(source)
     if process is not None:
         session.say(f"{node} is already running (process {process.pid})")
@@ -79,10 +106,12 @@ def join(
         session.say(f"would write {worker.config}\n{_describe_join(session.client(), worker_settings(config, node))}")
     else:
         try:
-            if cluster.security.mode != PLAINTEXT:
+            if cluster.security.mode != PLAINTEXT and not masters:
                 certificates = session.find_certificates() or Path(cluster.security.directory)
                 worker.ensure_certificate(cluster.name, certificates)
             worker.save_config(config)
+            if options["app"]:
+                worker.save_app_directory()
             process = worker.start()
         except OSError as error:
             raise LocalError(f"cannot set up {node}: {error}; choose another --dir") from None
@@ -121,9 +150,7 @@ def leave(session: Session, node: str, directory: Path | None, wait_timeout: flo
     if view is None or view.node.state == types_pb2.NODE_STATE_LEFT:
         session.say(f"{node} has already left")
     else:
-        plan = client.nodes.drain(node, dry_run=True)
-        if not plan.safe and not view.node.drain_requested:
-            raise LocalError(f"{node} cannot leave now: {'; '.join(plan.problems)}")
+        moves = "" if view.node.drain_requested else f"; draining it takes {_check_drain(client, node)} moves"
         if view.connected and process is None:
             raise LocalError(
                 f"{node} is running at {view.node.grpc_address}, but its process was not found here; "
@@ -131,10 +158,11 @@ def leave(session: Session, node: str, directory: Path | None, wait_timeout: flo
             )
         session.say(
             f"{node} has {view.replicas} shards, {view.jobs} jobs and {view.metrics.running_launches} running "
-            f"launches; draining it takes {len(plan.moves)} moves"
+            f"launches{moves}"
         )
         if not dry_run:
-            client.nodes.drain(node)
+            if not view.node.drain_requested:
+                client.nodes.drain(node)
             session.say(wait_drained(client, node, wait_timeout, force))
     if dry_run:
         session.say((f"would stop process {process.pid}\n" if process else "") + "dry run: nothing was changed")
@@ -142,6 +170,18 @@ def leave(session: Session, node: str, directory: Path | None, wait_timeout: flo
     if process is not None:
         session.say(f"{'stopped' if stop_process(process) else 'killed'} process {process.pid}")
     _wait_deregistered(session, cluster, node)
+
+
+def _check_drain(client: ClusterClient, node: str) -> int:
+    """Return the number of moves that a drain takes. Raises LocalError if it is unsafe or not permitted."""
+    try:
+        plan = client.nodes.drain(node, dry_run=True)
+    except Forbidden:
+        advice = f"run `clusterctl nodes drain {node}` as an operator, then repeat this command"
+        raise LocalError(f"this machine's certificate may not drain workers; {advice}") from None
+    if not plan.safe:
+        raise LocalError(f"{node} cannot leave now: {'; '.join(plan.problems)}")
+    return len(plan.moves)
 
 
 def _local_worker(node: str, directory: Path | None) -> LocalWorker:
@@ -153,6 +193,37 @@ def _local_worker(node: str, directory: Path | None) -> LocalWorker:
     if owner not in (None, node):
         raise LocalError(f"{worker.directory} belongs to worker {owner!r}, not {node!r}; check the id and --dir")
     return worker
+
+
+def _enrol(session: Session, worker: LocalWorker, masters: str, token: str) -> ClusterConfig:
+    """Obtain the worker's certificate and configuration, and connect the session with them."""
+    from coordinator.enrolment.join import join_cluster  # Its imports would slow down every `nodes` command.
+
+    try:
+        config = join_cluster(masters, token, worker.id, worker.directory)
+    except OSError as error:
+        raise LocalError(f"cannot set up {worker.id}: {error}; choose another --dir") from None
+    _connect_as_worker(session, config, worker.id)
+    return config
+
+
+def _connect_as_worker(session: Session, config: ClusterConfig, node: str) -> None:
+    session.connect([master.grpc_address for master in config.masters], daemon_credentials(config, Role.WORKER, node))
+
+
+def _common_app(session: Session) -> str:
+    """Return the app of the other workers, or "" unless there is exactly one and it can be imported here."""
+    apps = {each.app for each in session.client().tasks.catalog().instances.values() if each.is_alive}
+    if len(apps) != 1:
+        return ""
+    [app] = apps
+    try:
+        inspect_app(app)
+    except LocalError as error:
+        session.say(f"joining without an app: {error}")
+        return ""
+    session.say(f"using the app {app}, like the other workers")
+    return app
 
 
 def _connect(session: Session, worker: LocalWorker, *, prefer_saved: bool) -> tuple[ClusterConfig, Path]:
@@ -169,6 +240,8 @@ def _connect(session: Session, worker: LocalWorker, *, prefer_saved: bool) -> tu
         raise LocalError(f"{worker.directory} belongs to cluster {joined!r}, not {config.name!r}; check --config")
     if Path(config.security.directory).resolve() == worker.certificates.resolve():
         session.certificate_directory = session.find_certificates() or worker.operator_certificates()
+        if session.certificate_directory is None and not any(worker.certificates.glob("operator-*.crt")):
+            _connect_as_worker(session, config, worker.id)
     if config.discovery.backend == "consul":
         consul_get(config.discovery.consul, "/v1/status/leader")
     if (actual := session.client().status().cluster_name) != config.name:

@@ -15,6 +15,7 @@ from coordinator.cli.options import output_option
 from coordinator.cli.structure import Plain, to_plain
 from coordinator.client import ClusterClient
 from coordinator.client.locator import ClusterLocator
+from coordinator.security.credentials import Credentials
 
 
 @dataclass(slots=True)
@@ -31,6 +32,11 @@ class Session(ClusterLocator):
             addresses = self.masters()[0]
             self._client = ClusterClient(addresses, timeout_s=self.timeout_s, credentials=self.credentials())
         return self._client
+
+    def connect(self, addresses: list[str], credentials: Credentials | None) -> None:
+        """Use these masters and credentials instead of looking for them."""
+        self.close()
+        self._client = ClusterClient(addresses, timeout_s=self.timeout_s, credentials=credentials)
 
     def close(self) -> None:
         """Close the client."""

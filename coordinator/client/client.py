@@ -27,7 +27,9 @@ from coordinator.client.workers import WorkerLinks
 
 # Import feature clients as modules: they import this package, so their classes may not be defined yet.
 from coordinator.cron import client as cron
+from coordinator.enrolment import client as enrolment
 from coordinator.model.errors import CoordinatorError, TimedOut
+from coordinator.provisioning import client as provisioning
 from coordinator.security.credentials import Credentials
 from coordinator.tasks import client as tasks
 from coordinator.tasks import router
@@ -56,6 +58,8 @@ class AsyncClusterClient:
         self.nodes = admin.AsyncNodesClient(self._masters)
         self.shards = admin.AsyncShardsClient(self._masters)
         self.moves = admin.AsyncMovesClient(self._masters)
+        self.instances = provisioning.AsyncInstancesClient(self._masters)
+        self.join_tokens = enrolment.AsyncJoinTokensClient(self._masters)
         self.tokens = tokens.AsyncTokensClient(self._masters)
         self.state = AsyncStateClient(self._state_calls, timeout_s)
         self.task_router = router.TaskRouter(self._masters, self._state_calls)
@@ -186,6 +190,8 @@ class ClusterClient(Blocking[AsyncClusterClient]):
         self.nodes = admin.NodesClient(client.nodes, self._loop)
         self.shards = admin.ShardsClient(client.shards, self._loop)
         self.moves = admin.MovesClient(client.moves, self._loop)
+        self.instances = provisioning.InstancesClient(client.instances, self._loop)
+        self.join_tokens = enrolment.JoinTokensClient(client.join_tokens, self._loop)
         self.tokens = tokens.TokensClient(client.tokens, self._loop)
         self.state = StateClient(client.state, self._loop)
         self.tasks = tasks.TasksClient(client.tasks, self._loop)

@@ -6,12 +6,13 @@ with its location, key, value and remedy.
 
 import dataclasses
 import hashlib
+import os
 import pathlib
 import re
 import tomllib
 
 from coordinator.config.diagnostics import Report
-from coordinator.config.environment import apply_overrides, override_values
+from coordinator.config.environment import CONSUL_TOKEN_VARIABLE, apply_overrides, override_values
 from coordinator.config.reader import Reader
 from coordinator.config.rules import check_daemons
 from coordinator.config.schema import Table, format_table, list_options, to_table
@@ -66,9 +67,14 @@ def validate(config: ClusterConfig) -> None:
     _read(_to_document(config), Report())
 
 
-def render(config: ClusterConfig, *, complete: bool = False) -> str:
-    """Return `config` as TOML, without default values unless `complete`. Secrets from the environment are omitted."""
-    return "\n".join(format_table(_to_document(config, complete))).lstrip() + "\n"
+def render(config: ClusterConfig, *, complete: bool = False, all_secrets: bool = False) -> str:
+    """Return `config` as TOML.
+
+    Args:
+        complete: Include default values.
+        all_secrets: Include secrets that came from the environment, except for this machine's CONSUL_HTTP_TOKEN.
+    """
+    return "\n".join(format_table(_to_document(config, complete, all_secrets))).lstrip() + "\n"
 
 
 def _read(document: Table, report: Report) -> ClusterConfig:
@@ -81,8 +87,9 @@ def _read(document: Table, report: Report) -> ClusterConfig:
     return config
 
 
-def _to_document(config: ClusterConfig, complete: bool = False) -> Table:
-    table = to_table(config, complete=complete, omit_secrets=override_values())
+def _to_document(config: ClusterConfig, complete: bool = False, all_secrets: bool = False) -> Table:
+    omitted = {os.environ.get(CONSUL_TOKEN_VARIABLE, "")} if all_secrets else override_values()
+    table = to_table(config, complete=complete, omit_secrets=omitted)
     cluster = {option.key: table.pop(option.key, option.default) for option in _CLUSTER_OPTIONS}
     return {"cluster": cluster, **table}
 
@@ -90,9 +97,9 @@ def _to_document(config: ClusterConfig, complete: bool = False) -> Table:
 def shared_digest(config: ClusterConfig) -> str:
     """Hash the settings that all masters must agree on, including cron jobs.
 
-    Per-process and worker settings are excluded. So are the masters' addresses: the Raft log is authoritative for
-    those, and files may be updated later. Job environment values are excluded because every role can read the digest
-    and could use it to test guesses.
+    Per-process, provisioner and worker settings are excluded. So are the masters' addresses: the Raft log is
+    authoritative for those, and files may be updated later. Job environment values are excluded because every role can
+    read the digest and could use it to test guesses.
     """
     jobs = [
         dataclasses.replace(job, environment=tuple((name, "") for name, _ in job.environment))
@@ -106,6 +113,8 @@ def shared_digest(config: ClusterConfig) -> str:
         security=dataclasses.replace(config.security, directory=""),
         cron=dataclasses.replace(config.cron, jobs=tuple(sorted(jobs, key=lambda job: job.id))),
         logging=LoggingSettings(),
+        provisioner=ClusterConfig().provisioner,
+        provisioners=(),
         worker=WorkerSettings(),
         workers=(),
     )

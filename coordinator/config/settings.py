@@ -28,6 +28,7 @@ from coordinator.model.options import (
     TableName,
     matches,
 )
+from coordinator.provisioning.settings import ProvisionerSettings
 from coordinator.tasks.settings import TaskSettings
 
 ADDRESS = Check(check_address)
@@ -127,8 +128,8 @@ class SecuritySettings:
     """"mtls" requires a certificate from the cluster's CA, whose role sets the caller's permissions; see `clusterctl
     certs`. "plaintext" gives every caller full access and is only allowed on loopback addresses."""
     directory: Annotated[str, DIRECTORY] = "certificates"
-    """Location of authority.crt, ROLE-ID.crt and ROLE-ID.key, relative to the configuration file. No daemon needs the
-    CA key, authority.key, so keep it elsewhere."""
+    """Location of authority.crt, ROLE-ID.crt and ROLE-ID.key, relative to the configuration file. Masters need the
+    CA key, authority.key, only to accept join tokens, which autoscaling uses. Workers never need it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -321,6 +322,8 @@ class ClusterConfig:
     browser: BrowserSettings = field(default_factory=BrowserSettings)
     health: HealthSettings = field(default_factory=HealthSettings)
     logging: LoggingSettings = field(default_factory=LoggingSettings)
+    provisioner: ProvisionerSettings = field(default_factory=ProvisionerSettings)
+    provisioners: Annotated[tuple[ProvisionerSettings, ...], Inherits("provisioner")] = ()
     worker: WorkerSettings = field(default_factory=WorkerSettings)
     workers: Annotated[tuple[WorkerSettings, ...], Inherits("worker")] = ()
     """Sorted by id."""

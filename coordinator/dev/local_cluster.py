@@ -21,9 +21,10 @@ from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.client import ClusterClient
 from coordinator.config.loader import render
 from coordinator.config.settings import ClusterConfig, DiscoverySettings, MasterSettings, WorkerSettings
-from coordinator.dev.daemons import Daemon
+from coordinator.dev.daemons import STOP_TIMEOUT_S, Daemon
 from coordinator.dev.ports import free_ports
 from coordinator.model.errors import CoordinatorError
+from coordinator.provisioning.provisioners.local import stop_instances
 from coordinator.runtime.files import write_durably
 from coordinator.security.credentials import PLAINTEXT, Credentials, client_credentials
 from coordinator.security.provision import OPERATOR, ensure_cluster
@@ -157,11 +158,18 @@ class LocalCluster:
         masters = [self._daemons[daemon_id] for daemon_id in chosen if daemon_id in self.master_ids]
         workers = [self._daemons[daemon_id] for daemon_id in chosen if daemon_id not in self.master_ids]
         killed = []
+        if daemon_ids is None:
+            self._stop_instances(STOP_TIMEOUT_S)
         for group in (workers, masters):
             for daemon in group:
                 daemon.request_stop()
             killed += [daemon.id for daemon in group if not daemon.wait()]
+        if daemon_ids is None:
+            self._stop_instances(0)  # The leader may have replaced some in the meantime.
         return killed
+
+    def _stop_instances(self, timeout_s: float) -> None:
+        stop_instances(self.directory / self.config.data_directory, timeout_s)
 
     def kill(self, daemon_id: str) -> None:
         """Kill a daemon with SIGKILL."""
@@ -257,12 +265,13 @@ class LocalCluster:
         return ClusterClient(addresses, timeout_s=5.0, credentials=self.credentials())
 
     def close(self) -> None:
-        """Close the clients and kill all daemons."""
+        """Close the clients and kill all daemons and provisioned instances."""
         for client in self._clients:
             client.close()
         self._clients.clear()
         for daemon in self._daemons.values():
             daemon.kill()
+        self._stop_instances(0)
 
     def __enter__(self) -> LocalCluster:
         return self

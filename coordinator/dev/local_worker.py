@@ -20,11 +20,12 @@ from coordinator.config.loader import load, render, validate, worker_settings
 from coordinator.config.settings import ClusterConfig
 from coordinator.dev.daemons import STOP_TIMEOUT_S, program, running_with
 from coordinator.dev.errors import LocalError
-from coordinator.runtime.files import write_durably
+from coordinator.provisioning.provisioners.local import is_alive
+from coordinator.runtime.files import read_if_exists, write_durably
 from coordinator.security.certificates import Identity, Role, ca_files, issue, leaf_files
 from coordinator.security.provision import has_valid_certificate
 
-JOIN_OPTIONS = ("zone", "weight", "grpc_address", "http_address")
+JOIN_OPTIONS = ("zone", "weight", "grpc_address", "http_address", "app", "pools", "stateless")
 
 
 class LocalWorker:
@@ -37,6 +38,7 @@ class LocalWorker:
         self.certificates = directory / "certificates"
         self.log = directory / "worker.log"
         self._operator_file = directory / "operator.json"
+        self._app_file = directory / "app-directory"
 
     def joined_id(self) -> str | None:
         """Return the id of the worker that was joined from this directory, if any."""
@@ -84,8 +86,8 @@ class LocalWorker:
             if not key.is_file():
                 certificate = leaf_files(self.certificates, Role.WORKER, self.id).certificate
                 raise LocalError(
-                    f"cannot issue {certificate} without the CA key {key}; run `clusterctl certs issue --role worker "
-                    f"--id {self.id} --to DIR` on the machine that has it, and copy the files to {self.certificates}"
+                    f"cannot issue {certificate} without the CA key {key}; use --join and a --token from "
+                    f"`clusterctl join-tokens create --id {self.id}`"
                 )
             issue(source, identity, now, to=self.certificates)
         if source.resolve() != self.certificates.resolve():
@@ -98,12 +100,18 @@ class LocalWorker:
         except (OSError, ValueError, KeyError):
             return None
 
+    def save_app_directory(self) -> None:
+        """Record the current directory, from which this and later starts import the app."""
+        write_durably(self._app_file, os.fsencode(Path.cwd()))
+
     def start(self) -> psutil.Process:
         """Start the worker detached, so that it outlives this process and its terminal."""
+        app_directory = read_if_exists(self._app_file)
         with open(self.log, "ab") as log:
             process = subprocess.Popen(
                 [str(program("worker-agent")), "--config", str(self.config), "--id", self.id],
-                cwd=self.directory,
+                cwd=app_directory if app_directory and os.path.isdir(app_directory) else self.directory,
+                env={name: value for name, value in os.environ.items() if not name.startswith("WORKER_AGENT_")},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
@@ -121,14 +129,6 @@ class LocalWorker:
                     with contextlib.suppress(psutil.NoSuchProcess):
                         return psutil.Process(process_id)
         return None
-
-
-def is_alive(process: psutil.Process) -> bool:
-    """Return whether the process exists and is not a zombie."""
-    try:
-        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return False
 
 
 def stop_process(process: psutil.Process) -> bool:

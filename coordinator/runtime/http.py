@@ -1,14 +1,15 @@
 """The HTTP server for a daemon's `/health` and `/metrics`.
 
-It responds from memory on the daemon's event loop, is read-only and exposes no secrets. An address without a host binds
-to loopback.
+It runs on the daemon's event loop and exposes no secrets. It is read-only except for the POST handlers that the daemon
+adds, which must authenticate each request. An address without a host binds to loopback.
 """
 
 from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable, Mapping
+import socket
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from aiohttp import web
@@ -18,6 +19,7 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from coordinator.model.errors import CoordinatorError, InvalidRequest
 
 LOOPBACK = "127.0.0.1"
+BODY_BYTES_MAX = 1 << 14
 STOP_TIMEOUT_S = 1.0
 """How long requests in flight may take when the daemon stops."""
 
@@ -30,14 +32,20 @@ Health = Callable[[], tuple[int, Mapping[str, Any]]]
 class HttpServer:
     """Serves `/health` and `/metrics` at `address` ("host:port"; port 0 picks a free one).
 
-    Each entry of `parts` is served at `/health/NAME`.
+    Each entry of `parts` is served at `/health/NAME`. Each entry of `posts` maps a request body to a response body.
     """
 
     def __init__(
-        self, address: str, health: Health, registry: CollectorRegistry, parts: Mapping[str, Health] | None = None
+        self,
+        address: str,
+        health: Health,
+        registry: CollectorRegistry,
+        parts: Mapping[str, Health] | None = None,
+        posts: Mapping[str, Callable[[bytes], Awaitable[bytes]]] | None = None,
     ) -> None:
         self._address = address
         self._health = {"/health": health} | {f"/health/{name}": part for name, part in (parts or {}).items()}
+        self._posts = posts or {}
         self._registry = registry
         self._runner: web.AppRunner | None = None
 
@@ -49,7 +57,9 @@ class HttpServer:
             CoordinatorError: The address cannot be bound.
         """
         host, port = split_address(self._address)
-        application = web.Application()
+        application = web.Application(client_max_size=BODY_BYTES_MAX)
+        for path in self._posts:
+            application.router.add_post(path, self._handle_post)
         for path in self._health:
             application.router.add_get(path, self._handle_health)
         application.router.add_get("/metrics", self._handle_metrics)
@@ -83,6 +93,19 @@ class HttpServer:
             status, body = 500, '{"status":"unhealthy"}'
         return web.Response(status=status, text=body, content_type="application/json")
 
+    async def _handle_post(self, request: web.Request) -> web.Response:
+        try:
+            return web.Response(body=await self._posts[request.path](await request.read()))
+        except (ConnectionError, web.RequestPayloadError):
+            return web.Response(status=400)
+        except CoordinatorError as error:
+            may_retry = not error.DEFINITE or error.GRPC_STATUS in (
+                "UNAVAILABLE",
+                "RESOURCE_EXHAUSTED",
+                "DEADLINE_EXCEEDED",
+            )
+            return web.Response(status=503 if may_retry else 403, text=str(error))
+
     async def _handle_metrics(self, request: web.Request) -> web.Response:
         return web.Response(body=generate_latest(self._registry), headers={"Content-Type": CONTENT_TYPE_LATEST})
 
@@ -99,3 +122,15 @@ def split_address(address: str) -> tuple[str, int]:
 def join_address(host: str, port: int) -> str:
     """Format "host:port", with brackets around an IPv6 host."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def local_ip_for(address: str, default: str) -> str:
+    """Return the local IP that routes to `address`, or `default`. Connecting a UDP socket sends no packets."""
+    host, port = split_address(address)
+    try:
+        family = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0][0]
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect((host, port))
+            return str(probe.getsockname()[0])
+    except OSError:
+        return default

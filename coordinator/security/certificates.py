@@ -16,11 +16,13 @@ import enum
 import hashlib
 import os
 import re
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import quote, unquote, urlsplit
 
 from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
@@ -147,6 +149,22 @@ def issue(
     The files go to `directory`, or to `to` along with a copy of the CA certificate. The leaf expires no later than the
     CA. Raises InvalidRequest for an invalid name, and ConfigError if the CA is missing, expired or for another cluster.
     """
+    key = ec.generate_private_key(ec.SECP256R1())
+    ca, certificate = sign(directory, identity, key.public_key(), now, days)
+    target = to or directory
+    target.mkdir(parents=True, exist_ok=True)
+    files = leaf_files(target, identity.role, identity.id)
+    if target.resolve() != directory.resolve():
+        _write(files.ca, ca, 0o644)
+    _write_key(files.key, key)
+    _write(files.certificate, certificate, 0o644)
+    return files
+
+
+def sign(
+    directory: Path, identity: Identity, key: ec.EllipticCurvePublicKey, now: datetime.datetime, days: int = LEAF_DAYS
+) -> tuple[bytes, bytes]:
+    """Certify a public key, and return (CA certificate, leaf certificate) as PEM. Raises the errors of `issue`."""
     _check_name("id", identity.id)
     ca, ca_key = _load_ca(directory)
     ca_expiry = ca.not_valid_after_utc
@@ -157,7 +175,6 @@ def issue(
         path = ca_files(directory)[0]
         raise ConfigError([f"{path}: expired on {ca_expiry:%Y-%m-%d}; create a new CA and reissue all certificates"])
     until = min(now + datetime.timedelta(days=days), ca_expiry)
-    key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{identity.role.value} {identity.id}"[:64])])
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(identity.uri)]
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
@@ -165,23 +182,40 @@ def issue(
         names += [x509.DNSName(id_dns_name(identity)), x509.DNSName(role_dns_name(identity.cluster, identity.role))]
         usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
     certificate = (
-        _builder(subject, ca.subject, key.public_key(), now, until)
+        _builder(subject, ca.subject, key, now, until)
         .add_extension(x509.SubjectAlternativeName(names), critical=False)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_key_usage(signs_certificates=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key()), critical=False)
         .sign(ca_key, hashes.SHA256())
     )
-    target = to or directory
-    target.mkdir(parents=True, exist_ok=True)
-    files = leaf_files(target, identity.role, identity.id)
-    if target.resolve() != directory.resolve():
-        _write(files.ca, ca.public_bytes(serialization.Encoding.PEM), 0o644)
-    _write_key(files.key, key)
-    _write(files.certificate, certificate.public_bytes(serialization.Encoding.PEM), 0o644)
-    return files
+    return ca.public_bytes(serialization.Encoding.PEM), certificate.public_bytes(serialization.Encoding.PEM)
+
+
+def create_signing_request(key_path: Path) -> bytes:
+    """Return a PEM certificate signing request for a private key, which is generated if the file does not exist."""
+    if not key_path.exists():
+        _write_key(key_path, ec.generate_private_key(ec.SECP256R1()))
+    request = x509.CertificateSigningRequestBuilder(x509.Name([])).sign(_load_key(key_path), hashes.SHA256())
+    return request.public_bytes(serialization.Encoding.PEM)
+
+
+def requested_key(signing_request: bytes) -> ec.EllipticCurvePublicKey:
+    """Verify a PEM certificate signing request and return its key, ignoring its names. Raises InvalidRequest."""
+    with suppress(ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+        request = x509.load_pem_x509_csr(signing_request)
+        key = request.public_key()
+        if isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name == "secp256r1" and request.is_signature_valid:
+            return key
+    raise InvalidRequest("invalid certificate signing request; send one in PEM format, signed with a P-256 key")
+
+
+def key_hash(key: ec.EllipticCurvePublicKey) -> bytes:
+    """Return the SHA-256 digest of a public key."""
+    encoded = key.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
+    return hashlib.sha256(encoded).digest()
 
 
 def ca_cluster(directory: Path) -> str:
@@ -315,6 +349,13 @@ def _load_ca(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivate
     if not certificate_path.exists():
         raise ConfigError([f"{certificate_path}: CA not found; create one with `clusterctl certs init`"])
     certificate = _load_certificate(certificate_path)
+    key = _load_key(key_path)
+    if key.public_key() != certificate.public_key():
+        raise ConfigError([f"{key_path}: does not match {certificate_path}; restore the matching pair"])
+    return certificate, key
+
+
+def _load_key(key_path: Path) -> ec.EllipticCurvePrivateKey:
     try:
         key = serialization.load_pem_private_key(key_path.read_bytes(), password=None)
     except FileNotFoundError:
@@ -325,9 +366,7 @@ def _load_ca(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivate
         raise ConfigError([f"{key_path}: not a private key in PEM format"]) from None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise ConfigError([f"{key_path}: not an elliptic-curve key; use the key from `clusterctl certs init`"])
-    if key.public_key() != certificate.public_key():
-        raise ConfigError([f"{key_path}: does not match {certificate_path}; restore the matching pair"])
-    return certificate, key
+    return key
 
 
 def _write_key(path: Path, key: ec.EllipticCurvePrivateKey) -> None:

@@ -13,6 +13,7 @@ import logging
 import os
 import socket
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -95,13 +96,14 @@ class Master:
             clock=self._clock,
             started_ms=self._clock.wall_ms(),
             stopping=self._stopping,
+            heartbeat=lambda node_id: self._driver.heartbeat(node_id),
             certificate_expires_ms=self._credentials.expires_ms if self._credentials else NEVER_MS,
             count_proposal=self._metrics.count_proposal,
         )
         self._discovery = make_discovery(config)
         self._channels = MasterChannels(config, self._credentials)
         self._event_log = EventLog(self._raft, self._stopping)
-        self._driver = LeaderDriver(
+        self._driver: LeaderDriver = LeaderDriver(
             master=self._master,
             hub=self._hub,
             channels=self._channels,
@@ -113,7 +115,8 @@ class Master:
         )
         for part in server_parts():
             part.register_metrics(metrics)
-        self._http = HttpServer(self._settings.http_address, self._health_document, self._metrics.registry)
+        posts = {path: partial(post, self._master) for part in server_parts() for path, post in part.http_posts.items()}
+        self._http = HttpServer(self._settings.http_address, self._health_document, self._metrics.registry, posts=posts)
         self._health = health.aio.HealthServicer()
         self._server: aio.Server | None = None
         self._watcher: asyncio.Task[None] | None = None

@@ -99,6 +99,13 @@ class LeaderDriver:
         """True while the controllers run."""
         return self.control is not None
 
+    def heartbeat(self, node_id: str) -> session_pb2.NodeMetrics | None:
+        """Return a worker's latest metrics, or None unless they are recent."""
+        live = self.control.live(node_id, self._clock.monotonic()) if self.control else None
+        if live is None or live.heartbeat_age_s is None or live.heartbeat_age_s > self._config.session.suspect_s:
+            return None
+        return live.metrics
+
     def leader_redirect(self, reason: str) -> session_pb2.Redirect:
         """Build a redirect to the last known leader."""
         leader_id = self._master.leader_id

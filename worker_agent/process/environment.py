@@ -5,6 +5,7 @@ import os
 from coordinator.tasks.model import QUEUES
 
 SECRET_VARIABLES = (
+    "WORKER_AGENT_TOKEN",
     "CONSUL_HTTP_TOKEN",
     "CLUSTER__DISCOVERY__CONSUL__TOKEN",
     "CLUSTER__CACHE__REDIS_URL",

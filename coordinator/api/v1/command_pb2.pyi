@@ -9,6 +9,8 @@ may be added but never removed or renumbered.
 
 from collections import abc as _abc
 from coordinator.api.v1 import catalog_pb2 as _catalog_pb2
+from coordinator.api.v1 import enrolment_types_pb2 as _enrolment_types_pb2
+from coordinator.api.v1 import provisioning_types_pb2 as _provisioning_types_pb2
 from coordinator.api.v1 import scaling_types_pb2 as _scaling_types_pb2
 from coordinator.api.v1 import token_types_pb2 as _token_types_pb2
 from coordinator.api.v1 import types_pb2 as _types_pb2
@@ -111,6 +113,11 @@ class Command(_message.Message):
     ASSIGN_LAUNCH_FIELD_NUMBER: _builtins.int
     CANCEL_LAUNCH_FIELD_NUMBER: _builtins.int
     DECLINE_LAUNCH_FIELD_NUMBER: _builtins.int
+    CREATE_JOIN_TOKEN_FIELD_NUMBER: _builtins.int
+    REVOKE_JOIN_TOKEN_FIELD_NUMBER: _builtins.int
+    ENROL_NODE_FIELD_NUMBER: _builtins.int
+    UPDATE_INSTANCES_FIELD_NUMBER: _builtins.int
+    REPLACE_INSTANCE_FIELD_NUMBER: _builtins.int
     CREATE_TOKEN_FIELD_NUMBER: _builtins.int
     REVOKE_TOKEN_FIELD_NUMBER: _builtins.int
     REGISTER_APP_FIELD_NUMBER: _builtins.int
@@ -286,6 +293,26 @@ class Command(_message.Message):
         """Records that a worker declined an attempt."""
 
     @_builtins.property
+    def create_join_token(self) -> _enrolment_types_pb2.CreateJoinToken:
+        """Creates a join token."""
+
+    @_builtins.property
+    def revoke_join_token(self) -> _enrolment_types_pb2.RevokeJoinToken:
+        """Deletes a join token."""
+
+    @_builtins.property
+    def enrol_node(self) -> _enrolment_types_pb2.Enrolment:
+        """Binds a worker id to a key."""
+
+    @_builtins.property
+    def update_instances(self) -> _provisioning_types_pb2.UpdateInstances:
+        """Commits the instance reconciler's decisions for one pool."""
+
+    @_builtins.property
+    def replace_instance(self) -> _provisioning_types_pb2.ReplaceInstance:
+        """Marks a managed instance for replacement."""
+
+    @_builtins.property
     def create_token(self) -> _token_types_pb2.CreateToken:
         """Creates a bearer token."""
 
@@ -362,6 +389,11 @@ class Command(_message.Message):
         assign_launch: Global___AssignLaunch | None = ...,
         cancel_launch: Global___CancelLaunch | None = ...,
         decline_launch: Global___DeclineLaunch | None = ...,
+        create_join_token: _enrolment_types_pb2.CreateJoinToken | None = ...,
+        revoke_join_token: _enrolment_types_pb2.RevokeJoinToken | None = ...,
+        enrol_node: _enrolment_types_pb2.Enrolment | None = ...,
+        update_instances: _provisioning_types_pb2.UpdateInstances | None = ...,
+        replace_instance: _provisioning_types_pb2.ReplaceInstance | None = ...,
         create_token: _token_types_pb2.CreateToken | None = ...,
         revoke_token: _token_types_pb2.RevokeToken | None = ...,
         register_app: _catalog_pb2.RegisterApp | None = ...,
@@ -371,11 +403,11 @@ class Command(_message.Message):
         admit_master: Global___AdmitMaster | None = ...,
         set_cluster_version: Global___SetClusterVersion | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["abort_move", b"abort_move", "activate_node", b"activate_node", "admit_master", b"admit_master", "apply_job", b"apply_job", "assign_jobs", b"assign_jobs", "assign_launch", b"assign_launch", "assign_shards", b"assign_shards", "barrier", b"barrier", "batch", b"batch", "bootstrap_cluster", b"bootstrap_cluster", "cancel_launch", b"cancel_launch", "change_settings", b"change_settings", "commit_launch", b"commit_launch", "create_token", b"create_token", "cut_over", b"cut_over", "decline_launch", b"decline_launch", "delete_job", b"delete_job", "delete_pool_scale", b"delete_pool_scale", "drain_node", b"drain_node", "drop_replica", b"drop_replica", "expire_node", b"expire_node", "finish_launch", b"finish_launch", "finish_restore", b"finish_restore", "finish_split_merge", b"finish_split_merge", "initialize_shards", b"initialize_shards", "leave_node", b"leave_node", "lose_launch", b"lose_launch", "merge_shards", b"merge_shards", "operation", b"operation", "promote_replica", b"promote_replica", "record_forks", b"record_forks", "record_no_launch", b"record_no_launch", "recover_shard", b"recover_shard", "register_app", b"register_app", "register_node", b"register_node", "release_shard", b"release_shard", "remove_node", b"remove_node", "remove_replica", b"remove_replica", "revoke_token", b"revoke_token", "scale_pool", b"scale_pool", "set_cluster_version", b"set_cluster_version", "set_job_paused", b"set_job_paused", "set_node_weight", b"set_node_weight", "set_scaling_paused", b"set_scaling_paused", "split_shard", b"split_shard", "start_launch", b"start_launch", "start_move", b"start_move", "suspect_node", b"suspect_node", "undrain_node", b"undrain_node"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["abort_move", b"abort_move", "activate_node", b"activate_node", "admit_master", b"admit_master", "apply_job", b"apply_job", "assign_jobs", b"assign_jobs", "assign_launch", b"assign_launch", "assign_shards", b"assign_shards", "barrier", b"barrier", "batch", b"batch", "bootstrap_cluster", b"bootstrap_cluster", "cancel_launch", b"cancel_launch", "change_settings", b"change_settings", "commit_launch", b"commit_launch", "create_join_token", b"create_join_token", "create_token", b"create_token", "cut_over", b"cut_over", "decline_launch", b"decline_launch", "delete_job", b"delete_job", "delete_pool_scale", b"delete_pool_scale", "drain_node", b"drain_node", "drop_replica", b"drop_replica", "enrol_node", b"enrol_node", "expire_node", b"expire_node", "finish_launch", b"finish_launch", "finish_restore", b"finish_restore", "finish_split_merge", b"finish_split_merge", "initialize_shards", b"initialize_shards", "leave_node", b"leave_node", "lose_launch", b"lose_launch", "merge_shards", b"merge_shards", "operation", b"operation", "promote_replica", b"promote_replica", "record_forks", b"record_forks", "record_no_launch", b"record_no_launch", "recover_shard", b"recover_shard", "register_app", b"register_app", "register_node", b"register_node", "release_shard", b"release_shard", "remove_node", b"remove_node", "remove_replica", b"remove_replica", "replace_instance", b"replace_instance", "revoke_join_token", b"revoke_join_token", "revoke_token", b"revoke_token", "scale_pool", b"scale_pool", "set_cluster_version", b"set_cluster_version", "set_job_paused", b"set_job_paused", "set_node_weight", b"set_node_weight", "set_scaling_paused", b"set_scaling_paused", "split_shard", b"split_shard", "start_launch", b"start_launch", "start_move", b"start_move", "suspect_node", b"suspect_node", "undrain_node", b"undrain_node", "update_instances", b"update_instances"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_move", b"abort_move", "activate_node", b"activate_node", "admit_master", b"admit_master", "apply_job", b"apply_job", "assign_jobs", b"assign_jobs", "assign_launch", b"assign_launch", "assign_shards", b"assign_shards", "barrier", b"barrier", "batch", b"batch", "bootstrap_cluster", b"bootstrap_cluster", "cancel_launch", b"cancel_launch", "cause", b"cause", "change_settings", b"change_settings", "commit_launch", b"commit_launch", "create_token", b"create_token", "cut_over", b"cut_over", "decline_launch", b"decline_launch", "delete_job", b"delete_job", "delete_pool_scale", b"delete_pool_scale", "drain_node", b"drain_node", "drop_replica", b"drop_replica", "expire_node", b"expire_node", "finish_launch", b"finish_launch", "finish_restore", b"finish_restore", "finish_split_merge", b"finish_split_merge", "initialize_shards", b"initialize_shards", "leave_node", b"leave_node", "lose_launch", b"lose_launch", "merge_shards", b"merge_shards", "operation", b"operation", "promote_replica", b"promote_replica", "record_forks", b"record_forks", "record_no_launch", b"record_no_launch", "recover_shard", b"recover_shard", "register_app", b"register_app", "register_node", b"register_node", "release_shard", b"release_shard", "remove_node", b"remove_node", "remove_replica", b"remove_replica", "request_id", b"request_id", "revoke_token", b"revoke_token", "scale_pool", b"scale_pool", "set_cluster_version", b"set_cluster_version", "set_job_paused", b"set_job_paused", "set_node_weight", b"set_node_weight", "set_scaling_paused", b"set_scaling_paused", "split_shard", b"split_shard", "start_launch", b"start_launch", "start_move", b"start_move", "suspect_node", b"suspect_node", "undrain_node", b"undrain_node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_move", b"abort_move", "activate_node", b"activate_node", "admit_master", b"admit_master", "apply_job", b"apply_job", "assign_jobs", b"assign_jobs", "assign_launch", b"assign_launch", "assign_shards", b"assign_shards", "barrier", b"barrier", "batch", b"batch", "bootstrap_cluster", b"bootstrap_cluster", "cancel_launch", b"cancel_launch", "cause", b"cause", "change_settings", b"change_settings", "commit_launch", b"commit_launch", "create_join_token", b"create_join_token", "create_token", b"create_token", "cut_over", b"cut_over", "decline_launch", b"decline_launch", "delete_job", b"delete_job", "delete_pool_scale", b"delete_pool_scale", "drain_node", b"drain_node", "drop_replica", b"drop_replica", "enrol_node", b"enrol_node", "expire_node", b"expire_node", "finish_launch", b"finish_launch", "finish_restore", b"finish_restore", "finish_split_merge", b"finish_split_merge", "initialize_shards", b"initialize_shards", "leave_node", b"leave_node", "lose_launch", b"lose_launch", "merge_shards", b"merge_shards", "operation", b"operation", "promote_replica", b"promote_replica", "record_forks", b"record_forks", "record_no_launch", b"record_no_launch", "recover_shard", b"recover_shard", "register_app", b"register_app", "register_node", b"register_node", "release_shard", b"release_shard", "remove_node", b"remove_node", "remove_replica", b"remove_replica", "replace_instance", b"replace_instance", "request_id", b"request_id", "revoke_join_token", b"revoke_join_token", "revoke_token", b"revoke_token", "scale_pool", b"scale_pool", "set_cluster_version", b"set_cluster_version", "set_job_paused", b"set_job_paused", "set_node_weight", b"set_node_weight", "set_scaling_paused", b"set_scaling_paused", "split_shard", b"split_shard", "start_launch", b"start_launch", "start_move", b"start_move", "suspect_node", b"suspect_node", "undrain_node", b"undrain_node", "update_instances", b"update_instances"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["bootstrap_cluster", "change_settings", "barrier", "batch", "register_node", "activate_node", "suspect_node", "expire_node", "drain_node", "undrain_node", "set_node_weight", "leave_node", "remove_node", "assign_shards", "start_move", "promote_replica", "cut_over", "remove_replica", "abort_move", "split_shard", "merge_shards", "initialize_shards", "drop_replica", "release_shard", "finish_split_merge", "recover_shard", "record_forks", "finish_restore", "apply_job", "delete_job", "set_job_paused", "assign_jobs", "commit_launch", "record_no_launch", "start_launch", "finish_launch", "lose_launch", "assign_launch", "cancel_launch", "decline_launch", "create_token", "revoke_token", "register_app", "scale_pool", "set_scaling_paused", "delete_pool_scale", "admit_master", "set_cluster_version"]  # noqa: Y015
+    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["bootstrap_cluster", "change_settings", "barrier", "batch", "register_node", "activate_node", "suspect_node", "expire_node", "drain_node", "undrain_node", "set_node_weight", "leave_node", "remove_node", "assign_shards", "start_move", "promote_replica", "cut_over", "remove_replica", "abort_move", "split_shard", "merge_shards", "initialize_shards", "drop_replica", "release_shard", "finish_split_merge", "recover_shard", "record_forks", "finish_restore", "apply_job", "delete_job", "set_job_paused", "assign_jobs", "commit_launch", "record_no_launch", "start_launch", "finish_launch", "lose_launch", "assign_launch", "cancel_launch", "decline_launch", "create_join_token", "revoke_join_token", "enrol_node", "update_instances", "replace_instance", "create_token", "revoke_token", "register_app", "scale_pool", "set_scaling_paused", "delete_pool_scale", "admit_master", "set_cluster_version"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_operation) -> _WhichOneofReturnType_operation | None: ...
 

@@ -10,6 +10,8 @@ changes when their meaning does, and coordinator/machine/snapshot.py reads every
 from collections import abc as _abc
 from coordinator.api.v1 import catalog_pb2 as _catalog_pb2
 from coordinator.api.v1 import command_pb2 as _command_pb2
+from coordinator.api.v1 import enrolment_types_pb2 as _enrolment_types_pb2
+from coordinator.api.v1 import provisioning_types_pb2 as _provisioning_types_pb2
 from coordinator.api.v1 import scaling_types_pb2 as _scaling_types_pb2
 from coordinator.api.v1 import token_types_pb2 as _token_types_pb2
 from coordinator.api.v1 import types_pb2 as _types_pb2
@@ -126,6 +128,10 @@ class Snapshot(_message.Message):
     APP_INSTANCES_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     POOL_SCALES_FIELD_NUMBER: _builtins.int
+    JOIN_TOKENS_FIELD_NUMBER: _builtins.int
+    ENROLMENTS_FIELD_NUMBER: _builtins.int
+    MANAGED_POOLS_FIELD_NUMBER: _builtins.int
+    MANAGED_INSTANCES_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
     format_version: _builtins.int
     """Snapshot format version, currently 1."""
@@ -204,6 +210,22 @@ class Snapshot(_message.Message):
         """Desired pool sizes, sorted by pool."""
 
     @_builtins.property
+    def join_tokens(self) -> _containers.RepeatedCompositeFieldContainer[_enrolment_types_pb2.JoinTokenRecord]:
+        """Sorted by id."""
+
+    @_builtins.property
+    def enrolments(self) -> _containers.RepeatedCompositeFieldContainer[_enrolment_types_pb2.Enrolment]:
+        """Sorted by worker id."""
+
+    @_builtins.property
+    def managed_pools(self) -> _containers.RepeatedCompositeFieldContainer[_provisioning_types_pb2.ManagedPool]:
+        """Sorted by name."""
+
+    @_builtins.property
+    def managed_instances(self) -> _containers.RepeatedCompositeFieldContainer[_provisioning_types_pb2.ManagedInstance]:
+        """Sorted by id."""
+
+    @_builtins.property
     def tokens(self) -> _containers.RepeatedCompositeFieldContainer[_token_types_pb2.Token]:
         """Bearer tokens, sorted by name."""
 
@@ -233,11 +255,15 @@ class Snapshot(_message.Message):
         app_instances: _abc.Iterable[_catalog_pb2.AppInstance] | None = ...,
         cluster_version: _builtins.int = ...,
         pool_scales: _abc.Iterable[_scaling_types_pb2.PoolScale] | None = ...,
+        join_tokens: _abc.Iterable[_enrolment_types_pb2.JoinTokenRecord] | None = ...,
+        enrolments: _abc.Iterable[_enrolment_types_pb2.Enrolment] | None = ...,
+        managed_pools: _abc.Iterable[_provisioning_types_pb2.ManagedPool] | None = ...,
+        managed_instances: _abc.Iterable[_provisioning_types_pb2.ManagedInstance] | None = ...,
         tokens: _abc.Iterable[_token_types_pb2.Token] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_instances", b"app_instances", "cluster_id", b"cluster_id", "cluster_version", b"cluster_version", "ended_moves", b"ended_moves", "events", b"events", "format_version", b"format_version", "index", b"index", "jobs", b"jobs", "launches", b"launches", "masters", b"masters", "moves", b"moves", "next_event_sequence", b"next_event_sequence", "next_move_id", b"next_move_id", "next_shard_id", b"next_shard_id", "nodes", b"nodes", "pipelines", b"pipelines", "pool_scales", b"pool_scales", "pools", b"pools", "results", b"results", "settings", b"settings", "shards", b"shards", "task_definitions", b"task_definitions", "time_unix_ms", b"time_unix_ms", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_instances", b"app_instances", "cluster_id", b"cluster_id", "cluster_version", b"cluster_version", "ended_moves", b"ended_moves", "enrolments", b"enrolments", "events", b"events", "format_version", b"format_version", "index", b"index", "jobs", b"jobs", "join_tokens", b"join_tokens", "launches", b"launches", "managed_instances", b"managed_instances", "managed_pools", b"managed_pools", "masters", b"masters", "moves", b"moves", "next_event_sequence", b"next_event_sequence", "next_move_id", b"next_move_id", "next_shard_id", b"next_shard_id", "nodes", b"nodes", "pipelines", b"pipelines", "pool_scales", b"pool_scales", "pools", b"pools", "results", b"results", "settings", b"settings", "shards", b"shards", "task_definitions", b"task_definitions", "time_unix_ms", b"time_unix_ms", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -11,7 +11,7 @@ import uuid
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from coordinator.api.v1 import cluster_pb2, command_pb2
+from coordinator.api.v1 import cluster_pb2, command_pb2, session_pb2
 from coordinator.config.settings import ClusterConfig, MasterSettings
 from coordinator.control.batches import batches, results_of
 from coordinator.machine.machine import refusal_if_disabled
@@ -55,6 +55,8 @@ class MasterContext:
     """Set when shutdown begins, which ends all streams."""
     certificate_expires_ms: WallMs = NEVER_MS
     """When this master's certificate expires; NEVER_MS without TLS."""
+    heartbeat: Callable[[str], session_pb2.NodeMetrics | None] = lambda node_id: None
+    """See `Master.heartbeat`."""
     count_proposal: Callable[[str, str, int], None] = lambda source, outcome, count: None
     """Metrics callback for finished proposals: (source, outcome, count)."""
 

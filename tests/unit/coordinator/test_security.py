@@ -18,7 +18,9 @@ from coordinator.api.v1 import (
     cluster_pb2,
     cron_pb2,
     dispatch_pb2,
+    enrolment_pb2,
     launch_pb2,
+    provisioning_pb2,
     replication_pb2,
     session_pb2,
     state_pb2,
@@ -179,7 +181,7 @@ def test_dns_names_are_labels_and_distinct(names: tuple[str, str]) -> None:
 
 
 def services() -> list[ServiceDescriptor]:
-    own = (cluster_pb2, cron_pb2, session_pb2, state_pb2, replication_pb2, launch_pb2)
+    own = (cluster_pb2, cron_pb2, session_pb2, state_pb2, replication_pb2, launch_pb2, enrolment_pb2, provisioning_pb2)
     modules = (*own, catalog_pb2, dispatch_pb2, task_pb2, token_pb2, health_pb2, reflection_pb2)
     return [service for module in modules for service in module.DESCRIPTOR.services_by_name.values()]
 
@@ -193,13 +195,14 @@ def test_the_table_names_every_call_and_no_other() -> None:
 def test_the_whole_table() -> None:
     """Shows for every role and every call whether it is allowed, against the rule in words."""
     changes = {"DrainNode", "UndrainNode", "RemoveNode", "SetNodeWeight", "SplitShard", "MergeShards"}
+    changes |= {"CreateJoinToken", "ListJoinTokens", "RevokeJoinToken", "ReplaceInstance"}
     changes |= {"ReleaseShard", "DiscardCopies", "RecoverShard", "ReadOutput"}
     changes |= {"ChangeSettings", "AbortMove", "ApplyJobs", "DeleteJob", "SetJobPaused", "TransferLeadership", "Backup"}
     changes |= {"ReplaceMaster", "CancelLaunches", "FinishRestore", "CreateToken", "ListTokens", "RevokeToken"}
     for method in authorization.allowed_roles():
         name = method.rsplit("/", 1)[1]
         for role in Role:
-            if name in ("Open", "Attach"):
+            if name in ("Open", "Attach", "GetWorkerConfig"):
                 expected = role is Role.WORKER
             elif name in ("ExportUsers", "ImportUsers"):
                 expected = role is Role.OPERATOR

@@ -43,6 +43,9 @@ class OneMaster:
         self.meanwhile: Callable[[], Awaitable[None]] | None = None
         """What the log gets just before the next `submit_all`."""
 
+    def heartbeat(self, node_id: str) -> None:
+        return None
+
     async def read(self, consistency: cluster_pb2.Consistency.ValueType, call: Call | None) -> State:
         """The state; notes how fresh it had to be."""
         self.reads.append(consistency)

@@ -1,0 +1,1 @@
+"""Join tokens and worker enrolment. See README.md."""

@@ -1,0 +1,1 @@
+"""The clusterctl commands for join tokens."""

@@ -1,0 +1,1 @@
+"""Start and stop stateless instances to match a desired count. See README.md."""

@@ -1,0 +1,1 @@
+"""The clusterctl commands for managed instances."""

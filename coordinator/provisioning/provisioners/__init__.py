@@ -1,0 +1,1 @@
+"""The platforms that can run instances. See interface.py."""

@@ -1,0 +1,123 @@
+"""Run instances as Kubernetes pods.
+
+The pods have no controller. A Deployment or StatefulSet chooses for itself which pod to remove, and gives every pod the
+same credentials. Each pod's variables are in a Secret that the pod owns, so Kubernetes deletes the two together.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from http import HTTPStatus
+from pathlib import Path
+from typing import Any
+
+from coordinator.model.extras import requires_extra
+from coordinator.provisioning.provisioners.interface import CALL_TIMEOUT_S, ProvisionerError, Scope
+
+NAMESPACE_FILE = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")
+PAGE_PODS = 100
+"""Decoding a response holds the GIL, so a large one would stall Raft."""
+FATAL_WAITS = ("ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull")
+
+Json = dict[str, Any]
+
+
+class KubernetesProvisioner:
+    """Uses $KUBECONFIG, the master's service account, or ~/.kube/config, in that order."""
+
+    def __init__(self, scope: Scope) -> None:
+        self._scope = scope
+
+    def start(self, instance_id: str, environment: Mapping[str, str]) -> None:
+        with self._connect() as (api, namespace):
+            template: Json = {"spec": {"containers": [{"name": "worker"}], "automountServiceAccountToken": False}}
+            if name := self._scope.settings.pod_template:
+                template = _call(api.read_namespaced_pod_template, name, namespace)["template"]
+            pod = _call(api.create_namespaced_pod, namespace, self._build_pod(template, instance_id, environment))
+            owner = {"apiVersion": "v1", "kind": "Pod", "name": instance_id, "uid": pod["metadata"]["uid"]}
+            metadata = {"name": instance_id, "labels": self._scope.labels, "ownerReferences": [owner]}
+            secret = {"metadata": metadata, "stringData": dict(environment), "immutable": True}
+            _call(api.create_namespaced_secret, namespace, secret)
+
+    def stop(self, instance_id: str) -> None:
+        with self._connect(ignore=HTTPStatus.NOT_FOUND) as (api, namespace):
+            _call(api.delete_namespaced_pod, instance_id, namespace)
+
+    def list(self) -> Mapping[str, str]:
+        selector = ",".join(f"{name}={value}" for name, value in self._scope.labels.items())
+        found: dict[str, str] = {}
+        with self._connect() as (api, namespace):
+            options = {"label_selector": selector, "limit": PAGE_PODS}
+            while True:
+                page = _call(api.list_namespaced_pod, namespace, **options)
+                found |= {pod["metadata"]["name"]: _exit_reason(pod) for pod in page["items"]}
+                if not page["metadata"].get("continue"):
+                    return found
+                options["_continue"] = page["metadata"]["continue"]
+
+    def _build_pod(self, template: Json, name: str, environment: Mapping[str, str]) -> Json:
+        metadata, spec = template.get("metadata", {}), template["spec"]
+        grace_s = max(spec.get("terminationGracePeriodSeconds", 0), self._scope.stop_timeout_s)
+        spec |= {"restartPolicy": "Never", "terminationGracePeriodSeconds": grace_s}
+        worker = spec["containers"][0]
+        worker["image"] = self._scope.settings.image or worker["image"]
+        if "args" not in worker:
+            worker.setdefault("command", ["worker-agent"])
+        worker["env"] = [variable for variable in worker.get("env", []) if variable["name"] not in environment]
+        worker.setdefault("envFrom", []).append({"secretRef": {"name": name}})
+        labels = metadata.get("labels", {}) | self._scope.labels
+        return {"metadata": metadata | {"name": name, "labels": labels}, "spec": spec}
+
+    @contextmanager
+    def _connect(self, ignore: int = -1) -> Iterator[tuple[Any, str]]:
+        """Yield the core API and the namespace. Credentials are read each time, because Kubernetes rotates them."""
+        with requires_extra("kubernetes", "the Kubernetes provisioner"):
+            from kubernetes import client, config
+            from urllib3.exceptions import HTTPError
+        settings, path = client.Configuration(), os.environ.get("KUBECONFIG")
+        settings.retries = 0
+        try:
+            if not path and NAMESPACE_FILE.exists():
+                config.load_incluster_config(settings)
+                namespace = NAMESPACE_FILE.read_text().strip()
+            else:
+                config.load_kube_config(path, client_configuration=settings, persist_config=False)
+                namespace = config.list_kube_config_contexts(path)[1]["context"].get("namespace", "default")
+            with client.ApiClient(settings) as connection, connection.rest_client.pool_manager:
+                yield client.CoreV1Api(connection), self._scope.settings.namespace or namespace
+        except config.ConfigException:
+            raise ProvisionerError("no usable Kubernetes credentials; set KUBECONFIG or run in a pod") from None
+        except client.ApiException as error:
+            if error.status != ignore:
+                raise ProvisionerError(f"Kubernetes returned HTTP {error.status}: {_error_message(error)}") from None
+        except HTTPError:
+            raise ProvisionerError(f"cannot reach Kubernetes at {settings.host}; check the address and CA") from None
+
+
+def _call(method: Any, *arguments: object, **options: object) -> Json:
+    """Return a call's plain JSON. The client's model classes are slow and drop fields that they do not know."""
+    response = method(*arguments, **options, _preload_content=False, _request_timeout=int(CALL_TIMEOUT_S))
+    return dict(json.loads(response.data))
+
+
+def _error_message(error: Any) -> str:
+    try:
+        return str(json.loads(error.body)["message"])
+    except (ValueError, TypeError, KeyError):
+        return str(error.reason)
+
+
+def _exit_reason(pod: Json) -> str:
+    status, worker = pod["status"], pod["spec"]["containers"][0]["name"]
+    # A sidecar keeps the pod running after the worker has exited.
+    state: Json = next((each["state"] for each in status.get("containerStatuses", []) if each["name"] == worker), {})
+    if ended := state.get("terminated"):
+        return f"exited with status {ended['exitCode']} ({ended.get('reason', 'no reason given')})"
+    if (reason := state.get("waiting", {}).get("reason")) in FATAL_WAITS:
+        return f"cannot pull the image ({reason})"
+    if status.get("phase") in ("Failed", "Succeeded"):
+        return f"the pod has ended ({status.get('reason', status['phase'])})"
+    return ""
