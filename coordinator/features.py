@@ -119,6 +119,21 @@ FEATURES: tuple[Feature, ...] = (
         event_kinds=("scale",),
     ),
     Feature(
+        "monitoring",
+        server="coordinator.monitoring.server:PART",
+        roles="coordinator.monitoring.roles:ROLES",
+        commands=(
+            CliCommand(
+                "metrics", "coordinator.monitoring.cli.metrics:metrics", "Show current metrics and their history."
+            ),
+            CliCommand(
+                "capacity",
+                "coordinator.monitoring.cli.capacity:capacity",
+                "Show capacity levels, and plan for more users.",
+            ),
+        ),
+    ),
+    Feature(
         "edge",
         commands=(
             CliCommand(

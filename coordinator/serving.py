@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 from grpc import aio
 from prometheus_client import CollectorRegistry
@@ -19,6 +19,7 @@ from coordinator.features import load_parts
 from coordinator.machine.state import State, Transition
 from coordinator.model import Clock, WallMs
 
+T = TypeVar("T")
 Call = aio.ServicerContext[Any, Any]
 
 
@@ -36,6 +37,30 @@ class Master(Protocol):
     @property
     def config(self) -> ClusterConfig:
         """The configuration that the master started with."""
+        ...
+
+    @property
+    def self_id(self) -> str:
+        """This master's id."""
+        ...
+
+    @property
+    def leader_id(self) -> str:
+        """The leader's id; empty if it is unknown or disconnected."""
+        ...
+
+    @property
+    def certificate_expires_ms(self) -> WallMs:
+        """When this master's certificate expires; 0 without TLS."""
+        ...
+
+    @property
+    def channel(self) -> Callable[[str], aio.Channel]:
+        """Returns the channel to another master, by id."""
+        ...
+
+    def shared(self, create: Callable[[Master], T]) -> T:
+        """Return this master's one result of `create(master)`, for state that services and tasks share."""
         ...
 
     async def read(self, consistency: cluster_pb2.Consistency.ValueType, call: Call | None) -> State:
@@ -85,8 +110,14 @@ class ServerPart:
     """Services, metrics and status. Everything runs on the Raft event loop and must not block it."""
 
     services: Sequence[Service] = ()
+    tasks: Sequence[Callable[[Master], Coroutine[Any, Any, None]]] = ()
+    """I/O that every master does. Cancelled at shutdown; an uncaught exception stops the master."""
     leader_tasks: Sequence[Callable[[Master], Coroutine[Any, Any, None]]] = ()
     """I/O that only the leader does. Cancelled when its term ends; an uncaught exception stops the master."""
+    heartbeat_observers: Sequence[Callable[[Master], Callable[[str, session_pb2.Heartbeat], None]]] = ()
+    """Each returns a function that the leader calls with the worker id and message of every heartbeat."""
+    expositions: Sequence[Callable[[Master], Coroutine[Any, Any, str]]] = ()
+    """Each returns text for `/metrics` that is too large to render without yielding."""
     register_metrics: Callable[[MetricsContext], None] = lambda context: None
     problems: Callable[[State, WallMs], Iterable[str]] = lambda state, now_ms: ()
     """Returns warnings for `clusterctl status`."""

@@ -55,6 +55,8 @@ from worker_agent.tasks.dispatcher.host import Dispatchers
 from worker_agent.tasks.dispatcher.service import TaskService
 from worker_agent.telemetry.health import WorkerStatus, health_document, health_parts, heartbeat_metrics, make_registry
 from worker_agent.telemetry.probes import WORKER_PATH, HealthProbes
+from worker_agent.telemetry.recorded import RecordedMetrics
+from worker_agent.telemetry.reporter import MetricsReporter
 from worker_agent.telemetry.system import compute_metrics, read_counters
 
 if TYPE_CHECKING:
@@ -189,6 +191,7 @@ class WorkerAgent:
         stack.push_async_callback(
             _start_tasks(self._sample_metrics(), self._refresh_registration(discovery), self._report_shard_stats())
         )
+        stack.push_async_callback(_start_tasks(self._reporter.run(self._directory, self._config.monitoring.interval_s)))
         await self._launcher.start()
         stack.push_async_callback(self._launcher.stop)
         self._driver.start()
@@ -283,6 +286,10 @@ class WorkerAgent:
             launches,
             TaskService(self._dispatchers),
         )
+        recorded = self._executor.recorded if self._executor else RecordedMetrics(self._clock.monotonic())
+        self._reporter = MetricsReporter(
+            self._clock, recorded, self._dispatchers.samples, lambda: self._certificate_expires_ms
+        )
         self._driver = SessionDriver(
             session=self._session,
             assignments=self._assignments,
@@ -292,6 +299,7 @@ class WorkerAgent:
             clock=self._clock,
             assignment_path=self._assignment_path,
             metrics=lambda: heartbeat_metrics(self._status()),
+            reporter=self._reporter,
             credentials=credentials,
         )
         return node
@@ -351,6 +359,10 @@ class WorkerAgent:
             await asyncio.sleep(self._config.session.heartbeat_s)
             after = await in_thread(read_counters, self._clock.monotonic(), self._directory)
             self._metrics, before = compute_metrics(before, after), after
+            # Routing and rebalancing need the headroom, which ends at the host's capacity or at the cgroup limit.
+            own = self._reporter.resources
+            self._metrics.cpu_percent = max(self._metrics.cpu_percent, own.get("cpu_percent", 0))
+            self._metrics.memory_percent = max(self._metrics.memory_percent, own.get("memory_percent", 0))
 
     async def _refresh_registration(self, discovery: Discovery) -> None:
         """Keep the shard and job counts in the discovery registration up to date."""

@@ -29,6 +29,7 @@ from coordinator.client.workers import WorkerLinks
 from coordinator.cron import client as cron
 from coordinator.enrolment import client as enrolment
 from coordinator.model.errors import CoordinatorError, TimedOut
+from coordinator.monitoring import client as monitoring
 from coordinator.provisioning import client as provisioning
 from coordinator.security.credentials import Credentials
 from coordinator.tasks import client as tasks
@@ -60,6 +61,7 @@ class AsyncClusterClient:
         self.moves = admin.AsyncMovesClient(self._masters)
         self.instances = provisioning.AsyncInstancesClient(self._masters)
         self.join_tokens = enrolment.AsyncJoinTokensClient(self._masters)
+        self.metrics = monitoring.AsyncMetricsClient(self._masters)
         self.tokens = tokens.AsyncTokensClient(self._masters)
         self.state = AsyncStateClient(self._state_calls, timeout_s)
         self.task_router = router.TaskRouter(self._masters, self._state_calls)
@@ -192,6 +194,7 @@ class ClusterClient(Blocking[AsyncClusterClient]):
         self.moves = admin.MovesClient(client.moves, self._loop)
         self.instances = provisioning.InstancesClient(client.instances, self._loop)
         self.join_tokens = enrolment.JoinTokensClient(client.join_tokens, self._loop)
+        self.metrics = monitoring.MetricsClient(client.metrics, self._loop)
         self.tokens = tokens.TokensClient(client.tokens, self._loop)
         self.state = StateClient(client.state, self._loop)
         self.tasks = tasks.TasksClient(client.tasks, self._loop)

@@ -61,6 +61,7 @@ _BY_NAME: dict[str, type[CoordinatorError]] = {
 }
 # Treat a full disk like a full queue: a retry may succeed later or on another worker.
 _BY_NAME["StoreFull"] = errors.Overloaded
+_BY_NAME["ExpressionError"] = errors.InvalidRequest
 _NEVER_CONNECTED = "failed to connect to all addresses"
 """gRPC's message when it had no connection, which means that nothing was sent."""
 _TOO_LARGE = "larger than max"

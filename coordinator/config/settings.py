@@ -28,6 +28,7 @@ from coordinator.model.options import (
     TableName,
     matches,
 )
+from coordinator.monitoring.settings import MonitoringSettings
 from coordinator.provisioning.settings import ProvisionerSettings
 from coordinator.tasks.settings import TaskSettings
 
@@ -321,6 +322,7 @@ class ClusterConfig:
     cache: CacheSettings = field(default_factory=CacheSettings)
     browser: BrowserSettings = field(default_factory=BrowserSettings)
     health: HealthSettings = field(default_factory=HealthSettings)
+    monitoring: MonitoringSettings = field(default_factory=MonitoringSettings)
     logging: LoggingSettings = field(default_factory=LoggingSettings)
     provisioner: ProvisionerSettings = field(default_factory=ProvisionerSettings)
     provisioners: Annotated[tuple[ProvisionerSettings, ...], Inherits("provisioner")] = ()

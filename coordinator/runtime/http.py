@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import socket
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
 from aiohttp import web
@@ -33,6 +33,7 @@ class HttpServer:
     """Serves `/health` and `/metrics` at `address` ("host:port"; port 0 picks a free one).
 
     Each entry of `parts` is served at `/health/NAME`. Each entry of `posts` maps a request body to a response body.
+    The text of `expositions` is appended to `/metrics`.
     """
 
     def __init__(
@@ -42,11 +43,13 @@ class HttpServer:
         registry: CollectorRegistry,
         parts: Mapping[str, Health] | None = None,
         posts: Mapping[str, Callable[[bytes], Awaitable[bytes]]] | None = None,
+        expositions: Sequence[Callable[[], Awaitable[str]]] = (),
     ) -> None:
         self._address = address
         self._health = {"/health": health} | {f"/health/{name}": part for name, part in (parts or {}).items()}
         self._posts = posts or {}
         self._registry = registry
+        self._expositions = expositions
         self._runner: web.AppRunner | None = None
 
     async def start(self) -> str:
@@ -107,7 +110,8 @@ class HttpServer:
             return web.Response(status=503 if may_retry else 403, text=str(error))
 
     async def _handle_metrics(self, request: web.Request) -> web.Response:
-        return web.Response(body=generate_latest(self._registry), headers={"Content-Type": CONTENT_TYPE_LATEST})
+        body = generate_latest(self._registry) + "".join([await render() for render in self._expositions]).encode()
+        return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
 
 
 def split_address(address: str) -> tuple[str, int]:

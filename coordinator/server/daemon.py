@@ -89,11 +89,13 @@ class Master:
         self._stopping = asyncio.Event()
         self._hub = SessionHub()
         self._metrics = MasterMetrics(self_id, self._raft, self._hub)
+        self._channels = MasterChannels(config, self._credentials)
         self._master = MasterContext(
             config=config,
             self_id=self_id,
             raft=self._raft,
             clock=self._clock,
+            channel=self._channels.channel,
             started_ms=self._clock.wall_ms(),
             stopping=self._stopping,
             heartbeat=lambda node_id: self._driver.heartbeat(node_id),
@@ -101,7 +103,6 @@ class Master:
             count_proposal=self._metrics.count_proposal,
         )
         self._discovery = make_discovery(config)
-        self._channels = MasterChannels(config, self._credentials)
         self._event_log = EventLog(self._raft, self._stopping)
         self._driver: LeaderDriver = LeaderDriver(
             master=self._master,
@@ -116,10 +117,17 @@ class Master:
         for part in server_parts():
             part.register_metrics(metrics)
         posts = {path: partial(post, self._master) for part in server_parts() for path, post in part.http_posts.items()}
-        self._http = HttpServer(self._settings.http_address, self._health_document, self._metrics.registry, posts=posts)
+        expositions = [partial(render, self._master) for part in server_parts() for render in part.expositions]
+        self._http = HttpServer(
+            self._settings.http_address,
+            self._health_document,
+            self._metrics.registry,
+            posts=posts,
+            expositions=expositions,
+        )
         self._health = health.aio.HealthServicer()
         self._server: aio.Server | None = None
-        self._watcher: asyncio.Task[None] | None = None
+        self._tasks: list[asyncio.Task[None]] = []
         self._failure: asyncio.Future[None] | None = None
         self._published: tuple[bool, bool, str] | None = None
         """The last published (is_ready, is_leader, leader_id)."""
@@ -139,8 +147,9 @@ class Master:
             self._raft.fatal.add_done_callback(self._on_task_done)
             await self._server.start()
             await self._discovery.start()
-            self._watcher = asyncio.create_task(self._watch())
-            self._watcher.add_done_callback(self._on_task_done)
+            for work in (self._watch(), *(run(self._master) for part in server_parts() for run in part.tasks)):
+                self._tasks.append(task := asyncio.create_task(work))
+                task.add_done_callback(self._on_task_done)
         except BaseException:
             await self._shut_down()
             raise
@@ -211,14 +220,14 @@ class Master:
             _log.info("leadership transfer failed: %s", str(error) or (f"timed out after {TRANSFER_TIMEOUT_S:g} s"))
 
     async def _shut_down(self) -> None:
-        if self._watcher is not None:
-            self._watcher.cancel()
-            await asyncio.gather(self._watcher, return_exceptions=True)
+        for task in self._tasks:
+            task.cancel()
         self._driver.stop()
         # Deregistration may block on Consul, so run it concurrently with the rest of the shutdown.
         deregistration = asyncio.create_task(self._discovery.stop())
         if self._server is not None:
             await self._server.stop(GRACE_S)
+        await asyncio.gather(*self._tasks, return_exceptions=True)
         await self._channels.close()
         await self._http.stop()
         await self._raft.stop()

@@ -72,6 +72,7 @@ class LeaderDriver:
         self._channels = channels
         self._discovery = discovery
         self._on_fatal = on_fatal
+        self._heartbeat_observers = [create(master) for part in server_parts() for create in part.heartbeat_observers]
         self.control: LeaderControl | None = None
         """The controllers, while they run."""
         self._term = 0
@@ -208,6 +209,9 @@ class LeaderDriver:
         """Queue an event, or drop it if the controllers are not running."""
         if self.control is None:
             return
+        if isinstance(event, interface.HeartbeatReceived):
+            for observe in self._heartbeat_observers:
+                observe(event.node_id, event.heartbeat)
         interface.queue(self._events, event)
         self._schedule_drain()
 

@@ -5,6 +5,7 @@ Recording is thread-safe and does no I/O. The names are defined in coordinator/m
 
 from __future__ import annotations
 
+import gc
 import math
 import threading
 from collections import Counter
@@ -59,3 +60,16 @@ def gauges() -> list[tuple[str, str, int]]:
     """Return (pool, metric, value) for every gauge that has been used."""
     with _lock:
         return [(*key, value) for key, value in _gauges.items()]
+
+
+class CollectionCounter:
+    """Counts this process's full garbage collections. Young ones are frequent in any healthy process."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self.take()
+
+    def take(self) -> int:
+        """Return the number since the last call."""
+        before, self._count = self._count, gc.get_stats()[-1]["collections"]
+        return self._count - before

@@ -26,6 +26,7 @@ from worker_agent.session.assignments import AssignmentTracker, Persist
 from worker_agent.session.interface import Phase
 from worker_agent.session.machine import NO_LEASE, WorkerSession
 from worker_agent.session.stream import MasterStream
+from worker_agent.telemetry.reporter import MetricsReporter
 
 START_REPORT_DELAY_S = 0.05
 """Delay before a RUNNING report. A shorter run sends only its result, which includes the start time."""
@@ -106,6 +107,7 @@ class SessionDriver:
         clock: Clock,
         assignment_path: Path,
         metrics: Callable[[], session_pb2.NodeMetrics],
+        reporter: MetricsReporter,
         credentials: Credentials | None,
     ) -> None:
         self._session = session
@@ -116,6 +118,7 @@ class SessionDriver:
         self._clock = clock
         self._assignment_path = assignment_path
         self._metrics = metrics
+        self._reporter = reporter
         self._credentials = credentials
         self._loop = asyncio.get_running_loop()
         self.ended: asyncio.Future[interface.End] = self._loop.create_future()
@@ -254,6 +257,7 @@ class SessionDriver:
                 self._send(stream, request)
             case interface.SendHeartbeat(stream, heartbeat):
                 heartbeat.metrics.CopyFrom(self._metrics())
+                self._reporter.on_heartbeat(heartbeat)
                 heartbeat.launches.extend(self._launcher.known_launches())
                 heartbeat.launch_slots_free = self._launcher.slots_free
                 self._send(stream, session_pb2.OpenRequest(heartbeat=heartbeat))
@@ -369,6 +373,8 @@ class SessionDriver:
         if is_refusal and reason != self._logged_refusal:
             self._logged_refusal = reason
             _log.warning("the leader rejected this worker; retrying: %s", reason)
+        if response.HasField("lease_grant"):
+            self._reporter.on_lease_grant(response.lease_grant.heartbeat_sequence)
         self._feed(interface.Received(stream, response))
 
     def _log_changes(self) -> None:

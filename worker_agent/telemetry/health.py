@@ -214,8 +214,8 @@ class WorkerCollector(Collector):
 
 
 def _machine_metrics(metrics: session_pb2.NodeMetrics) -> Iterator[Metric]:
-    yield _gauge("cpu_percent", "CPU usage of the machine.", metrics.cpu_percent)
-    yield _gauge("memory_percent", "Memory use of the machine.", metrics.memory_percent)
+    yield _gauge("cpu_percent", "CPU usage of the host or the cgroup limit, if higher.", metrics.cpu_percent)
+    yield _gauge("memory_percent", "Memory use of the host or the cgroup limit, if higher.", metrics.memory_percent)
     yield _gauge("disk_percent", "Use of the data directory's file system.", metrics.disk_percent)
     yield _gauge("resident_memory_bytes", "Resident memory of this process.", metrics.resident_memory_bytes)
     yield _gauge("network_received_bytes_per_second", "All interfaces.", metrics.network_received_bytes_per_s)

@@ -22,10 +22,11 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from coordinator.api.v1 import metrics_pb2 as coordinator_dot_api_dot_v1_dot_metrics__pb2
 from coordinator.api.v1 import types_pb2 as coordinator_dot_api_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n coordinator/api/v1/session.proto\x12\x12\x63oordinator.api.v1\x1a\x1e\x63oordinator/api/v1/types.proto\"\xdf\x02\n\x0bOpenRequest\x12*\n\x05hello\x18\x01 \x01(\x0b\x32\x19.coordinator.api.v1.HelloH\x00\x12\x32\n\theartbeat\x18\x02 \x01(\x0b\x32\x1d.coordinator.api.v1.HeartbeatH\x00\x12=\n\x0freplica_reports\x18\x03 \x01(\x0b\x32\".coordinator.api.v1.ReplicaReportsH\x00\x12\x39\n\rlaunch_report\x18\x04 \x01(\x0b\x32 .coordinator.api.v1.LaunchReportH\x00\x12.\n\x07goodbye\x18\x05 \x01(\x0b\x32\x1b.coordinator.api.v1.GoodbyeH\x00\x12;\n\x0bshard_stats\x18\x06 \x01(\x0b\x32$.coordinator.api.v1.ShardStatsReportH\x00\x42\t\n\x07message\"\xa8\x04\n\x0cOpenResponse\x12.\n\x07welcome\x18\x01 \x01(\x0b\x32\x1b.coordinator.api.v1.WelcomeH\x00\x12\x30\n\x08redirect\x18\x02 \x01(\x0b\x32\x1c.coordinator.api.v1.RedirectH\x00\x12\x35\n\x0blease_grant\x18\x03 \x01(\x0b\x32\x1e.coordinator.api.v1.LeaseGrantH\x00\x12\x34\n\nassignment\x18\x04 \x01(\x0b\x32\x1e.coordinator.api.v1.AssignmentH\x00\x12=\n\x0flaunch_dispatch\x18\x05 \x01(\x0b\x32\".coordinator.api.v1.LaunchDispatchH\x00\x12@\n\x11launch_report_ack\x18\x06 \x01(\x0b\x32#.coordinator.api.v1.LaunchReportAckH\x00\x12\x30\n\x08\x66\x61rewell\x18\x07 \x01(\x0b\x32\x1c.coordinator.api.v1.FarewellH\x00\x12\x35\n\x0blaunch_stop\x18\x08 \x01(\x0b\x32\x1e.coordinator.api.v1.LaunchStopH\x00\x12;\n\x0e\x63opy_decisions\x18\n \x01(\x0b\x32!.coordinator.api.v1.CopyDecisionsH\x00\x12\x17\n\x0fleader_clock_us\x18\t \x01(\x04\x42\t\n\x07message\"\xaf\x01\n\x05Hello\x12&\n\x04node\x18\x01 \x01(\x0b\x32\x18.coordinator.api.v1.Node\x12\x14\n\x0c\x63luster_name\x18\x02 \x01(\t\x12\x18\n\x10protocol_version\x18\x03 \x01(\r\x12\x1a\n\x12\x61pplied_generation\x18\x04 \x01(\x04\x12\x32\n\x08launches\x18\x05 \x03(\x0b\x32 .coordinator.api.v1.LaunchReport\"l\n\x07Welcome\x12\x11\n\tleader_id\x18\x01 \x01(\t\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x13\n\x0bheartbeat_s\x18\x03 \x01(\x01\x12\x17\n\x0fsession_lease_s\x18\x04 \x01(\x01\x12\x12\n\ncluster_id\x18\x05 \x01(\t\"E\n\x08Redirect\x12\x11\n\tleader_id\x18\x01 \x01(\t\x12\x16\n\x0eleader_address\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\"\xd4\x01\n\tHeartbeat\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x1a\n\x12\x61pplied_generation\x18\x02 \x01(\x04\x12\x30\n\x07metrics\x18\x03 \x01(\x0b\x32\x1f.coordinator.api.v1.NodeMetrics\x12\x31\n\x08launches\x18\x04 \x03(\x0b\x32\x1f.coordinator.api.v1.LaunchToken\x12\x1e\n\x11launch_slots_free\x18\x05 \x01(\rH\x00\x88\x01\x01\x42\x14\n\x12_launch_slots_free\"L\n\x0bLaunchToken\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1c\n\x14scheduled_at_unix_ms\x18\x02 \x01(\x03\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\"\xcd\x04\n\x0bNodeMetrics\x12\x13\n\x0b\x63pu_percent\x18\x01 \x01(\x01\x12\x16\n\x0ememory_percent\x18\x02 \x01(\x01\x12\x14\n\x0c\x64isk_percent\x18\x03 \x01(\x01\x12$\n\x1cnetwork_received_bytes_per_s\x18\x04 \x01(\x01\x12 \n\x18network_sent_bytes_per_s\x18\x05 \x01(\x01\x12\x14\n\x0copen_streams\x18\x06 \x01(\r\x12\x18\n\x10running_launches\x18\x07 \x01(\r\x12\x1d\n\x15resident_memory_bytes\x18\x08 \x01(\x04\x12\x1d\n\x15\x64isk_read_bytes_per_s\x18\t \x01(\x01\x12\x1e\n\x16\x64isk_write_bytes_per_s\x18\n \x01(\x01\x12\x19\n\x11unwritable_shards\x18\x0b \x01(\r\x12\x0e\n\x06health\x18\x0f \x01(\t\x12\x16\n\x0ehealth_reasons\x18\x10 \x03(\t\x12H\n\rhealth_checks\x18\x11 \x03(\x0b\x32\x31.coordinator.api.v1.NodeMetrics.HealthChecksEntry\x12#\n\x1b\x63\x65rtificate_expires_unix_ms\x18\x0c \x01(\x03\x12\x10\n\x08write_ms\x18\r \x01(\x01\x12\x15\n\rrunning_tasks\x18\x18 \x01(\r\x12\x15\n\raccepts_tasks\x18\x19 \x01(\x08\x1a\x33\n\x11HealthChecksEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"(\n\nLeaseGrant\x12\x1a\n\x12heartbeat_sequence\x18\x01 \x01(\x04\"\xc3\x01\n\x0fShardAssignment\x12(\n\x05shard\x18\x01 \x01(\x0b\x32\x19.coordinator.api.v1.Shard\x12-\n\x04role\x18\x02 \x01(\x0e\x32\x1f.coordinator.api.v1.ReplicaRole\x12\x12\n\nhandoff_to\x18\x03 \x01(\t\x12\x0f\n\x07move_id\x18\x04 \x01(\x04\x12\x0c\n\x04seal\x18\x05 \x01(\x08\x12\x0f\n\x07parents\x18\x06 \x03(\x04\x12\x13\n\x0binitialized\x18\x07 \x01(\x08\"-\n\x04Peer\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x14\n\x0cgrpc_address\x18\x02 \x01(\t\"\xc9\x01\n\nAssignment\x12\x12\n\ngeneration\x18\x01 \x01(\x04\x12\x33\n\x06shards\x18\x02 \x03(\x0b\x32#.coordinator.api.v1.ShardAssignment\x12/\n\x04jobs\x18\x03 \x03(\x0b\x32!.coordinator.api.v1.JobAssignment\x12\'\n\x05peers\x18\x04 \x03(\x0b\x32\x18.coordinator.api.v1.Peer\x12\x18\n\x10\x63opy_bytes_per_s\x18\x05 \x01(\x04\"-\n\rJobAssignment\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x0c\n\x04rank\x18\x02 \x01(\r\"\xf2\x01\n\rReplicaReport\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\x35\n\x08progress\x18\x03 \x01(\x0e\x32#.coordinator.api.v1.ReplicaProgress\x12\x11\n\tcaught_up\x18\x04 \x03(\t\x12\x0f\n\x07lagging\x18\x05 \x03(\t\x12\x15\n\rlast_sequence\x18\x06 \x01(\x04\x12\x0e\n\x06reason\x18\x07 \x01(\t\x12\x16\n\x0eis_unconfirmed\x18\x08 \x01(\x08\x12&\n\x04\x66ork\x18\t \x01(\x0b\x32\x18.coordinator.api.v1.Fork\"\xba\x01\n\nShardStats\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\x12\r\n\x05users\x18\x02 \x01(\x04\x12\r\n\x05\x62ytes\x18\x03 \x01(\x04\x12\x13\n\x0bmedian_hash\x18\x04 \x01(\x04\x12\x15\n\rlast_sequence\x18\x05 \x01(\x04\x12\x13\n\x0b\x63opied_rows\x18\x06 \x01(\x04\x12\x14\n\x0c\x63opied_bytes\x18\x07 \x01(\x04\x12\x11\n\tcopy_rows\x18\x08 \x01(\x04\x12\x12\n\ncorruption\x18\t \x01(\t\"q\n\x10ShardStatsReport\x12.\n\x06shards\x18\x01 \x03(\x0b\x32\x1e.coordinator.api.v1.ShardStats\x12-\n\x06\x63opies\x18\x02 \x03(\x0b\x32\x1d.coordinator.api.v1.ShardCopy\"D\n\x0eReplicaReports\x12\x32\n\x07reports\x18\x01 \x03(\x0b\x32!.coordinator.api.v1.ReplicaReport\"\x80\x01\n\x0eLaunchDispatch\x12*\n\x06launch\x18\x01 \x01(\x0b\x32\x1a.coordinator.api.v1.Launch\x12-\n\x04spec\x18\x02 \x01(\x0b\x32\x1f.coordinator.api.v1.CronJobSpec\x12\x13\n\x0bstart_in_ms\x18\x03 \x01(\r\"L\n\nLaunchStop\x12.\n\x05token\x18\x01 \x01(\x0b\x32\x1f.coordinator.api.v1.LaunchToken\x12\x0e\n\x06reason\x18\x02 \x01(\t\"\x99\x02\n\x0cLaunchReport\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1c\n\x14scheduled_at_unix_ms\x18\x02 \x01(\x03\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12.\n\x05state\x18\x04 \x01(\x0e\x32\x1f.coordinator.api.v1.LaunchState\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x17\n\x0fstarted_unix_ms\x18\x06 \x01(\x03\x12\x18\n\x10\x66inished_unix_ms\x18\x07 \x01(\x03\x12\x13\n\x0b\x65xit_status\x18\x08 \x01(\x05\x12\x0e\n\x06output\x18\t \x01(\x0c\x12\x32\n\x07\x64\x65\x63line\x18\n \x01(\x0e\x32!.coordinator.api.v1.LaunchDecline\"\x91\x01\n\x0fLaunchReportAck\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1c\n\x14scheduled_at_unix_ms\x18\x02 \x01(\x03\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12.\n\x05state\x18\x04 \x01(\x0e\x32\x1f.coordinator.api.v1.LaunchState\x12\x0f\n\x07refusal\x18\x05 \x01(\t\"\x19\n\x07Goodbye\x12\x0e\n\x06reason\x18\x01 \x01(\t\")\n\x08\x46\x61rewell\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\r\n\x05\x66inal\x18\x02 \x01(\x08\"p\n\rCopyDecisions\x12-\n\x06\x64\x65lete\x18\x01 \x03(\x0b\x32\x1d.coordinator.api.v1.ShardCopy\x12\x30\n\tset_aside\x18\x02 \x03(\x0b\x32\x1d.coordinator.api.v1.ShardCopy*y\n\x0bReplicaRole\x12\x1c\n\x18REPLICA_ROLE_UNSPECIFIED\x10\x00\x12\x18\n\x14REPLICA_ROLE_PRIMARY\x10\x01\x12\x18\n\x14REPLICA_ROLE_IN_SYNC\x10\x02\x12\x18\n\x14REPLICA_ROLE_JOINING\x10\x03*\xac\x01\n\x0fReplicaProgress\x12 \n\x1cREPLICA_PROGRESS_UNSPECIFIED\x10\x00\x12\x1d\n\x19REPLICA_PROGRESS_ACCEPTED\x10\x01\x12\x1c\n\x18REPLICA_PROGRESS_SERVING\x10\x02\x12\x1f\n\x1bREPLICA_PROGRESS_HANDED_OFF\x10\x03\x12\x19\n\x15REPLICA_PROGRESS_LOST\x10\x04*b\n\rLaunchDecline\x12\x1e\n\x1aLAUNCH_DECLINE_UNSPECIFIED\x10\x00\x12\x17\n\x13LAUNCH_DECLINE_BUSY\x10\x01\x12\x18\n\x14LAUNCH_DECLINE_UNFIT\x10\x02\x32_\n\x0eSessionService\x12M\n\x04Open\x12\x1f.coordinator.api.v1.OpenRequest\x1a .coordinator.api.v1.OpenResponse(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n coordinator/api/v1/session.proto\x12\x12\x63oordinator.api.v1\x1a coordinator/api/v1/metrics.proto\x1a\x1e\x63oordinator/api/v1/types.proto\"\xdf\x02\n\x0bOpenRequest\x12*\n\x05hello\x18\x01 \x01(\x0b\x32\x19.coordinator.api.v1.HelloH\x00\x12\x32\n\theartbeat\x18\x02 \x01(\x0b\x32\x1d.coordinator.api.v1.HeartbeatH\x00\x12=\n\x0freplica_reports\x18\x03 \x01(\x0b\x32\".coordinator.api.v1.ReplicaReportsH\x00\x12\x39\n\rlaunch_report\x18\x04 \x01(\x0b\x32 .coordinator.api.v1.LaunchReportH\x00\x12.\n\x07goodbye\x18\x05 \x01(\x0b\x32\x1b.coordinator.api.v1.GoodbyeH\x00\x12;\n\x0bshard_stats\x18\x06 \x01(\x0b\x32$.coordinator.api.v1.ShardStatsReportH\x00\x42\t\n\x07message\"\xa8\x04\n\x0cOpenResponse\x12.\n\x07welcome\x18\x01 \x01(\x0b\x32\x1b.coordinator.api.v1.WelcomeH\x00\x12\x30\n\x08redirect\x18\x02 \x01(\x0b\x32\x1c.coordinator.api.v1.RedirectH\x00\x12\x35\n\x0blease_grant\x18\x03 \x01(\x0b\x32\x1e.coordinator.api.v1.LeaseGrantH\x00\x12\x34\n\nassignment\x18\x04 \x01(\x0b\x32\x1e.coordinator.api.v1.AssignmentH\x00\x12=\n\x0flaunch_dispatch\x18\x05 \x01(\x0b\x32\".coordinator.api.v1.LaunchDispatchH\x00\x12@\n\x11launch_report_ack\x18\x06 \x01(\x0b\x32#.coordinator.api.v1.LaunchReportAckH\x00\x12\x30\n\x08\x66\x61rewell\x18\x07 \x01(\x0b\x32\x1c.coordinator.api.v1.FarewellH\x00\x12\x35\n\x0blaunch_stop\x18\x08 \x01(\x0b\x32\x1e.coordinator.api.v1.LaunchStopH\x00\x12;\n\x0e\x63opy_decisions\x18\n \x01(\x0b\x32!.coordinator.api.v1.CopyDecisionsH\x00\x12\x17\n\x0fleader_clock_us\x18\t \x01(\x04\x42\t\n\x07message\"\xaf\x01\n\x05Hello\x12&\n\x04node\x18\x01 \x01(\x0b\x32\x18.coordinator.api.v1.Node\x12\x14\n\x0c\x63luster_name\x18\x02 \x01(\t\x12\x18\n\x10protocol_version\x18\x03 \x01(\r\x12\x1a\n\x12\x61pplied_generation\x18\x04 \x01(\x04\x12\x32\n\x08launches\x18\x05 \x03(\x0b\x32 .coordinator.api.v1.LaunchReport\"l\n\x07Welcome\x12\x11\n\tleader_id\x18\x01 \x01(\t\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x13\n\x0bheartbeat_s\x18\x03 \x01(\x01\x12\x17\n\x0fsession_lease_s\x18\x04 \x01(\x01\x12\x12\n\ncluster_id\x18\x05 \x01(\t\"E\n\x08Redirect\x12\x11\n\tleader_id\x18\x01 \x01(\t\x12\x16\n\x0eleader_address\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\"\xc8\x02\n\tHeartbeat\x12\x10\n\x08sequence\x18\x01 \x01(\x04\x12\x1a\n\x12\x61pplied_generation\x18\x02 \x01(\x04\x12\x30\n\x07metrics\x18\x03 \x01(\x0b\x32\x1f.coordinator.api.v1.NodeMetrics\x12\x31\n\x08launches\x18\x04 \x03(\x0b\x32\x1f.coordinator.api.v1.LaunchToken\x12\x1e\n\x11launch_slots_free\x18\x05 \x01(\rH\x00\x88\x01\x01\x12\x31\n\x07samples\x18\x64 \x03(\x0b\x32 .coordinator.api.v1.MetricSample\x12?\n\x11partition_samples\x18\x65 \x03(\x0b\x32$.coordinator.api.v1.PartitionSamplesB\x14\n\x12_launch_slots_free\"L\n\x0bLaunchToken\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1c\n\x14scheduled_at_unix_ms\x18\x02 \x01(\x03\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\"\xcd\x04\n\x0bNodeMetrics\x12\x13\n\x0b\x63pu_percent\x18\x01 \x01(\x01\x12\x16\n\x0ememory_percent\x18\x02 \x01(\x01\x12\x14\n\x0c\x64isk_percent\x18\x03 \x01(\x01\x12$\n\x1cnetwork_received_bytes_per_s\x18\x04 \x01(\x01\x12 \n\x18network_sent_bytes_per_s\x18\x05 \x01(\x01\x12\x14\n\x0copen_streams\x18\x06 \x01(\r\x12\x18\n\x10running_launches\x18\x07 \x01(\r\x12\x1d\n\x15resident_memory_bytes\x18\x08 \x01(\x04\x12\x1d\n\x15\x64isk_read_bytes_per_s\x18\t \x01(\x01\x12\x1e\n\x16\x64isk_write_bytes_per_s\x18\n \x01(\x01\x12\x19\n\x11unwritable_shards\x18\x0b \x01(\r\x12\x0e\n\x06health\x18\x0f \x01(\t\x12\x16\n\x0ehealth_reasons\x18\x10 \x03(\t\x12H\n\rhealth_checks\x18\x11 \x03(\x0b\x32\x31.coordinator.api.v1.NodeMetrics.HealthChecksEntry\x12#\n\x1b\x63\x65rtificate_expires_unix_ms\x18\x0c \x01(\x03\x12\x10\n\x08write_ms\x18\r \x01(\x01\x12\x15\n\rrunning_tasks\x18\x18 \x01(\r\x12\x15\n\raccepts_tasks\x18\x19 \x01(\x08\x1a\x33\n\x11HealthChecksEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"(\n\nLeaseGrant\x12\x1a\n\x12heartbeat_sequence\x18\x01 \x01(\x04\"\xc3\x01\n\x0fShardAssignment\x12(\n\x05shard\x18\x01 \x01(\x0b\x32\x19.coordinator.api.v1.Shard\x12-\n\x04role\x18\x02 \x01(\x0e\x32\x1f.coordinator.api.v1.ReplicaRole\x12\x12\n\nhandoff_to\x18\x03 \x01(\t\x12\x0f\n\x07move_id\x18\x04 \x01(\x04\x12\x0c\n\x04seal\x18\x05 \x01(\x08\x12\x0f\n\x07parents\x18\x06 \x03(\x04\x12\x13\n\x0binitialized\x18\x07 \x01(\x08\"-\n\x04Peer\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x14\n\x0cgrpc_address\x18\x02 \x01(\t\"\xc9\x01\n\nAssignment\x12\x12\n\ngeneration\x18\x01 \x01(\x04\x12\x33\n\x06shards\x18\x02 \x03(\x0b\x32#.coordinator.api.v1.ShardAssignment\x12/\n\x04jobs\x18\x03 \x03(\x0b\x32!.coordinator.api.v1.JobAssignment\x12\'\n\x05peers\x18\x04 \x03(\x0b\x32\x18.coordinator.api.v1.Peer\x12\x18\n\x10\x63opy_bytes_per_s\x18\x05 \x01(\x04\"-\n\rJobAssignment\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x0c\n\x04rank\x18\x02 \x01(\r\"\xf2\x01\n\rReplicaReport\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\x35\n\x08progress\x18\x03 \x01(\x0e\x32#.coordinator.api.v1.ReplicaProgress\x12\x11\n\tcaught_up\x18\x04 \x03(\t\x12\x0f\n\x07lagging\x18\x05 \x03(\t\x12\x15\n\rlast_sequence\x18\x06 \x01(\x04\x12\x0e\n\x06reason\x18\x07 \x01(\t\x12\x16\n\x0eis_unconfirmed\x18\x08 \x01(\x08\x12&\n\x04\x66ork\x18\t \x01(\x0b\x32\x18.coordinator.api.v1.Fork\"\xba\x01\n\nShardStats\x12\x10\n\x08shard_id\x18\x01 \x01(\x04\x12\r\n\x05users\x18\x02 \x01(\x04\x12\r\n\x05\x62ytes\x18\x03 \x01(\x04\x12\x13\n\x0bmedian_hash\x18\x04 \x01(\x04\x12\x15\n\rlast_sequence\x18\x05 \x01(\x04\x12\x13\n\x0b\x63opied_rows\x18\x06 \x01(\x04\x12\x14\n\x0c\x63opied_bytes\x18\x07 \x01(\x04\x12\x11\n\tcopy_rows\x18\x08 \x01(\x04\x12\x12\n\ncorruption\x18\t \x01(\t\"q\n\x10ShardStatsReport\x12.\n\x06shards\x18\x01 \x03(\x0b\x32\x1e.coordinator.api.v1.ShardStats\x12-\n\x06\x63opies\x18\x02 \x03(\x0b\x32\x1d.coordinator.api.v1.ShardCopy\"D\n\x0eReplicaReports\x12\x32\n\x07reports\x18\x01 \x03(\x0b\x32!.coordinator.api.v1.ReplicaReport\"\x80\x01\n\x0eLaunchDispatch\x12*\n\x06launch\x18\x01 \x01(\x0b\x32\x1a.coordinator.api.v1.Launch\x12-\n\x04spec\x18\x02 \x01(\x0b\x32\x1f.coordinator.api.v1.CronJobSpec\x12\x13\n\x0bstart_in_ms\x18\x03 \x01(\r\"L\n\nLaunchStop\x12.\n\x05token\x18\x01 \x01(\x0b\x32\x1f.coordinator.api.v1.LaunchToken\x12\x0e\n\x06reason\x18\x02 \x01(\t\"\x99\x02\n\x0cLaunchReport\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1c\n\x14scheduled_at_unix_ms\x18\x02 \x01(\x03\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12.\n\x05state\x18\x04 \x01(\x0e\x32\x1f.coordinator.api.v1.LaunchState\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x17\n\x0fstarted_unix_ms\x18\x06 \x01(\x03\x12\x18\n\x10\x66inished_unix_ms\x18\x07 \x01(\x03\x12\x13\n\x0b\x65xit_status\x18\x08 \x01(\x05\x12\x0e\n\x06output\x18\t \x01(\x0c\x12\x32\n\x07\x64\x65\x63line\x18\n \x01(\x0e\x32!.coordinator.api.v1.LaunchDecline\"\x91\x01\n\x0fLaunchReportAck\x12\x0e\n\x06job_id\x18\x01 \x01(\t\x12\x1c\n\x14scheduled_at_unix_ms\x18\x02 \x01(\x03\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12.\n\x05state\x18\x04 \x01(\x0e\x32\x1f.coordinator.api.v1.LaunchState\x12\x0f\n\x07refusal\x18\x05 \x01(\t\"\x19\n\x07Goodbye\x12\x0e\n\x06reason\x18\x01 \x01(\t\")\n\x08\x46\x61rewell\x12\x0e\n\x06reason\x18\x01 \x01(\t\x12\r\n\x05\x66inal\x18\x02 \x01(\x08\"p\n\rCopyDecisions\x12-\n\x06\x64\x65lete\x18\x01 \x03(\x0b\x32\x1d.coordinator.api.v1.ShardCopy\x12\x30\n\tset_aside\x18\x02 \x03(\x0b\x32\x1d.coordinator.api.v1.ShardCopy*y\n\x0bReplicaRole\x12\x1c\n\x18REPLICA_ROLE_UNSPECIFIED\x10\x00\x12\x18\n\x14REPLICA_ROLE_PRIMARY\x10\x01\x12\x18\n\x14REPLICA_ROLE_IN_SYNC\x10\x02\x12\x18\n\x14REPLICA_ROLE_JOINING\x10\x03*\xac\x01\n\x0fReplicaProgress\x12 \n\x1cREPLICA_PROGRESS_UNSPECIFIED\x10\x00\x12\x1d\n\x19REPLICA_PROGRESS_ACCEPTED\x10\x01\x12\x1c\n\x18REPLICA_PROGRESS_SERVING\x10\x02\x12\x1f\n\x1bREPLICA_PROGRESS_HANDED_OFF\x10\x03\x12\x19\n\x15REPLICA_PROGRESS_LOST\x10\x04*b\n\rLaunchDecline\x12\x1e\n\x1aLAUNCH_DECLINE_UNSPECIFIED\x10\x00\x12\x17\n\x13LAUNCH_DECLINE_BUSY\x10\x01\x12\x18\n\x14LAUNCH_DECLINE_UNFIT\x10\x02\x32_\n\x0eSessionService\x12M\n\x04Open\x12\x1f.coordinator.api.v1.OpenRequest\x1a .coordinator.api.v1.OpenResponse(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,62 +35,62 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_NODEMETRICS_HEALTHCHECKSENTRY']._loaded_options = None
   _globals['_NODEMETRICS_HEALTHCHECKSENTRY']._serialized_options = b'8\001'
-  _globals['_REPLICAROLE']._serialized_start=4223
-  _globals['_REPLICAROLE']._serialized_end=4344
-  _globals['_REPLICAPROGRESS']._serialized_start=4347
-  _globals['_REPLICAPROGRESS']._serialized_end=4519
-  _globals['_LAUNCHDECLINE']._serialized_start=4521
-  _globals['_LAUNCHDECLINE']._serialized_end=4619
-  _globals['_OPENREQUEST']._serialized_start=89
-  _globals['_OPENREQUEST']._serialized_end=440
-  _globals['_OPENRESPONSE']._serialized_start=443
-  _globals['_OPENRESPONSE']._serialized_end=995
-  _globals['_HELLO']._serialized_start=998
-  _globals['_HELLO']._serialized_end=1173
-  _globals['_WELCOME']._serialized_start=1175
-  _globals['_WELCOME']._serialized_end=1283
-  _globals['_REDIRECT']._serialized_start=1285
-  _globals['_REDIRECT']._serialized_end=1354
-  _globals['_HEARTBEAT']._serialized_start=1357
-  _globals['_HEARTBEAT']._serialized_end=1569
-  _globals['_LAUNCHTOKEN']._serialized_start=1571
-  _globals['_LAUNCHTOKEN']._serialized_end=1647
-  _globals['_NODEMETRICS']._serialized_start=1650
-  _globals['_NODEMETRICS']._serialized_end=2239
-  _globals['_NODEMETRICS_HEALTHCHECKSENTRY']._serialized_start=2188
-  _globals['_NODEMETRICS_HEALTHCHECKSENTRY']._serialized_end=2239
-  _globals['_LEASEGRANT']._serialized_start=2241
-  _globals['_LEASEGRANT']._serialized_end=2281
-  _globals['_SHARDASSIGNMENT']._serialized_start=2284
-  _globals['_SHARDASSIGNMENT']._serialized_end=2479
-  _globals['_PEER']._serialized_start=2481
-  _globals['_PEER']._serialized_end=2526
-  _globals['_ASSIGNMENT']._serialized_start=2529
-  _globals['_ASSIGNMENT']._serialized_end=2730
-  _globals['_JOBASSIGNMENT']._serialized_start=2732
-  _globals['_JOBASSIGNMENT']._serialized_end=2777
-  _globals['_REPLICAREPORT']._serialized_start=2780
-  _globals['_REPLICAREPORT']._serialized_end=3022
-  _globals['_SHARDSTATS']._serialized_start=3025
-  _globals['_SHARDSTATS']._serialized_end=3211
-  _globals['_SHARDSTATSREPORT']._serialized_start=3213
-  _globals['_SHARDSTATSREPORT']._serialized_end=3326
-  _globals['_REPLICAREPORTS']._serialized_start=3328
-  _globals['_REPLICAREPORTS']._serialized_end=3396
-  _globals['_LAUNCHDISPATCH']._serialized_start=3399
-  _globals['_LAUNCHDISPATCH']._serialized_end=3527
-  _globals['_LAUNCHSTOP']._serialized_start=3529
-  _globals['_LAUNCHSTOP']._serialized_end=3605
-  _globals['_LAUNCHREPORT']._serialized_start=3608
-  _globals['_LAUNCHREPORT']._serialized_end=3889
-  _globals['_LAUNCHREPORTACK']._serialized_start=3892
-  _globals['_LAUNCHREPORTACK']._serialized_end=4037
-  _globals['_GOODBYE']._serialized_start=4039
-  _globals['_GOODBYE']._serialized_end=4064
-  _globals['_FAREWELL']._serialized_start=4066
-  _globals['_FAREWELL']._serialized_end=4107
-  _globals['_COPYDECISIONS']._serialized_start=4109
-  _globals['_COPYDECISIONS']._serialized_end=4221
-  _globals['_SESSIONSERVICE']._serialized_start=4621
-  _globals['_SESSIONSERVICE']._serialized_end=4716
+  _globals['_REPLICAROLE']._serialized_start=4373
+  _globals['_REPLICAROLE']._serialized_end=4494
+  _globals['_REPLICAPROGRESS']._serialized_start=4497
+  _globals['_REPLICAPROGRESS']._serialized_end=4669
+  _globals['_LAUNCHDECLINE']._serialized_start=4671
+  _globals['_LAUNCHDECLINE']._serialized_end=4769
+  _globals['_OPENREQUEST']._serialized_start=123
+  _globals['_OPENREQUEST']._serialized_end=474
+  _globals['_OPENRESPONSE']._serialized_start=477
+  _globals['_OPENRESPONSE']._serialized_end=1029
+  _globals['_HELLO']._serialized_start=1032
+  _globals['_HELLO']._serialized_end=1207
+  _globals['_WELCOME']._serialized_start=1209
+  _globals['_WELCOME']._serialized_end=1317
+  _globals['_REDIRECT']._serialized_start=1319
+  _globals['_REDIRECT']._serialized_end=1388
+  _globals['_HEARTBEAT']._serialized_start=1391
+  _globals['_HEARTBEAT']._serialized_end=1719
+  _globals['_LAUNCHTOKEN']._serialized_start=1721
+  _globals['_LAUNCHTOKEN']._serialized_end=1797
+  _globals['_NODEMETRICS']._serialized_start=1800
+  _globals['_NODEMETRICS']._serialized_end=2389
+  _globals['_NODEMETRICS_HEALTHCHECKSENTRY']._serialized_start=2338
+  _globals['_NODEMETRICS_HEALTHCHECKSENTRY']._serialized_end=2389
+  _globals['_LEASEGRANT']._serialized_start=2391
+  _globals['_LEASEGRANT']._serialized_end=2431
+  _globals['_SHARDASSIGNMENT']._serialized_start=2434
+  _globals['_SHARDASSIGNMENT']._serialized_end=2629
+  _globals['_PEER']._serialized_start=2631
+  _globals['_PEER']._serialized_end=2676
+  _globals['_ASSIGNMENT']._serialized_start=2679
+  _globals['_ASSIGNMENT']._serialized_end=2880
+  _globals['_JOBASSIGNMENT']._serialized_start=2882
+  _globals['_JOBASSIGNMENT']._serialized_end=2927
+  _globals['_REPLICAREPORT']._serialized_start=2930
+  _globals['_REPLICAREPORT']._serialized_end=3172
+  _globals['_SHARDSTATS']._serialized_start=3175
+  _globals['_SHARDSTATS']._serialized_end=3361
+  _globals['_SHARDSTATSREPORT']._serialized_start=3363
+  _globals['_SHARDSTATSREPORT']._serialized_end=3476
+  _globals['_REPLICAREPORTS']._serialized_start=3478
+  _globals['_REPLICAREPORTS']._serialized_end=3546
+  _globals['_LAUNCHDISPATCH']._serialized_start=3549
+  _globals['_LAUNCHDISPATCH']._serialized_end=3677
+  _globals['_LAUNCHSTOP']._serialized_start=3679
+  _globals['_LAUNCHSTOP']._serialized_end=3755
+  _globals['_LAUNCHREPORT']._serialized_start=3758
+  _globals['_LAUNCHREPORT']._serialized_end=4039
+  _globals['_LAUNCHREPORTACK']._serialized_start=4042
+  _globals['_LAUNCHREPORTACK']._serialized_end=4187
+  _globals['_GOODBYE']._serialized_start=4189
+  _globals['_GOODBYE']._serialized_end=4214
+  _globals['_FAREWELL']._serialized_start=4216
+  _globals['_FAREWELL']._serialized_end=4257
+  _globals['_COPYDECISIONS']._serialized_start=4259
+  _globals['_COPYDECISIONS']._serialized_end=4371
+  _globals['_SESSIONSERVICE']._serialized_start=4771
+  _globals['_SESSIONSERVICE']._serialized_end=4866
 # @@protoc_insertion_point(module_scope)

@@ -4,6 +4,7 @@ isort:skip_file
 The session between a worker and the leader: one bidirectional stream."""
 
 from collections import abc as _abc
+from coordinator.api.v1 import metrics_pb2 as _metrics_pb2
 from coordinator.api.v1 import types_pb2 as _types_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
@@ -361,6 +362,8 @@ class Heartbeat(_message.Message):
     METRICS_FIELD_NUMBER: _builtins.int
     LAUNCHES_FIELD_NUMBER: _builtins.int
     LAUNCH_SLOTS_FREE_FIELD_NUMBER: _builtins.int
+    SAMPLES_FIELD_NUMBER: _builtins.int
+    PARTITION_SAMPLES_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     """Number of this heartbeat in this session, from 1."""
     applied_generation: _builtins.int
@@ -377,6 +380,14 @@ class Heartbeat(_message.Message):
         disappears from this list is lost.
         """
 
+    @_builtins.property
+    def samples(self) -> _containers.RepeatedCompositeFieldContainer[_metrics_pb2.MetricSample]:
+        """Resource and handler metrics of the worker and its pools; empty if the previous ones still apply."""
+
+    @_builtins.property
+    def partition_samples(self) -> _containers.RepeatedCompositeFieldContainer[_metrics_pb2.PartitionSamples]:
+        """Metrics of the dispatchers that it hosts."""
+
     def __init__(
         self,
         *,
@@ -385,10 +396,12 @@ class Heartbeat(_message.Message):
         metrics: Global___NodeMetrics | None = ...,
         launches: _abc.Iterable[Global___LaunchToken] | None = ...,
         launch_slots_free: _builtins.int | None = ...,
+        samples: _abc.Iterable[_metrics_pb2.MetricSample] | None = ...,
+        partition_samples: _abc.Iterable[_metrics_pb2.PartitionSamples] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_launch_slots_free", b"_launch_slots_free", "launch_slots_free", b"launch_slots_free", "metrics", b"metrics"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_launch_slots_free", b"_launch_slots_free", "applied_generation", b"applied_generation", "launch_slots_free", b"launch_slots_free", "launches", b"launches", "metrics", b"metrics", "sequence", b"sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_launch_slots_free", b"_launch_slots_free", "applied_generation", b"applied_generation", "launch_slots_free", b"launch_slots_free", "launches", b"launches", "metrics", b"metrics", "partition_samples", b"partition_samples", "samples", b"samples", "sequence", b"sequence"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__launch_slots_free: _TypeAlias = _typing.Literal["launch_slots_free"]  # noqa: Y015
     _WhichOneofArgType__launch_slots_free: _TypeAlias = _typing.Literal["_launch_slots_free", b"_launch_slots_free"]  # noqa: Y015
@@ -471,9 +484,9 @@ class NodeMetrics(_message.Message):
     RUNNING_TASKS_FIELD_NUMBER: _builtins.int
     ACCEPTS_TASKS_FIELD_NUMBER: _builtins.int
     cpu_percent: _builtins.float
-    """Host CPU utilization since the previous sample, 0 to 100."""
+    """CPU utilization of the host or of the worker's cgroup limit, whichever is higher, 0 to 100."""
     memory_percent: _builtins.float
-    """Host memory utilization, 0 to 100."""
+    """Memory utilization of the host or of the worker's cgroup limit, whichever is higher, 0 to 100."""
     disk_percent: _builtins.float
     """Utilization of the file system that holds the worker's data, 0 to 100."""
     network_received_bytes_per_s: _builtins.float

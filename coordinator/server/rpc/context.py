@@ -9,7 +9,10 @@ from __future__ import annotations
 import asyncio
 import uuid
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+from grpc import aio
 
 from coordinator.api.v1 import cluster_pb2, command_pb2, session_pb2
 from coordinator.config.settings import ClusterConfig, MasterSettings
@@ -28,7 +31,9 @@ from coordinator.model.errors import (
 )
 from coordinator.raft.node import RaftNode
 from coordinator.raft.protocol.proposals import check_size
-from coordinator.serving import Call
+from coordinator.serving import Call, Master
+
+T = TypeVar("T")
 
 CALL_TIMEOUT_S = 30.0
 """Default and maximum timeout of a call."""
@@ -50,6 +55,7 @@ class MasterContext:
     self_id: str
     raft: RaftNode
     clock: Clock
+    channel: Callable[[str], aio.Channel]
     started_ms: WallMs
     stopping: asyncio.Event
     """Set when shutdown begins, which ends all streams."""
@@ -59,6 +65,14 @@ class MasterContext:
     """See `Master.heartbeat`."""
     count_proposal: Callable[[str, str, int], None] = lambda source, outcome, count: None
     """Metrics callback for finished proposals: (source, outcome, count)."""
+    _shared: dict[object, Any] = field(default_factory=dict, compare=False, repr=False)
+
+    def shared(self, create: Callable[[Master], T]) -> T:
+        """Return this master's one result of `create(self)`."""
+        if create not in self._shared:
+            self._shared[create] = create(self)
+        instance: T = self._shared[create]
+        return instance
 
     @property
     def me(self) -> MasterSettings:

@@ -46,11 +46,15 @@ class MasterChannels:
 
     def cluster(self, master_id: str) -> cluster_pb2_grpc.ClusterServiceAsyncStub:
         """Return a ClusterService stub for a master."""
+        return cluster_pb2_grpc.ClusterServiceStub(self.channel(master_id))
+
+    def channel(self, master_id: str) -> aio.Channel:
+        """Return the channel to a master."""
         channel = self._channels.get(master_id)
         if channel is None:
             channel = open_channel(self._addresses[master_id], channel_options(), self._credentials)
             self._channels[master_id] = channel
-        return cluster_pb2_grpc.ClusterServiceStub(channel)
+        return channel
 
     async def close(self) -> None:
         """Close all channels."""

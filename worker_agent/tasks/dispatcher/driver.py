@@ -21,6 +21,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 from coordinator.api.v1 import catalog_pb2, task_pb2
 from coordinator.api.v1.dispatch_pb2 import DispatcherFrame, ExecutorFrame
+from coordinator.api.v1.metrics_pb2 import PartitionSamples
 from coordinator.api.v1.task_pb2 import SubmitOutcome, Task, TaskSubmission
 from coordinator.config.settings import ClusterConfig
 from coordinator.model import Clock
@@ -34,6 +35,7 @@ from worker_agent.tasks.backends.interface import RecordStore
 from worker_agent.tasks.dispatcher import lifecycle
 from worker_agent.tasks.dispatcher.admission import admit
 from worker_agent.tasks.dispatcher.backlog import BacklogPump
+from worker_agent.tasks.dispatcher.load import LoadMeter
 from worker_agent.tasks.dispatcher.machine import DispatchMachine
 from worker_agent.tasks.dispatcher.records import DONE, FINISHED_INDEX, FORWARDED_INDEX, OPEN, PAGE_ROWS, Records
 from worker_agent.tasks.dispatcher.table import Turn
@@ -107,6 +109,7 @@ class Dispatcher:
         self._home = home
         self._next_stage = next_stage
         self._observe = observe
+        self._meter = LoadMeter(clock.monotonic())
         self._inbox: deque[_Event] = deque()
         self._applying: list[_Event] = []
         self._turn_ms = 0
@@ -215,6 +218,10 @@ class Dispatcher:
             backend = self._config.tasks.queues.backend(queue)
             stats.queues.add(name=queue, backend=backend, problem=self.machine.problems.get(queue, ""))
         return stats
+
+    def samples(self) -> PartitionSamples:
+        """Return the partition's metrics for the leader."""
+        return self._meter.report(self.partition, self.machine, self.clock.monotonic(), self.clock.wall_ms())
 
     # Executors
 
@@ -411,6 +418,7 @@ class Dispatcher:
         for task in turn.forwards:
             self._spawn(self._forward(task))
         self._observe(turn)
+        self._meter.observe(turn, self.clock.monotonic())
 
     async def _sweep(self) -> bool:
         """Delete a batch of expired records. Return whether more may be due."""

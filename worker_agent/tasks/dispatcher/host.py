@@ -11,6 +11,7 @@ from contextlib import suppress
 from functools import partial
 
 from coordinator.api.v1 import catalog_pb2, task_pb2
+from coordinator.api.v1.metrics_pb2 import PartitionSamples
 from coordinator.config.settings import ClusterConfig
 from coordinator.model import Clock
 from coordinator.model.errors import CoordinatorError, NotPrimary, TaskNotFound
@@ -75,6 +76,11 @@ class Dispatchers:
     def stats(self) -> list[task_pb2.PartitionStats]:
         """Return the statistics of the partitions dispatched here."""
         return [each.stats() for each in self._running.values() if each.is_loaded and each.failure is None]
+
+    def samples(self) -> list[PartitionSamples]:
+        """Return the metrics of the partitions dispatched here, except those whose tasks are partly unreadable."""
+        loaded = (each for each in self._running.values() if each.is_loaded and each.failure is None)
+        return [each.samples() for each in loaded if not each.machine.table.is_partial]
 
     @property
     def problem(self) -> str:

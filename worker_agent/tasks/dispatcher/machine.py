@@ -40,6 +40,7 @@ FORWARDS_MAX = 100
 DELIVERY_WAIT_MS = 500
 """How long slots are kept for an urgent task that is passing through the broker."""
 BACKGROUND_BURST_S = 0.1
+_ERROR_OUTCOMES = {*lifecycle.RETRIED_OUTCOMES, task_pb2.ATTEMPT_OUTCOME_REJECTED}
 
 Report = dispatch_pb2.AttemptRef | dispatch_pb2.StepCheckpoint | dispatch_pb2.EmittedOutput | dispatch_pb2.AttemptResult
 
@@ -142,6 +143,7 @@ class DispatchMachine:
                 raise QueueFull(f"the buffer of pipeline stage {entry.name} is full ({buffer} items); try again later")
         table.add(entry, self._now_ms)
         self._totals[entry.priority].submitted_total += 1
+        self._observe("request_rate", entry, 1)
         return True
 
     def cancel(self, task_id: str) -> Task:
@@ -272,7 +274,7 @@ class DispatchMachine:
         output, stage = entry.task.output, entry.task.pipeline.stage
         if not output:
             entry.output_bytes = 0
-            self._observe("first_output", entry)
+            self._observe_latency("first_output_time", entry)
         elif emitted.index <= output[-1].index:
             return
         added = output.add(stage=stage, attempt=emitted.attempt, index=emitted.index, value=emitted.value)
@@ -291,13 +293,17 @@ class DispatchMachine:
     def _end_attempt(self, instance: Instance, entry: Entry, result: dispatch_pb2.AttemptResult) -> None:
         del instance.running[entry.id]
         succeeded = result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED
+        if succeeded or result.outcome in _ERROR_OUTCOMES:
+            self._observe("error_rate", entry, 0 if succeeded else 100)
         if succeeded or result.outcome in lifecycle.RETRIED_OUTCOMES:
             duration_ms = max(0, self._now_ms - entry.task.attempts[-1].started_unix_ms)
             totals = self._totals[entry.priority]
             totals.service_s_total += duration_ms / 1000
+            self._observe("service_time", entry, duration_ms)
             if succeeded:
                 totals.succeeded_total += 1
-                self._observe("completion", entry)
+                self._observe("tasks_completed", entry, 1)
+                self._observe_latency("response_time", entry)
             else:
                 totals.failed_total += 1
             if instance.is_connected:
@@ -310,9 +316,12 @@ class DispatchMachine:
         lifecycle.finish(entry.task, state, self._now_ms, error)
         self.table.update(entry, self._now_ms)
 
-    def _observe(self, milestone: str, entry: Entry) -> int:
+    def _observe(self, metric: str, entry: Entry, value: float) -> None:
+        self.table.turn.observations.append((metric, entry, value))
+
+    def _observe_latency(self, metric: str, entry: Entry) -> int:
         elapsed_ms = max(0, self._now_ms - entry.due_ms)
-        self.table.turn.latencies.append((milestone, entry.priority, elapsed_ms))
+        self._observe(metric, entry, elapsed_ms)
         return elapsed_ms
 
     # Time and claims
@@ -350,6 +359,9 @@ class DispatchMachine:
                 del self.instances[instance.id]
 
     def _expire(self, entry: Entry) -> None:
+        self._observe("error_rate", entry, 100)
+        if not entry.task.attempts:
+            self._observe("sla_percent", entry, 0)
         limit = "deadline" if entry.task.has_deadline else "time to live"
         reason = self.waiting_reason(entry, self._now_s, self._now_ms)
         self._finish(entry, lifecycle.EXPIRED, f"the {limit} passed while it was waiting: {reason}")
@@ -441,12 +453,28 @@ class DispatchMachine:
             earliest_s = self._now_s - BACKGROUND_BURST_S
             self._background_at_s = max(self._background_at_s, earliest_s) + self._background_interval_s
         if assignment.attempt == 1:
-            totals, waited_s = self._totals[entry.priority], self._observe("start", entry) / 1000
+            totals, waited_s = self._totals[entry.priority], self._observe_latency("wait_time", entry) / 1000
             totals.started_total += 1
-            totals.started_in_sla_total += waited_s <= CLASSES[entry.priority].sla_s
+            is_in_sla = waited_s <= CLASSES[entry.priority].sla_s
+            totals.started_in_sla_total += is_in_sla
+            self._observe("sla_percent", entry, 100 * is_in_sla)
             totals.wait_s_total += waited_s
 
     # Inspection
+
+    def routable_slots(self, now_s: float) -> int:
+        """Count the slots on instances that can receive tasks."""
+        return sum(each.status.slots for each in self.instances.values() if not self._excluded_reason(each, now_s))
+
+    def has_back_pressure(self, lane: Lane) -> bool:
+        """Return whether a lane waits for the next pipeline stage."""
+        return bool(self._back_pressure(lane.stage))
+
+    def is_rate_limited(self, lane: Lane, now_s: float) -> bool:
+        """Return whether a lane waits for a rate limit instead of a slot."""
+        # The limit lifts for a moment before each claim. A lane that waits for slots falls a whole burst behind it.
+        margin_s = max(0.0, BACKGROUND_BURST_S / 2 - self._background_interval_s)
+        return lane.priority == BACKGROUND and self._background_at_s > now_s - margin_s
 
     def _excluded_reason(self, instance: Instance, now_s: float) -> str:
         if not instance.is_connected:

@@ -15,6 +15,7 @@ from worker_agent.tasks.dispatcher.table import Turn
 from worker_agent.telemetry.health import PREFIX
 
 BUCKETS_S = sorted({0.005, 0.02, 0.05, 0.1, 1, 10, 3600, *(each.sla_s for each in CLASSES.values())})
+_MILESTONES = {"wait_time": "start", "first_output_time": "first_output", "response_time": "completion"}
 _CLASS_METRICS = (
     ("tasks_ready", "ready", "Waiting tasks that only need a slot."),
     ("tasks_delayed", "delayed", "Waiting tasks that are not due."),
@@ -51,8 +52,9 @@ class TaskMetrics(Collector):
 
     def observe(self, pool: str, turn: Turn) -> None:
         """Record a committed turn."""
-        for milestone, priority, elapsed_ms in turn.latencies:
-            self._latency_child(pool, CLASSES[priority].name, milestone).observe(elapsed_ms / 1000)
+        for metric, entry, elapsed_ms in turn.observations:
+            if milestone := _MILESTONES.get(metric):
+                self._latency_child(pool, CLASSES[entry.priority].name, milestone).observe(elapsed_ms / 1000)
         for task in turn.changed.values():
             if task.state in FINAL_STATES:
                 self._finished_child(pool, CLASSES[task.priority].name, task.state).inc()

@@ -50,8 +50,8 @@ class Turn:
     """The queue and task id of broker messages."""
     emitted: set[str] = field(default_factory=set)
     """Tasks with new output."""
-    latencies: list[tuple[str, Priority, int]] = field(default_factory=list)
-    """Milestone, class and milliseconds."""
+    observations: list[tuple[str, Entry, float]] = field(default_factory=list)
+    """Metric name, task and value."""
 
 
 class TaskTable:

@@ -31,6 +31,7 @@ from worker_agent.tasks.executor.process import CANCEL_GRACE_S
 from worker_agent.tasks.executor.state import TaskState
 from worker_agent.tasks.executor.stream import DispatcherStream
 from worker_agent.tasks.executor.supervisor import Supervisor
+from worker_agent.telemetry.recorded import RecordedMetrics
 
 POLL_S = 1.0
 ACK_TIMEOUT_S = 1.0
@@ -58,7 +59,8 @@ class Executor:
         self._clock = clock
         self._metrics = metrics
         sdk = SdkSettings.from_config(config, Path(config.data_directory) / settings.id)
-        self._supervisor = Supervisor(settings, sdk, self._send_status)
+        self.recorded = RecordedMetrics(clock.monotonic())
+        self._supervisor = Supervisor(settings, sdk, self.recorded, self._send_status)
         self._state = TaskState(cluster, config.tasks, clock)
         self.cache = CacheVersions(cluster)
         self._services = Services(self._supervisor, self._state, cluster.task_router, self.cache, sdk.payload_bytes_max)
@@ -211,6 +213,7 @@ class Executor:
             weight=self._instance.weight,
             cpu_percent=metrics.cpu_percent,
             memory_percent=metrics.memory_percent,
+            thinking_ms=self.recorded.thinking_ms,
             is_dedicated=self._settings.dedicated,
         )
 

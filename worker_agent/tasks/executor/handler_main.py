@@ -21,6 +21,7 @@ from pydantic import TypeAdapter
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, task_pb2
 from coordinator.model.errors import ConfigError, InvalidRequest
 from coordinator.tasks.model import ERROR_CHARS_MAX
+from worker_agent.sdk import metrics
 from worker_agent.sdk.app import App
 from worker_agent.sdk.context import Invocation
 from worker_agent.sdk.errors import PermanentError, RetryAfter, Throttled
@@ -48,6 +49,7 @@ class _Service:
     def __init__(self, app: App | ConfigError, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.channel = Channel(reader, writer, lambda method, *arguments: getattr(self, method)(*arguments))
         self._app = app
+        self._collections = metrics.CollectionCounter()
         self._running: dict[int, tuple[asyncio.Task[Any], AttemptLog]] = {}
 
     async def load(self, settings: dict[str, Any]) -> tuple[str, dict[str, Any]]:
@@ -56,6 +58,7 @@ class _Service:
             raise app
         self._runner = Runner(app, TypeAdapter(SdkSettings).validate_python(settings))
         tasks = [handler.definition for handler in app.handlers.values()]
+        self._pools = {task.name: task.pool for task in tasks}
         definitions = catalog_pb2.RegisterAppRequest(tasks=tasks, pipelines=app.pipelines.values())
         return definitions.SerializeToString().hex(), app.pools()
 
@@ -76,8 +79,10 @@ class _Service:
         assert task is not None
         self._running[number] = task, log
         current_logs.set((log,))
+        call = Invocation(*invocation)
+        metrics.current_pool.set(self._pools.get(call.name, ""))
         try:
-            result, writes = await self._runner.run(Invocation(*invocation), _RemoteRuntime(self.channel, number))
+            result, writes = await self._runner.run(call, _RemoteRuntime(self.channel, number))
         except BaseException as error:
             if throttled := _find_throttle(error):
                 return {
@@ -112,6 +117,11 @@ class _Service:
         task, log = self._running[number]
         task.cancel()
         return _valid_unicode(log.text)
+
+    async def collect_metrics(self) -> tuple[object, object]:
+        """Return the events since the last call, and the gauges."""
+        metrics.record("gc_frequency", self._collections.take())
+        return metrics.drain(), metrics.gauges()
 
     async def ping(self) -> None:
         """Show that the event loop is running."""

@@ -28,6 +28,7 @@ from worker_agent.process.watchdog import Watchdog
 from worker_agent.sdk.context import Invocation
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, ChannelClosed
+from worker_agent.telemetry.recorded import RecordedMetrics
 
 if TYPE_CHECKING:
     from worker_agent.tasks.executor.attempt import Attempt
@@ -37,6 +38,7 @@ CANCEL_GRACE_S = 2.0
 """How long a cancelled handler may take to stop."""
 BLOCKED_S_MAX = 10.0
 MONITOR_INTERVAL_S = 0.5
+METRICS_INTERVAL_S = 1.0
 EXIT_GRACE_S = 1.0
 """Time for `atexit` functions, such as a trace exporter's flush."""
 RETIRE_MEMORY_SHARE = 0.75
@@ -51,11 +53,17 @@ class HandlerProcess:
     """Starts a handler process, runs attempts in it, and removes its process tree at the end."""
 
     def __init__(
-        self, settings: WorkerSettings, sdk: SdkSettings, watchdog: Watchdog, on_change: Callable[[], None]
+        self,
+        settings: WorkerSettings,
+        sdk: SdkSettings,
+        recorded: RecordedMetrics,
+        watchdog: Watchdog,
+        on_change: Callable[[], None],
     ) -> None:
         """Start the process. `on_change` is called when it is retired and when it has exited."""
         self._settings = settings
         self._sdk = sdk
+        self._recorded = recorded
         self._watchdog = watchdog
         self._on_change = on_change
         self._loop = asyncio.get_running_loop()
@@ -92,6 +100,7 @@ class HandlerProcess:
         await self._set_up("start")
         self._is_started = True
         self._background.append(asyncio.create_task(self._monitor()))
+        self._background.append(asyncio.create_task(self._poll_metrics()))
 
     async def _set_up(self, method: str, *arguments: Any) -> Any:
         try:
@@ -197,7 +206,9 @@ class HandlerProcess:
         is_graceful = not self.exit_reason
         if is_graceful and self._is_started:
             with contextlib.suppress(ChannelClosed, TimeoutError):
-                await asyncio.wait_for(self.call("close"), self._settings.stop_grace_s)
+                async with asyncio.timeout(self._settings.stop_grace_s):
+                    await self._collect_metrics()
+                    await self.call("close")
         for task in self._background:
             task.cancel()
         await asyncio.wait([exited], timeout=EXIT_GRACE_S if is_graceful and self._channel else 0)
@@ -224,6 +235,20 @@ class HandlerProcess:
         if number not in self.attempts:
             raise TaskCancelled("the attempt has ended")
         return await self.attempts[number].serve(method, *arguments)
+
+    async def _poll_metrics(self) -> None:
+        try:
+            with contextlib.suppress(ChannelClosed):
+                while True:
+                    await asyncio.sleep(METRICS_INTERVAL_S)
+                    await self._collect_metrics()
+        finally:
+            self._recorded.set_gauges(self, [])
+
+    async def _collect_metrics(self) -> None:
+        events, gauges = await self.call("collect_metrics")
+        self._recorded.add(events)
+        self._recorded.set_gauges(self, gauges)
 
     async def _monitor(self) -> None:
         assert self._child is not None

@@ -17,6 +17,7 @@ from coordinator.runtime.backoff import Backoff
 from worker_agent.process.watchdog import Watchdog
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.tasks.executor.process import HandlerProcess
+from worker_agent.telemetry.recorded import RecordedMetrics
 
 SHARED = ""
 """The process group of the pools that have no processes of their own."""
@@ -32,10 +33,13 @@ _log = logging.getLogger(__name__)
 class Supervisor:
     """Owns the handler processes of one instance."""
 
-    def __init__(self, settings: WorkerSettings, sdk: SdkSettings, on_change: Callable[[], None]) -> None:
+    def __init__(
+        self, settings: WorkerSettings, sdk: SdkSettings, recorded: RecordedMetrics, on_change: Callable[[], None]
+    ) -> None:
         """Create a supervisor that calls `on_change` when `is_ready` may have changed."""
         self._settings = settings
         self._sdk = sdk
+        self._recorded = recorded
         self._on_change = on_change
         self._watchdog = Watchdog(grace_s=0.5)
         self._changed = asyncio.Event()
@@ -127,7 +131,7 @@ class Supervisor:
         return [process for process in group if not process.retired.is_set()]
 
     def _spawn(self) -> HandlerProcess:
-        process = HandlerProcess(self._settings, self._sdk, self._watchdog, self._notify)
+        process = HandlerProcess(self._settings, self._sdk, self._recorded, self._watchdog, self._notify)
         self._processes.add(process)
         process.ended.add_done_callback(lambda _: self._processes.discard(process))
         return process

@@ -20,7 +20,7 @@ from coordinator.machine.machine import apply
 from coordinator.machine.state import State
 from coordinator.model import ManualClock, WallMs
 from coordinator.model.errors import InvalidRequest, OutcomeUnknown, RefusalReason, Refused
-from coordinator.serving import Call
+from coordinator.serving import Call, Master
 from tests.support.cron_harness import START_MS, CronHarness
 from tests.support.machine_driver import late_enough
 
@@ -96,7 +96,7 @@ def master() -> OneMaster:
 @pytest.fixture
 def service(master: OneMaster) -> CronService:
     """The servicer under test."""
-    return CronService(master)
+    return CronService(cast(Master, master))
 
 
 def spec(job_id: str = "tick", **fields: Any) -> types_pb2.CronJobSpec:

@@ -1,0 +1,32 @@
+"""An application that produces known load, for the metrics tests."""
+
+import asyncio
+import gc
+import sys
+
+from worker_agent import App, Context
+from worker_agent.sdk.metrics import in_progress, record
+
+app = App()
+
+
+@app.task(pool="gpt", priority="P4")
+async def ask(ctx: Context) -> None:
+    record("gpt_tokens_per_min", 500)
+    record("gpt_response_time", 6_000)
+    gc.collect()
+
+
+@app.task(pool="gpt")
+async def throttled(ctx: Context) -> None:
+    with in_progress("throttled_slots"):
+        await asyncio.Event().wait()
+
+
+@app.task(pool="tools")
+async def burn(ctx: Context) -> None:
+    child = await asyncio.create_subprocess_exec(sys.executable, "-c", "held = b'x' * (200 << 20)\nwhile True: pass")
+    try:
+        await child.wait()
+    finally:
+        child.kill()

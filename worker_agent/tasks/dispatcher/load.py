@@ -1,0 +1,78 @@
+"""Summarize one dispatcher's load for the leader, per pool, class and pipeline stage. Pure."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from coordinator.api.v1.metrics_pb2 import PartitionSamples
+from coordinator.monitoring.registry import Subject
+from coordinator.monitoring.samples import ActiveUsers, EventWindow, Sample
+from coordinator.tasks.model import CLASSES, Priority
+from worker_agent.tasks.dispatcher.machine import DispatchMachine
+from worker_agent.tasks.dispatcher.queues import Phase
+from worker_agent.tasks.dispatcher.table import Turn
+
+ARRIVAL_WINDOW_S = 10.0
+_PHASE_METRICS = {
+    Phase.SERIAL: "tasks_blocked",
+    Phase.PUBLISHED: "queue_depth",
+    Phase.READY: "queue_depth",
+    Phase.RUNNING: "busy_slots",
+    Phase.FORWARDING: "tasks_blocked",
+}
+"""Tasks in any other phase count as delayed."""
+_ZERO_WHEN_IDLE = (*_PHASE_METRICS.values(), "tasks_delayed", "request_rate", "tasks_completed", "oldest_wait_time")
+
+
+class LoadMeter:
+    """Collects the events of one dispatcher's committed turns."""
+
+    def __init__(self, now_s: float) -> None:
+        self._arrivals = EventWindow[tuple[str, Priority, str]](now_s, ARRIVAL_WINDOW_S)
+        self._events = EventWindow[tuple[str, Priority, str]](now_s)
+        self._users = ActiveUsers()
+
+    def observe(self, turn: Turn, now_s: float) -> None:
+        """Record a committed turn."""
+        for metric, entry, value in turn.observations:
+            window = self._arrivals if metric == "request_rate" else self._events
+            window.add((metric, entry.priority, entry.stage), value)
+        if turn.observations:
+            self._users.add({entry.user for _, entry, _ in turn.observations}, now_s)
+
+    def report(self, partition: str, machine: DispatchMachine, now_s: float, now_ms: int) -> PartitionSamples:
+        """Return the current samples. The cost does not depend on the number of tasks."""
+        samples = defaultdict[Subject, Sample](lambda: Sample(dict.fromkeys(_ZERO_WHEN_IDLE, 0)))
+        table, pool = machine.table, samples[Subject("pool", machine.pool.name)]
+
+        def affected(priority: Priority, stage: str = "") -> list[Sample]:
+            found = [pool, samples[Subject("class", CLASSES[priority].name)]]
+            return [*found, samples[Subject("stage", stage)]] if stage else found
+
+        pool.values.update(slots=machine.routable_slots(now_s), dead_letters=len(table.dead))
+        for (priority, phase), count in table.class_counts.items():
+            if phase is not None:
+                for sample in affected(priority):
+                    sample.add(_PHASE_METRICS.get(phase, "tasks_delayed"), count)
+        for (stage, phase), count in table.stage_counts.items():
+            if phase is not None:
+                samples[Subject("stage", stage)].add(_PHASE_METRICS.get(phase, "tasks_delayed"), count)
+        for lane in table.ready.lanes.values():
+            # More instances would not start these tasks any sooner, so they are not demand.
+            is_blocked, is_limited = machine.has_back_pressure(lane), machine.is_rate_limited(lane, now_s)
+            for sample in affected(lane.priority, lane.stage):
+                if is_blocked or is_limited:
+                    sample.add("queue_depth", -lane.size)
+                    sample.add("tasks_blocked" if is_blocked else "tasks_delayed", lane.size)
+                else:
+                    sample.values["oldest_wait_time"] = max(
+                        sample.values["oldest_wait_time"], now_ms - lane.head.due_ms
+                    )
+        for (metric, priority, stage), total, count, elapsed_s in self._arrivals.read(now_s) + self._events.read(now_s):
+            for sample in affected(priority, stage):
+                sample.add_events(metric, total, count, elapsed_s)
+        return PartitionSamples(
+            partition=partition,
+            samples=[sample.to_proto(subject) for subject, sample in samples.items()],
+            user_hashes=self._users.hashes(now_s),
+        )

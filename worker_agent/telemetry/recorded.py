@@ -1,0 +1,58 @@
+"""Combine the metrics that handler processes record, per pool and for the whole worker. Pure."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+
+from coordinator.monitoring.registry import METRICS, Subject
+from coordinator.monitoring.samples import EventWindow, Sample
+
+THIS_NODE = Subject("node")
+
+
+class RecordedMetrics:
+    """The last minute of events, and the gauges of the running processes."""
+
+    def __init__(self, now_s: float) -> None:
+        self._events = EventWindow[tuple[str, str]](now_s)
+        self._seen: set[tuple[str, str]] = set()
+        self._gauges: dict[object, list[tuple[str, str, int]]] = {}
+        self.have_gauges_changed = False
+        """Since the last call of `samples`."""
+        self.thinking_ms = 0.0
+        """The mean thinking time at that call, for the load balancer."""
+
+    def add(self, events: Iterable[tuple[str, str, float, int]]) -> None:
+        """Add rows from `worker_agent.sdk.metrics.drain`."""
+        for pool, name, total, count in events:
+            if name in METRICS:  # A handler process that started after an upgrade may know more metrics.
+                self._seen.add((pool, name))
+                self._events.add((pool, name), total, count)
+
+    def set_gauges(self, process: object, gauges: list[tuple[str, str, int]]) -> None:
+        """Replace a process's gauges. Pass none when it has exited."""
+        self.have_gauges_changed |= self._gauges.pop(process, []) != gauges
+        if gauges:
+            self._gauges[process] = gauges
+
+    def samples(self, now_s: float) -> defaultdict[Subject, Sample]:
+        """Return the samples of this worker and its pools. A rate that was once recorded falls to zero."""
+        self.have_gauges_changed = False
+        samples: defaultdict[Subject, Sample] = defaultdict(Sample)
+        for (pool, name), total, count, elapsed_s in [
+            *((key, 0, 0, 1) for key in self._seen),
+            *self._events.read(now_s),
+        ]:
+            for subject in _subjects(pool):
+                samples[subject].add_events(name, total, count, elapsed_s)
+        for gauges in self._gauges.values():
+            for pool, name, value in gauges:
+                for subject in _subjects(pool):
+                    samples[subject].add(name, value)
+        self.thinking_ms = samples[THIS_NODE].values.get("gpt_thinking_time", 0)
+        return samples
+
+
+def _subjects(pool: str) -> tuple[Subject, ...]:
+    return (THIS_NODE, Subject("pool", pool)) if pool else (THIS_NODE,)

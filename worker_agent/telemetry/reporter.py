@@ -1,0 +1,86 @@
+"""Sample this worker's metrics and attach them to its heartbeats.
+
+Resource and handler metrics are sent once per interval, and at once to a new leader. Dispatchers report about twice a
+second, because the autoscaler reacts to their queues.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+from coordinator.api.v1.metrics_pb2 import PartitionSamples
+from coordinator.api.v1.session_pb2 import Heartbeat
+from coordinator.model import Clock
+from coordinator.model.options import DAY_S
+from coordinator.runtime.threads import in_thread
+from worker_agent.sdk.metrics import CollectionCounter
+from worker_agent.telemetry.recorded import THIS_NODE, RecordedMetrics
+from worker_agent.telemetry.resources import ResourceSampler
+
+FIRST_SAMPLE_S = 2.0
+PARTITIONS_INTERVAL_S_MIN = 0.4
+UNANSWERED_MAX = 100
+
+
+class MetricsReporter:
+    """Builds the metric samples of heartbeats."""
+
+    def __init__(
+        self,
+        clock: Clock,
+        recorded: RecordedMetrics,
+        partitions: Callable[[], Iterable[PartitionSamples]],
+        certificate_expires_ms: Callable[[], int],
+    ) -> None:
+        self._clock = clock
+        self._recorded = recorded
+        self._partitions = partitions
+        self._certificate_expires_ms = certificate_expires_ms
+        self.resources: dict[str, float] = {}
+        """The latest system metrics."""
+        self._has_news = False
+        self._partitions_due_s = -math.inf
+        self._sent_at_s: dict[int, float] = {}
+        self._round_trips_ms: list[float] = []
+
+    async def run(self, directory: Path, interval_s: float) -> None:
+        """Sample the system metrics until cancelled."""
+        sampler, collections = ResourceSampler(directory), CollectionCounter()
+
+        def sample() -> dict[str, float]:
+            return sampler.sample(self._clock.monotonic())
+
+        await in_thread(sample)
+        await asyncio.sleep(min(FIRST_SAMPLE_S, interval_s))
+        while True:
+            values = await in_thread(sample)
+            if round_trips_ms := sorted(self._round_trips_ms):
+                values["network_latency"] = round_trips_ms[len(round_trips_ms) // 2]
+            if expires_ms := self._certificate_expires_ms():
+                values["certificate_days_left"] = (expires_ms - self._clock.wall_ms()) / 1000 / DAY_S
+            self._recorded.add([("", "gc_frequency", collections.take(), 1)])
+            self.resources, self._round_trips_ms, self._has_news = values, [], True
+            await asyncio.sleep(interval_s)
+
+    def on_heartbeat(self, heartbeat: Heartbeat) -> None:
+        """Add the samples that are due to a heartbeat that is about to be sent."""
+        now_s, is_new_session = self._clock.monotonic(), heartbeat.sequence == 1
+        if is_new_session or len(self._sent_at_s) >= UNANSWERED_MAX:
+            self._sent_at_s.clear()
+        if is_new_session or self._has_news or self._recorded.have_gauges_changed:
+            self._has_news = False
+            samples = self._recorded.samples(now_s)
+            samples[THIS_NODE].values.update(self.resources)
+            heartbeat.samples.extend(sample.to_proto(subject) for subject, sample in samples.items())
+        if is_new_session or now_s >= self._partitions_due_s:
+            self._partitions_due_s = now_s + PARTITIONS_INTERVAL_S_MIN
+            heartbeat.partition_samples.extend(self._partitions())
+        self._sent_at_s[heartbeat.sequence] = self._clock.monotonic()
+
+    def on_lease_grant(self, sequence: int) -> None:
+        """Record the round trip of a heartbeat."""
+        if (sent_at_s := self._sent_at_s.pop(sequence, None)) is not None:
+            self._round_trips_ms.append((self._clock.monotonic() - sent_at_s) * 1000)
