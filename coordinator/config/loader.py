@@ -16,6 +16,7 @@ from coordinator.config.environment import CONSUL_TOKEN_VARIABLE, apply_override
 from coordinator.config.reader import Reader
 from coordinator.config.rules import check_daemons
 from coordinator.config.schema import Table, format_table, list_options, to_table
+from coordinator.config.sdk import BrowserSettings, CacheSettings, LlmSettings
 from coordinator.config.settings import ClusterConfig, ConsulSettings, LoggingSettings, MasterSettings, WorkerSettings
 from coordinator.model.errors import ConfigError
 from coordinator.model.options import check_id
@@ -42,8 +43,10 @@ def load(path: pathlib.Path) -> ClusterConfig:
         raise ConfigError([f"{path}:{line}: is not UTF-8: found the byte {byte:#04x}; save it as UTF-8"]) from None
     config = parse(text, str(path), use_environment=True)
     parent = path.parent.resolve()
+    key_file = config.llm.api_key_file
     return dataclasses.replace(
         config,
+        llm=dataclasses.replace(config.llm, api_key_file=key_file and str(parent / key_file)),
         data_directory=str(parent / config.data_directory),
         security=dataclasses.replace(config.security, directory=str(parent / config.security.directory)),
     )
@@ -112,6 +115,9 @@ def shared_digest(config: ClusterConfig) -> str:
         discovery=dataclasses.replace(config.discovery, consul=ConsulSettings()),
         security=dataclasses.replace(config.security, directory=""),
         cron=dataclasses.replace(config.cron, jobs=tuple(sorted(jobs, key=lambda job: job.id))),
+        llm=LlmSettings(),
+        cache=CacheSettings(),
+        browser=BrowserSettings(),
         logging=LoggingSettings(),
         provisioner=ClusterConfig().provisioner,
         provisioners=(),

@@ -10,6 +10,10 @@ from coordinator.model.options import DAY_S, NO_NUL, URL_ADDRESS, URL_LOGIN, URL
 
 ResourceType = Literal["image", "media", "font", "stylesheet", "script"]
 _ADVICE = "with a percent-encoded password"
+API_URL = matches(
+    rf"(https?://{URL_ADDRESS}(/[^\s?#]*)?)?",
+    "is not valid; use an http:// or https:// URL without a password or a query",
+)
 REDIS_URL = matches(rf"(rediss?://{URL_LOGIN}{URL_ADDRESS}{URL_PATH})?", f"is not valid; use a redis:// URL {_ADVICE}")
 POSTGRES_URL = matches(
     rf"(postgres(ql)?://({URL_LOGIN}{URL_ADDRESS})?{URL_PATH})?", f"is not valid; use a postgresql:// URL {_ADVICE}"
@@ -66,3 +70,23 @@ class BrowserSettings:
         for host in self.blocked_hosts:
             if not re.fullmatch(r"[\w-]+(\.[\w-]+)*", host):
                 report.reject((*path, "blocked_hosts"), f'contains {host!r}; use domains such as "example.com"')
+
+
+@dataclass(frozen=True, slots=True)
+class LlmSettings:
+    """The OpenAI-compatible endpoint of ctx.llm. Needs the llm extra."""
+
+    base_url: Annotated[str, API_URL] = field(default="", repr=False)
+    """For example "http://127.0.0.1:8080/v1"; empty uses OPENAI_BASE_URL, or else OpenAI."""
+    model: Annotated[str, NO_NUL] = "gpt-5.2"
+    """The model of calls that do not name one."""
+    api_key: Annotated[str, NO_NUL] = field(default="", repr=False)
+    """Set it with CLUSTER__LLM__API_KEY on each worker; empty uses OPENAI_API_KEY."""
+    api_key_file: Annotated[str, NO_NUL] = ""
+    """A file that holds the key instead, relative to this one. It is read for every call."""
+    reply_tokens_max: Annotated[int, Range(1, 10_000_000)] = 1_024
+    """The max_tokens of calls that do not set it. It includes reasoning, and is reserved from the quota."""
+    timeout_s: Annotated[float, Range(0.01, DAY_S)] = 300.0
+    """Longest wait for a reply, or for the next piece of a streamed one."""
+    batch_size: Annotated[int, Range(1, 1_000)] = 16
+    """Most prompts that ctx.llm.complete sends in one request; 1 disables batching."""

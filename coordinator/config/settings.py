@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 from coordinator.balancing.settings import HealthSettings
 from coordinator.config.addresses import check_address
 from coordinator.config.diagnostics import Report
-from coordinator.config.sdk import BrowserSettings, CacheSettings
+from coordinator.config.sdk import BrowserSettings, CacheSettings, LlmSettings
 from coordinator.config.toml import KeyPath
 from coordinator.cron.settings import CronSettings
 from coordinator.model.options import (
@@ -319,6 +319,7 @@ class ClusterConfig:
     state: StateSettings = field(default_factory=StateSettings)
     cron: CronSettings = field(default_factory=CronSettings)
     tasks: TaskSettings = field(default_factory=TaskSettings)
+    llm: LlmSettings = field(default_factory=LlmSettings)
     cache: CacheSettings = field(default_factory=CacheSettings)
     browser: BrowserSettings = field(default_factory=BrowserSettings)
     health: HealthSettings = field(default_factory=HealthSettings)

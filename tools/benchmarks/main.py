@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import importlib
 import json
+import pkgutil
 import signal
 import sys
 import time
@@ -39,8 +40,8 @@ HELPERS = (
 
 
 def names() -> list[str]:
-    """The benchmarks that there are."""
-    return sorted(path.stem for path in Path(__file__).parent.glob("*.py") if path.stem not in HELPERS)
+    """List the benchmarks, each a module or a package."""
+    return sorted(each.name for each in pkgutil.iter_modules([str(Path(__file__).parent)]) if each.name not in HELPERS)
 
 
 def main(arguments: list[str]) -> int:

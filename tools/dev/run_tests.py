@@ -2,7 +2,8 @@
 
 The default tier needs only Python. --all adds real servers (downloaded from Debian), tests that need root, long fault
 injection and all simulation seeds; see tests/tiers.py. Other arguments go to a single pytest process and select within
-the tier: `tools/test -k planner`, `tools/test --all tests/integration/test_consul.py`.
+the tier: `tools/test -k planner`, `tools/test --all tests/integration/test_consul.py`. `tools/test -m models` downloads
+small language and speech models and runs the examples on them; it needs micromamba or llama-server on PATH.
 """
 
 from __future__ import annotations
@@ -51,7 +52,13 @@ def main(arguments: list[str]) -> int:
     os.environ["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), *os.get_exec_path()])
     os.environ[SERVERS_REQUIRED] = "1"
     # The last -m wins, so `tools/test -m campaign` overrides this selection.
-    pytest = [sys.executable, "-m", "pytest", "-m", "not campaign" if options.all else "not campaign and not full"]
+    pytest = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-m",
+        "not campaign and not models" + ("" if options.all else " and not full"),
+    ]
     if options.durations is not None:
         pytest.append(f"--durations={options.durations}")
 

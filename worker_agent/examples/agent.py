@@ -1,4 +1,4 @@
-"""A small agent with memory. It needs no API key and no download: replace `ask_model` with a call to your model."""
+"""A small agent with memory. It needs no API key and no download. See chat.py for one that calls a model."""
 
 from worker_agent import App, Context
 

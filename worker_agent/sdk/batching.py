@@ -1,13 +1,13 @@
-"""Collect the tasks of a batch handler into calls, by size and by wait."""
+"""Collect the items of concurrent tasks into calls of one function, by size and by wait."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
 from worker_agent.sdk.errors import PermanentError
-from worker_agent.sdk.handler import Handler
 from worker_agent.sdk.invoke import invoke
 from worker_agent.sdk.logs import AttemptLog, current_logs
 
@@ -27,10 +27,12 @@ class _Batch:
 
 
 class Batcher:
-    """Calls one batch handler."""
+    """Calls a function whose parameters and result are lists with one item per task."""
 
-    def __init__(self, handler: Handler) -> None:
-        self._handler = handler
+    def __init__(self, function: Callable[..., Any], size: int, wait_s: float) -> None:
+        self._function = function
+        self._size = size
+        self._wait_s = wait_s
         self._open: _Batch | None = None
 
     async def run(self, arguments: dict[str, Any]) -> Any:
@@ -39,7 +41,7 @@ class Batcher:
             batch = self._open = _Batch()
             batch.call = asyncio.create_task(self._call(batch))
         batch.items.append(item := _Item(arguments, current_logs.get()))
-        if len(batch.items) == self._handler.batch_size:
+        if len(batch.items) == self._size:
             self._close(batch)
         try:
             result = (await asyncio.shield(batch.call))[item]
@@ -60,13 +62,13 @@ class Batcher:
             self._open = None
 
     async def _call(self, batch: _Batch) -> dict[_Item, Any]:
-        timer = asyncio.get_running_loop().call_later(self._handler.batch_wait_s, self._close, batch)
+        timer = asyncio.get_running_loop().call_later(self._wait_s, self._close, batch)
         await batch.ready.wait()
         timer.cancel()
         items = list(batch.items)
         current_logs.set(tuple(log for item in items for log in item.logs))
         columns = {name: [item.arguments[name] for item in items] for name in items[0].arguments}
-        results = await invoke(self._handler.function, **columns)
+        results = await invoke(self._function, **columns)
         if not isinstance(results, list | tuple) or len(results) != len(items):
             raise PermanentError(f"the batch handler must return a list of {len(items)} results, one per task")
         return dict(zip(items, results, strict=True))

@@ -9,6 +9,7 @@ import logging
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextvars import ContextVar
+from functools import cached_property
 from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar, overload
 
 from coordinator.model.errors import InvalidRequest
@@ -19,6 +20,8 @@ from worker_agent.sdk.browser.pool import BrowserPool
 from worker_agent.sdk.cache.api import Cache
 from worker_agent.sdk.cache.tiered import TieredCache, Versions
 from worker_agent.sdk.invoke import invoke
+from worker_agent.sdk.llm.client import Llm
+from worker_agent.sdk.llm.endpoint import Endpoint
 from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.quota import BlockingQuota, Quota
 from worker_agent.sdk.resources import Resources
@@ -135,6 +138,11 @@ class Context(_TaskInfo):
         self._resources = resources
         self._occurrences: dict[str, int] = {}
         self._steps_bytes = sum(len((name + value).encode()) for name, value in invocation.steps.items())
+
+    @cached_property
+    def llm(self) -> Llm:
+        """The language model."""
+        return Llm(self, self._resources.get(Endpoint))
 
     @overload
     async def step(self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
@@ -279,6 +287,17 @@ class BlockingCache:
     delete = _blocking(Cache.delete)
 
 
+class BlockingLlm:
+    """The blocking form of `Llm`."""
+
+    def __init__(self, llm: Llm, loop: asyncio.AbstractEventLoop) -> None:
+        self._target = llm
+        self._loop = loop
+
+    chat = _blocking(Llm.chat)
+    complete = _blocking(Llm.complete)
+
+
 class BlockingContext(_TaskInfo):
     """The first argument of a plain handler: `Context` without `await`."""
 
@@ -298,6 +317,11 @@ class BlockingContext(_TaskInfo):
     def browser(self) -> BlockingBrowser:
         """The browser pool."""
         return BlockingBrowser(self._target.browser, self._loop)
+
+    @property
+    def llm(self) -> BlockingLlm:
+        """The language model."""
+        return BlockingLlm(self._target.llm, self._loop)
 
     step: Callable[..., Any] = _blocking(Context.step)
     emit = _blocking(Context.emit)

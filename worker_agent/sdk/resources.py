@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol, Self, TypeVar, cast
 
-from coordinator.config.sdk import BrowserSettings, CacheSettings
+from coordinator.config.sdk import BrowserSettings, CacheSettings, LlmSettings
 from coordinator.config.settings import ClusterConfig
 
 
@@ -22,6 +22,7 @@ class SdkSettings:
     """The worker's data directory."""
     payload_bytes_max: int
     value_bytes_max: int
+    llm: LlmSettings
     cache: CacheSettings
     browser: BrowserSettings
 
@@ -33,6 +34,7 @@ class SdkSettings:
             directory=str(directory.absolute()),
             payload_bytes_max=config.tasks.payload_bytes_max,
             value_bytes_max=config.state.value_bytes_max,
+            llm=config.llm,
             cache=config.cache,
             browser=config.browser,
         )

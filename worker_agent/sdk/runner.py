@@ -27,7 +27,11 @@ class Runner:
     def __init__(self, app: App, settings: SdkSettings) -> None:
         self._app = app
         self._resources = Resources(settings)
-        self._batchers = {name: Batcher(handler) for name, handler in app.handlers.items() if handler.batch_size}
+        self._batchers = {
+            name: Batcher(handler.function, handler.batch_size, handler.batch_wait_s)
+            for name, handler in app.handlers.items()
+            if handler.batch_size
+        }
         self._checks: dict[str, asyncio.Task[str]] = {}
 
     async def start(self) -> None:

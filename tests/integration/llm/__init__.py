@@ -1,0 +1,1 @@
+"""Tests of ctx.llm and its examples on real clusters."""

@@ -1,0 +1,81 @@
+"""The examples, run as their docstrings say, on llama.cpp, Whisper and Piper."""
+
+import asyncio
+import base64
+import os
+import subprocess
+import sys
+import wave
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from coordinator.dev.local_cluster import LocalCluster
+from tests.support.app_cluster import app_cluster
+from tests.support.llm import EMAIL, app, smtp_server
+from tools.dev import models
+from worker_agent.sdk import metrics
+from worker_agent.sdk.testing import AppTester
+
+pytestmark = [pytest.mark.models, pytest.mark.timeout(1800)]  # The first run downloads and converts the models.
+
+
+@pytest.fixture(scope="module", autouse=True)
+def model_server() -> Iterator[None]:
+    with models.llama_server() as url, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("OPENAI_BASE_URL", url)
+        patch.setenv("CLUSTER__LLM__REPLY_TOKENS_MAX", "32")
+        yield
+
+
+def run_example(cluster: LocalCluster, name: str, *arguments: str | Path, stdin: bytes = b"") -> str:
+    variables = {**os.environ, "CLUSTER_CONFIG": str(cluster.config_path)}
+    command = [sys.executable, "-m", f"worker_agent.examples.{name}", *arguments]
+    return subprocess.check_output(command, env=variables, input=stdin, timeout=180).decode().strip()
+
+
+def test_chat_streams_and_remembers_each_user(tmp_path: Path) -> None:
+    with app_cluster(tmp_path, "worker_agent.examples.chat:app") as cluster:
+        task = cluster.client().tasks.submit("chat", {"message": "My dog is called Biscuit."}, user="ann")
+        pieces = list(task.stream(180))
+        assert len(pieces) > 1
+        assert "".join(pieces) == task.result()
+        assert "Biscuit" in run_example(cluster, "chat", "ann", "What is my dog called?")
+        assert "Biscuit" not in run_example(cluster, "chat", "bob", "What is my dog called?")
+
+
+def test_a_spoken_question_gets_a_spoken_answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in models.speech_variables().items():
+        monkeypatch.setenv(name, value)
+    question, answer = tmp_path / "question.wav", tmp_path / "answer.wav"
+    with app_cluster(tmp_path, "worker_agent.examples.voice:app", workers=1) as cluster:
+        tasks = cluster.client().tasks
+        spoken = tasks.submit("speak", {"text": "What is the capital of France?"}).result(180)
+        question.write_bytes(base64.urlsafe_b64decode(spoken))
+        run_example(cluster, "voice", "ann", question, answer)
+        with wave.open(str(answer)) as file:
+            assert (file.getnchannels(), file.getframerate()) == (1, 8_000)
+        heard = tasks.submit("transcribe", {"audio": base64.urlsafe_b64encode(answer.read_bytes()).decode()})
+        assert "paris" in heard.result(180).lower()
+
+
+def test_an_email_delivered_twice_gets_one_answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with smtp_server(tmp_path / "mail") as address:
+        monkeypatch.setenv("SMTP_SERVER", address)
+        with app_cluster(tmp_path, "worker_agent.examples.mail:app", workers=1) as cluster:
+            [task_id] = {run_example(cluster, "mail", "ann", stdin=EMAIL) for _ in range(2)}
+            message_id = cluster.client().tasks.handle(task_id).result(180)
+    [reply] = [path.read_text() for path in (tmp_path / "mail/new").iterdir()]
+    assert message_id in reply
+    assert "Paris" in reply
+
+
+async def test_each_prompt_of_a_batch_gets_its_own_completion(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("worker_agent.sdk.llm.endpoint.BATCH_WAIT_S", 0.5)
+    metrics.drain()
+    requests = [{"prompt": prompt, "max_tokens": 1} for prompt in ("The capital of France is", "One, two, three,")]
+    async with AppTester(app) as tester:
+        replies = await asyncio.gather(*(tester.run("ask", {"request": request}) for request in requests))
+    assert [reply["text"] for reply in replies] == [" Paris", " four"]
+    assert [total for _, name, total, _ in metrics.drain() if name == "gpt_requests_per_min"] == [1]

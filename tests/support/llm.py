@@ -1,0 +1,113 @@
+"""A scripted model provider, an app that calls it, and an SMTP server."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections import deque
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
+from typing import Any
+
+from aiohttp import web
+
+from coordinator.dev.ports import free_ports
+from worker_agent import App, BlockingContext, Context
+
+USAGE = {"prompt_tokens": 30, "completion_tokens": 12}
+TOKENS = 42
+EMAIL = b"From: Ann <ann@example.com>\nSubject: Trip\nMessage-ID: <1@example.com>\n\nWhat is the capital of France?\n"
+
+app = App()
+
+
+@app.task(pool="gpt")
+async def ask(ctx: Context, request: dict[str, Any], failures: int = 0) -> Any:
+    reply = await (ctx.llm.complete(**request) if "prompt" in request else ctx.llm.chat(**request))
+    if ctx.attempt <= failures:
+        raise RuntimeError("failed after the call")
+    return reply
+
+
+@app.task(pool="gpt")
+async def ask_all(ctx: Context, questions: list[str]) -> list[str]:
+    return [reply.text for reply in await asyncio.gather(*(ctx.llm.chat(each, max_tokens=100) for each in questions))]
+
+
+@app.task(pool="gpt")
+def ask_blocking(ctx: BlockingContext) -> str:
+    return ctx.llm.chat("a").text + ctx.llm.complete("b").text
+
+
+def events(*deltas: dict[str, Any], finish_reason: str = "stop") -> web.Response:
+    """Return a streamed chat reply. An empty `finish_reason` cuts it short."""
+    chunks: list[object] = [{"choices": [{"delta": delta}]} for delta in deltas]
+    if finish_reason:
+        chunks += [{"choices": [{"finish_reason": finish_reason}]}, {"choices": [], "usage": USAGE}]
+    lines = [*map(json.dumps, chunks), *(["[DONE]"] if finish_reason else [])]
+    return web.Response(text="".join(f"data: {line}\n\n" for line in lines), content_type="text/event-stream")
+
+
+def failure(status: int, message: str = "no", retry_after: str = "") -> web.Response:
+    """Return an error in OpenAI's format."""
+    return web.json_response({"error": {"message": message}}, status=status, headers={"Retry-After": retry_after})
+
+
+class Provider:
+    """Sends the responses in `script`, and then answers each prompt in upper case. It refuses the prompt "bad"."""
+
+    def __init__(self) -> None:
+        [self._port] = free_ports(1)
+        self.url = f"http://127.0.0.1:{self._port}/v1"
+        self.script: deque[web.Response] = deque()
+        self.requests: list[dict[str, Any]] = []
+        self.connections: set[object] = set()
+        self.authorization = ""
+        self.is_open = asyncio.Event()
+        """Requests wait while this is clear."""
+        self.is_open.set()
+
+    @asynccontextmanager
+    async def serving(self) -> AsyncIterator[Provider]:
+        """Listen until the block ends."""
+        runner = web.ServerRunner(web.Server(self._respond, handler_cancellation=True))
+        await runner.setup()
+        await web.TCPSite(runner, "127.0.0.1", self._port).start()
+        try:
+            yield self
+        finally:
+            await runner.cleanup()
+
+    async def _respond(self, request: web.BaseRequest) -> web.Response:
+        self.requests.append(body := await request.json())
+        self.connections.add(request.transport)
+        self.authorization = request.headers["Authorization"]
+        await self.is_open.wait()
+        if self.script:
+            return self.script.popleft()
+        if request.path == "/v1/completions":
+            prompts = [body["prompt"]] if isinstance(body["prompt"], str) else body["prompt"]
+            choices = [{"index": index, "text": prompt.upper()} for index, prompt in enumerate(prompts)]
+            return failure(400) if "bad" in prompts else web.json_response({"choices": choices[::-1], "usage": USAGE})
+        text = body["messages"][-1]["content"].upper()
+        if body.get("stream"):
+            return events(*({"content": letter} for letter in text))
+        return web.json_response(
+            {"choices": [{"message": {"content": text}, "finish_reason": "stop"}], "usage": USAGE},
+            headers={"x-ratelimit-limit-tokens": "1000", "x-ratelimit-remaining-tokens": "250"},
+        )
+
+
+@contextmanager
+def smtp_server(maildir: Path) -> Iterator[str]:
+    """Deliver mail to `maildir`/new, and yield HOST:PORT."""
+    from aiosmtpd.controller import Controller
+    from aiosmtpd.handlers import Mailbox
+
+    controller = Controller(Mailbox(maildir), "127.0.0.1", free_ports(1)[0], ready_timeout=30)
+    controller.start()
+    try:
+        yield f"127.0.0.1:{controller.port}"
+    finally:
+        controller.stop()

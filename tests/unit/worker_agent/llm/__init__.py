@@ -1,0 +1,1 @@
+"""Tests of ctx.llm without a cluster."""

@@ -1,0 +1,249 @@
+"""ctx.llm and its examples against a scripted provider, over real HTTP."""
+
+import asyncio
+import email
+import sys
+import traceback
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp import web
+
+from coordinator.config.sdk import LlmSettings
+from coordinator.config.settings import ClusterConfig
+from coordinator.model.errors import ConfigError, InvalidRequest
+from tests.support.llm import EMAIL, TOKENS, Provider, app, events, failure, smtp_server
+from worker_agent import App, PermanentError, RetryAfter, Throttled
+from worker_agent.examples import chat, mail
+from worker_agent.sdk import metrics
+from worker_agent.sdk.llm import ModelError
+from worker_agent.sdk.llm.errors import requested_delay_s
+from worker_agent.sdk.testing import AppTester
+
+KEY = "sk-secret"
+
+
+def connect(provider: Provider, application: App = app, **settings: Any) -> AppTester:
+    return AppTester(application, ClusterConfig(llm=LlmSettings(base_url=provider.url, **settings)))
+
+
+@pytest.fixture
+async def provider(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Provider]:
+    monkeypatch.setenv("OPENAI_API_KEY", KEY)
+    async with Provider().serving() as serving:
+        yield serving
+
+
+@pytest.fixture
+async def tester(provider: Provider) -> AsyncIterator[AppTester]:
+    async with connect(provider) as running:
+        yield running
+
+
+async def ask(tester: AppTester, user: str = "ann", task_id: str = "", **request: Any) -> Any:
+    request = request if "prompt" in request else {"messages": "hi"} | request
+    return await tester.run("ask", {"request": request}, user=user, task_id=task_id)
+
+
+async def test_calls_share_a_connection_and_are_charged_and_measured(tester: AppTester, provider: Provider) -> None:
+    metrics.drain()
+    assert (await ask(tester, stream=True))["text"] == (await ask(tester, top_k=3))["text"] == "HI"
+    messages = [{"role": "user", "content": "hi"}]
+    assert provider.requests[1] == {"model": "gpt-5.2", "messages": messages, "max_tokens": 1024, "top_k": 3}
+    assert await tester.run("ask_blocking", user="ann") == "AB"
+    assert (len(provider.connections), provider.authorization) == (1, f"Bearer {KEY}")
+    assert tester.tokens_used["ann"] == 4 * TOKENS
+    recorded = {name: (total, count) for _, name, total, count in metrics.drain()}
+    assert recorded["gpt_tokens_per_min"] == (4 * TOKENS, 4)
+    assert recorded["gpt_rate_limit_percent"] == (2 * 75, 2)
+    assert 0 < recorded["gpt_first_token_time"][0] < recorded["gpt_thinking_time"][0] < recorded["gpt_response_time"][0]
+
+
+async def test_a_retry_replays_the_reply_for_free_unless_the_request_changed(tester: AppTester) -> None:
+    assert await ask(tester, task_id="t", stream=True) == await ask(tester, task_id="t", stream=True)
+    assert (tester.output, tester.tokens_used["ann"]) == (["H", "I", "HI"], TOKENS)
+    assert (await ask(tester, task_id="t", messages="other"))["text"] == "OTHER"
+
+
+async def test_caching_is_opt_in_and_per_user_and_request(tester: AppTester, provider: Provider) -> None:
+    replies = await asyncio.gather(*(ask(tester, cache_ttl_s=600) for _ in range(5)))
+    assert sum(reply["is_cached"] for reply in replies) == 4
+    await ask(tester, cache_ttl_s=600, stream=True)
+    assert (tester.output, tester.tokens_used["ann"], len(provider.requests)) == (["HI"], TOKENS, 1)
+    assert not (await ask(tester))["is_cached"]
+    assert not (await ask(tester, "bob", cache_ttl_s=600))["is_cached"]
+    assert not (await ask(tester, cache_ttl_s=600, model="other"))["is_cached"]
+
+
+async def test_concurrent_calls_keep_their_replies_when_one_is_throttled(tester: AppTester, provider: Provider) -> None:
+    tester.token_budgets["ann"] = 250  # Two reservations at a time.
+    with pytest.raises(Throttled):
+        await tester.run("ask_all", {"questions": list("abc")}, user="ann", task_id="t")
+    assert tester.tokens_used["ann"] == 2 * TOKENS
+    assert await tester.run("ask_all", {"questions": list("abc")}, user="ann", task_id="t") == list("ABC")
+    assert len(provider.requests) == 3
+
+
+async def test_streamed_tool_calls_are_assembled(tester: AppTester, provider: Provider) -> None:
+    fragments = [
+        {"index": 0, "id": "a", "type": "function", "function": {"name": "look"}},
+        {"index": 0, "function": {"arguments": '{"x":'}},
+        {"index": 0, "function": {"arguments": "1}"}},
+    ]
+    provider.script.append(events({"reasoning_content": "hm"}, *({"tool_calls": [each]} for each in fragments)))
+    expected = {"id": "a", "type": "function", "function": {"name": "look", "arguments": '{"x":1}'}}
+    assert ((await ask(tester, stream=True))["tool_calls"], tester.output) == ([expected], [])
+
+
+@pytest.fixture
+async def pairs(provider: Provider, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AppTester]:
+    """Return a tester that sends a batch exactly when it has two prompts."""
+    monkeypatch.setattr("worker_agent.sdk.llm.endpoint.BATCH_WAIT_S", 600)
+    async with connect(provider, batch_size=2) as running:
+        yield running
+
+
+async def test_prompts_with_equal_parameters_share_a_request(pairs: AppTester, provider: Provider) -> None:
+    replies = await asyncio.gather(*(ask(pairs, each, prompt=each, seed=ord(each) % 2) for each in "abcd"))
+    assert [reply["text"] for reply in replies] == list("ABCD")
+    assert sorted(request["prompt"] for request in provider.requests) == [["a", "c"], ["b", "d"]]
+    assert pairs.tokens_used == dict.fromkeys("abcd", 2)
+
+
+async def test_a_bad_prompt_does_not_fail_its_batch(pairs: AppTester) -> None:
+    bad = asyncio.create_task(ask(pairs, "bob", prompt="bad"))
+    assert (await ask(pairs, prompt="good"))["text"] == "GOOD"
+    with pytest.raises(PermanentError):
+        await bad
+    assert pairs.tokens_used == {"ann": TOKENS, "bob": 0}
+
+
+async def test_batching_stops_if_the_endpoint_refuses_lists(pairs: AppTester, provider: Provider) -> None:
+    provider.script.append(failure(400))
+    for _ in range(2):
+        await asyncio.gather(ask(pairs, prompt="a"), ask(pairs, prompt="a"))
+    assert [request["prompt"] for request in provider.requests] == [["a", "a"], *"aaaa"]
+
+
+@pytest.mark.parametrize(
+    ("status", "message", "retry_after", "expected"),
+    [
+        (400, KEY, "", PermanentError),
+        (401, KEY[:6], "", ModelError),
+        (404, KEY, "", ModelError),
+        (429, KEY, "", Throttled),
+        (429, "Request too large for gpt-5.2", "", PermanentError),
+        (429, "insufficient_quota", "", ModelError),
+        (500, KEY, "", ModelError),
+        (503, KEY, "5", RetryAfter),
+    ],
+)
+async def test_a_refusal_costs_nothing_and_hides_the_key(
+    tester: AppTester, provider: Provider, status: int, message: str, retry_after: str, expected: type[Exception]
+) -> None:
+    provider.script.append(failure(status, message, retry_after))
+    with pytest.raises(expected, match=f"HTTP {status}") as raised:
+        await ask(tester)
+    assert KEY[:6] not in "".join(traceback.format_exception(raised.value))
+    assert (tester.tokens_used["ann"], len(provider.requests)) == (0, 1)
+
+
+async def test_a_429_also_stops_the_calls_of_running_tasks(tester: AppTester, provider: Provider) -> None:
+    provider.script.append(failure(429, retry_after="200"))
+    for user in ("ann", "bob"):
+        with pytest.raises(Throttled) as raised:
+            await ask(tester, user)
+        assert raised.value.pool
+        assert 80 < raised.value.delay_s <= 200
+    assert len(provider.requests) == 1
+
+
+@pytest.mark.parametrize(
+    ("value", "delay_s"),
+    [("2.5", 2.5), ("Thu, 01 Jan 1970 00:00:17 GMT", 7), ("inf", 300), ("nan", None), ("-1", None), ("soon", None)],
+)
+def test_retry_after(value: str, delay_s: float | None) -> None:
+    assert requested_delay_s({"retry-after": value}, now_unix_s=10) == delay_s
+
+
+async def test_a_broken_stream_is_charged_but_not_stored(tester: AppTester, provider: Provider) -> None:
+    provider.script.append(events({"content": "word" * 100}, finish_reason=""))
+    with pytest.raises(ModelError, match="ended early"):
+        await ask(tester, task_id="t", stream=True, cache_ttl_s=600)
+    assert 100 < tester.tokens_used["ann"] < 120
+    assert (await ask(tester, task_id="t", stream=True, cache_ttl_s=600))["text"] == "HI"
+
+
+async def test_invalid_responses(tester: AppTester, provider: Provider) -> None:
+    for response in (web.Response(text="<html>"), web.json_response({"choices": []}), web.json_response(text="{")):
+        provider.script.append(response)
+        with pytest.raises(ModelError, match="invalid response"):
+            await ask(tester)
+    usage = {"prompt_tokens": -5, "completion_tokens": 1}
+    provider.script.append(web.json_response({"choices": [{"message": {"content": "x"}}], "usage": usage}))
+    assert (await ask(tester))["prompt_tokens"] > 0
+
+
+async def test_a_timeout_is_charged_for_its_prompt_but_an_unreachable_endpoint_is_not(provider: Provider) -> None:
+    provider.is_open.clear()
+    for endpoint in (provider, Provider()):
+        async with connect(endpoint, timeout_s=0.3) as tester:
+            with pytest.raises(ModelError, match=r"127\.0\.0\.1 failed"):
+                await ask(tester)
+            assert bool(tester.tokens_used["ann"]) == (endpoint is provider)
+
+
+async def test_bad_input_sends_and_charges_nothing(tester: AppTester, provider: Provider) -> None:
+    requests: list[dict[str, Any]] = [
+        *({"messages": value} for value in ([], ["hi"], {"role": "user"}, None)),
+        *({"max_tokens": value} for value in (0, -1, "9", None)),
+        *({"cache_ttl_s": value} for value in (-1, "1")),
+        {"prompt_tokens_max": 1},
+        {"n": 2},
+        {"prompt": ["a"]},
+        {"prompt": "a", "stream": True},
+    ]
+    for request in requests:
+        with pytest.raises(InvalidRequest):
+            await ask(tester, **request)
+    assert (provider.requests, tester.tokens_used["ann"]) == ([], 0)
+
+
+async def test_the_key_file_can_be_rotated(provider: Provider, tmp_path: Path) -> None:
+    async with connect(provider, api_key_file=str(tmp_path / "key")) as tester:
+        with pytest.raises(ConfigError, match="cannot read"):
+            await ask(tester)
+        for key in ("old", "new"):
+            (tmp_path / "key").write_text(f"{key}\n")
+            await ask(tester)
+            assert provider.authorization == f"Bearer {key}"
+
+
+async def test_a_missing_extra_gives_the_install_command(tester: AppTester, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "openai", None)
+    with pytest.raises(ConfigError, match=r"^ctx.llm needs .*fleet-coordinator\[llm\]"):
+        await ask(tester)
+
+
+async def test_the_chat_example_keeps_a_bounded_history(provider: Provider) -> None:
+    async with connect(provider, chat.app) as tester:
+        tester.state["ann"]["conversation"] = [{"role": "user", "content": "old " * 2_000}]
+        for message in "ab":
+            await tester.run("chat", {"message": message}, user="ann")
+        assert [each["content"] for each in provider.requests[1]["messages"][1:]] == list("aAb")
+        assert [each["content"] for each in tester.state["ann"]["conversation"]] == list("aAbB")
+
+
+async def test_the_email_example_does_not_answer_its_own_reply(
+    provider: Provider, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with smtp_server(tmp_path / "mail") as address:
+        monkeypatch.setenv("SMTP_SERVER", address)
+        async with connect(provider, mail.app) as tester:
+            message_id = await tester.run("email", {"raw": EMAIL}, user="ann")
+            [raw] = [path.read_bytes() for path in (tmp_path / "mail/new").iterdir()]
+            assert await tester.run("email", {"raw": raw}, user="ann") is None
+    headers = [email.message_from_bytes(raw)[name] for name in ("To", "Subject", "In-Reply-To", "Message-ID")]
+    assert headers == ["ann@example.com", "Re: Trip", "<1@example.com>", message_id]

@@ -1,0 +1,105 @@
+"""Install small real models and their servers into the cache, for `tools/test -m models` and `tools/bench agent`.
+
+The weights come from their publishers on Hugging Face. Functions raise InstallError.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import tempfile
+import urllib.request
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from coordinator.dev.local_cluster import wait_until
+from coordinator.dev.ports import free_ports
+from tools.dev import conda_package
+from tools.dev.environment import LOCK_NAME, ROOT, InstallError, cache_directory, create_once, python_of, run, run_uv
+
+LLAMA_CPP = conda_package.CondaPackage("llama.cpp", "9222", "llama-server")
+CHAT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+VOICE = "en/en_US/ljspeech/medium/en_US-ljspeech-medium.onnx"
+START_TIMEOUT_S = 300
+
+
+def environment_with(name: str, *requirements: str) -> Path:
+    """Return the interpreter of a separate environment with these packages."""
+    directory = cache_directory() / name
+
+    def create() -> None:
+        run([sys.executable, "-m", "venv", directory], "creating a virtual environment")
+        run([python_of(directory), "-m", "pip", "install", "--no-compile", *requirements], f"installing {name}")
+
+    create_once(directory, create)
+    return python_of(directory)
+
+
+def _build(name: str, *arguments: str | Path) -> Path:
+    """Return a model's directory. On first use, run Python with `arguments` and the directory to fill it."""
+    directory = cache_directory() / f"model-{name}"
+
+    def create() -> None:
+        python = environment_with("model-converters", "torch==2.13.0", "transformers", "ctranslate2", "gguf")
+        run([python, *arguments, directory], f"preparing the model {name}")
+
+    create_once(directory, create)
+    return directory
+
+
+def chat_model() -> Path:
+    """Return the GGUF file of the chat model."""
+    return _build("smollm2", Path(__file__).with_name("convert_gguf.py"), CHAT_MODEL) / "model.gguf"
+
+
+def speech_variables() -> dict[str, str]:
+    """Install what the voice example needs, and return the environment variables with which it finds it."""
+    packages = cache_directory() / f"speech-{sys.implementation.cache_tag}"
+    install = ["install", f"--python={sys.executable}", f"--directory={ROOT}", f"--constraint={LOCK_NAME}"]
+    install += [f"--target={packages}", "faster-whisper", "piper-tts"]
+    create_once(packages, lambda: run_uv(ROOT, install, "installing the speech packages"))
+    convert = ["-m", "ctranslate2.converters.transformers", "--model=openai/whisper-tiny", "--quantization=int8"]
+    whisper = _build("whisper", *convert, "--copy_files=tokenizer.json", "--output_dir")
+    download = ["-m", "huggingface_hub.cli.hf", "download", "rhasspy/piper-voices", VOICE, f"{VOICE}.json"]
+    piper = _build("piper", *download, "--local-dir")
+    return {"PYTHONPATH": str(packages), "WHISPER_MODEL": str(whisper), "PIPER_VOICE": str(piper / VOICE)}
+
+
+@contextmanager
+def api_server(command: Sequence[str | Path], variables: Mapping[str, str] | None = None) -> Iterator[str]:
+    """Run an OpenAI-compatible server that takes `--port`, and yield its base URL once it responds."""
+    [port] = free_ports(1)
+    url = f"http://127.0.0.1:{port}/v1"
+    environment = {**os.environ, **(variables or {})}
+    with (
+        tempfile.TemporaryFile() as log,
+        subprocess.Popen([*command, "--port", str(port)], stdout=log, stderr=log, env=environment, cwd=ROOT) as process,
+    ):
+
+        def is_ready() -> bool:
+            if process.poll() is not None:
+                log.seek(0)
+                raise InstallError(f"{command[0]} exited with status {process.returncode}: {log.read()[-1000:]!r}")
+            try:
+                urllib.request.urlopen(f"{url}/models", timeout=5).close()
+            except OSError:
+                return False
+            return True
+
+        try:
+            wait_until(is_ready, START_TIMEOUT_S, f"{command[0]} responds")
+            yield url
+        finally:
+            process.kill()
+
+
+@contextmanager
+def llama_server() -> Iterator[str]:
+    """Serve the chat model with llama.cpp and yield the base URL. It serves four requests at a time."""
+    # Its threads spin while they wait for each other, so leave half of the cores to the cluster.
+    threads = min(4, max(1, (os.cpu_count() or 1) // 2))
+    options = f"--threads {threads} --parallel 4 --ctx-size 16384 --temp 0".split()
+    with api_server([conda_package.install(LLAMA_CPP), "--model", chat_model(), *options]) as url:
+        yield url

@@ -1,0 +1,50 @@
+"""A chat agent that remembers each user's conversation and streams its replies. Needs the llm extra.
+
+export OPENAI_API_KEY=...    # or, for a local server: OPENAI_BASE_URL=http://127.0.0.1:8080/v1
+clusterctl dev --app worker_agent.examples.chat:app
+python -m worker_agent.examples.chat ann "My name is Ann."
+python -m worker_agent.examples.chat ann "What is my name?"
+"""
+
+import click
+
+from worker_agent import App, Context
+from worker_agent.sdk.llm import trim_history
+
+INSTRUCTIONS = {"role": "system", "content": "You are a helpful assistant. Answer briefly."}
+HISTORY_TOKENS_MAX = 2_000
+
+app = App()
+
+
+@app.task(pool="gpt", priority="P2", serial=True)
+async def chat(ctx: Context, message: str) -> str:
+    """Answer a message, and add both to the user's conversation."""
+    history = await ctx.state.get("conversation", [])
+    history = trim_history([*history, {"role": "user", "content": message}], HISTORY_TOKENS_MAX)
+    reply = await ctx.llm.chat([INSTRUCTIONS, *history], stream=True)
+    await ctx.state.put("conversation", [*history, reply.message])
+    return reply.text
+
+
+@app.task(pool="gpt", priority="P2", serial=True)
+async def forget(ctx: Context) -> None:
+    """Delete the user's conversation."""
+    await ctx.state.delete("conversation")
+
+
+@click.command()
+@click.argument("user")
+@click.argument("message")
+def main(user: str, message: str) -> None:
+    """Send MESSAGE as USER and print the reply as it arrives."""
+    from coordinator.client import connect
+
+    with connect() as cluster:
+        for text in cluster.tasks.submit("chat", {"message": message}, user=user).stream():
+            click.echo(text, nl=False)
+    click.echo()
+
+
+if __name__ == "__main__":
+    main()

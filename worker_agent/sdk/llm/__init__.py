@@ -1,0 +1,6 @@
+"""`ctx.llm`: a client for OpenAI-compatible model endpoints. See README.md."""
+
+from worker_agent.sdk.llm.errors import ModelError
+from worker_agent.sdk.llm.messages import Reply, estimate_tokens, trim_history
+
+__all__ = ["ModelError", "Reply", "estimate_tokens", "trim_history"]

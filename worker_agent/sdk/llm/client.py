@@ -1,0 +1,172 @@
+"""The `ctx.llm` of one attempt.
+
+A call passes through these layers, and stops at the first that has the reply: the task's checkpointed steps, the user's
+cache, the quota, the endpoint. So only a request that reaches the provider is charged and measured.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import math
+import sys
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, cast
+
+from coordinator.model.errors import InvalidRequest, TaskCancelled
+from worker_agent.sdk.errors import Throttled
+from worker_agent.sdk.llm.endpoint import Call, Endpoint
+from worker_agent.sdk.llm.messages import Message, Reply, estimate_tokens, trim_history
+from worker_agent.sdk.metrics import record
+from worker_agent.sdk.payloads import encode
+
+if TYPE_CHECKING:
+    from worker_agent.sdk.context import Context
+
+Send = Callable[[Call], Awaitable[None]]
+_LIMIT_NAMES = ("max_tokens", "max_completion_tokens")
+
+
+class Llm:
+    """Calls a language model. Each call is a checkpointed step and is charged to the user's quota."""
+
+    def __init__(self, context: Context, endpoint: Endpoint) -> None:
+        self._context = context
+        self._endpoint = endpoint
+        self._unfinished: set[asyncio.Event] = set()
+
+    async def chat(
+        self,
+        /,
+        messages: str | Sequence[Message],
+        *,
+        stream: bool = False,
+        cache_ttl_s: float = 0,
+        prompt_tokens_max: int | None = None,
+        **parameters: Any,
+    ) -> Reply:
+        """Return the model's reply to one user message or to a conversation.
+
+        Args:
+            stream: Also emit the text to the task's caller as it arrives.
+            cache_ttl_s: Reuse the reply for this long when the same user makes the same request.
+            prompt_tokens_max: Drop the oldest turns to fit this budget; see `trim_history`.
+            parameters: Fields of the Chat Completions API, such as `model`, `max_tokens` and `tools`.
+
+        Raises:
+            Throttled: The quota or the provider requires a wait. Let it propagate.
+            InvalidRequest, PermanentError: The request can never succeed.
+            ModelError, RetryAfter: The endpoint failed.
+        """
+        messages = _conversation(messages)
+        if prompt_tokens_max is not None:
+            _check_count("prompt_tokens_max", prompt_tokens_max)
+            messages = trim_history(messages, prompt_tokens_max)
+        body = self._body(parameters | {"messages": messages}, self._endpoint.chat_limit_name)
+        return await self._run(self._endpoint.chat, Call(body, self._context.emit if stream else None), cache_ttl_s)
+
+    async def complete(self, /, prompt: str, *, cache_ttl_s: float = 0, **parameters: Any) -> Reply:
+        """Continue a text through the Completions API. Concurrent calls share requests; otherwise like `chat`."""
+        if not isinstance(prompt, str):
+            raise InvalidRequest(
+                f"prompt is a {type(prompt).__name__}; pass one string, and gather calls to batch them"
+            )
+        if parameters.get("stream"):
+            raise InvalidRequest("ctx.llm.complete cannot stream; use ctx.llm.chat")
+        body = self._body(parameters | {"prompt": prompt}, "max_tokens")
+        return await self._run(self._endpoint.complete, Call(body), cache_ttl_s)
+
+    def _body(self, fields: dict[str, Any], limit_name: str) -> dict[str, Any]:
+        """Validate and copy a request, giving it a model and exactly one token limit."""
+        settings = self._endpoint.settings
+        if fields.get("n", 1) != 1:
+            raise InvalidRequest(f"n={fields['n']!r} is not supported; make one call for each reply")
+        limit = fields.pop("max_tokens", settings.reply_tokens_max)
+        if "max_completion_tokens" in fields:
+            limit_name = "max_completion_tokens"
+        _check_count(limit_name, fields.setdefault(limit_name, limit))
+        return dict(json.loads(encode({"model": settings.model} | fields, "the model request", sys.maxsize)))
+
+    async def _run(self, send: Send, call: Call, cache_ttl_s: float) -> Reply:
+        if not isinstance(cache_ttl_s, int | float) or not 0 <= cache_ttl_s < math.inf:
+            raise InvalidRequest(f"cache_ttl_s must be a finite number of at least 0, got {cache_ttl_s!r}")
+        was_sent = False
+
+        async def request() -> dict[str, Any]:
+            nonlocal was_sent
+            await self._charge(send, call)
+            was_sent = True
+            return vars(call.reply)
+
+        async def request_unless_cached() -> dict[str, Any]:
+            key = _key([name, self._endpoint.url, float(cache_ttl_s)])
+            fields = await self._context.cache.private.get_or_load(key, request, ttl_s=cache_ttl_s)
+            record("gpt_cache_hit_percent", 0 if was_sent else 100)
+            return {**fields, "is_cached": not was_sent}
+
+        # Named after the request, so a retry never gets the reply to another question, whatever the order of its calls.
+        name = _key(call.body)
+        reply = Reply(**await self._step(name, request_unless_cached if cache_ttl_s else request))
+        if call.emit and reply.text and not was_sent:
+            await call.emit(reply.text)
+        return reply
+
+    async def _step(self, name: str, function: Callable[[], Awaitable[dict[str, Any]]]) -> dict[str, Any]:
+        """Run a step. If it is throttled, let the concurrent calls store their replies before the attempt ends.
+
+        Otherwise a task that makes more calls at once than its quota admits would pay repeatedly and never finish.
+        """
+        self._unfinished.add(finished := asyncio.Event())
+        try:
+            try:
+                return await self._context.step(name, function)
+            finally:
+                self._unfinished.remove(finished)
+                finished.set()
+        except Throttled:
+            while self._unfinished:
+                await next(iter(self._unfinished)).wait()
+            raise
+
+    async def _charge(self, send: Send, call: Call) -> None:
+        """Send a request under a quota reservation, and record its metrics."""
+        await self._endpoint.prepare()
+        estimate = estimate_tokens(call.prompt) + sum(call.body.get(name, 0) for name in _LIMIT_NAMES)
+        reservation = await self._context.quota.reserve(estimate)
+        started_s = time.perf_counter()
+        try:
+            await send(call)
+        except Exception as error:
+            record("gpt_throttled_per_min" if isinstance(error, Throttled) else "gpt_errors_per_min")
+            raise
+        finally:
+            ended_s, tokens = time.perf_counter(), 0
+            if call.is_billable:  # Timeouts count. Refusals do not, or a failing provider would look fast.
+                record("gpt_tokens_per_min", tokens := call.count_tokens())
+                record("gpt_response_time", 1000 * (ended_s - started_s))
+                record("gpt_thinking_time", 1000 * ((call.answered_at_s or ended_s) - started_s))
+            if call.answered_at_s:
+                record("gpt_first_token_time", 1000 * (call.answered_at_s - started_s))
+            with suppress(TaskCancelled):  # The attempt has ended, and the executor charges the estimate.
+                await reservation.settle(tokens)
+
+
+def _conversation(messages: object) -> list[Message]:
+    match messages:
+        case str():
+            return [{"role": "user", "content": messages}]
+        case [*items] if items and all(isinstance(each, Mapping) and "role" in each for each in items):
+            return cast(list[Message], items)
+    raise InvalidRequest('invalid messages; pass a string or a list like [{"role": "user", "content": "hi"}]')
+
+
+def _check_count(name: str, value: object) -> None:
+    if type(value) is not int or value < 1:
+        raise InvalidRequest(f"{name} must be a positive integer, got {value!r}")
+
+
+def _key(value: object) -> str:
+    return "llm-" + hashlib.blake2b(json.dumps(value, sort_keys=True).encode(), digest_size=16).hexdigest()

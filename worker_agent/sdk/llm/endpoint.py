@@ -1,0 +1,252 @@
+"""Send requests to the model endpoint. All tasks of a handler process share its connections and batches."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import re
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
+from weakref import WeakValueDictionary
+
+from coordinator.model.errors import ConfigError
+from coordinator.model.extras import requires_extra
+from coordinator.runtime.backoff import Backoff
+from worker_agent.sdk.batching import Batcher
+from worker_agent.sdk.errors import PermanentError, Throttled
+from worker_agent.sdk.llm.errors import ModelError, error_for_status, requested_delay_s
+from worker_agent.sdk.llm.messages import TOKEN_BYTES_TYPICAL, Reply, estimate_tokens
+from worker_agent.sdk.metrics import record
+from worker_agent.sdk.resources import SdkSettings
+
+if TYPE_CHECKING:
+    from openai import AsyncOpenAI
+
+OPENAI_URL = "https://api.openai.com/v1"
+NO_KEY = "no-key"
+"""The library requires a key even if the server does not."""
+CONNECT_TIMEOUT_S = 10.0
+BATCH_WAIT_S = 0.01
+DETAIL_CHARS_MAX = 600
+
+
+@dataclass
+class Call:
+    """One request and as much of its reply as has arrived, so that an interrupted call can be charged."""
+
+    body: dict[str, Any]
+    emit: Callable[[str], Awaitable[None]] | None = None
+    """Receives each piece of text. None if the reply is not streamed."""
+    reply: Reply = field(default_factory=Reply)
+    is_billable: bool = False
+    """Whether the provider may have worked on it."""
+    answered_at_s: float | None = None
+    """The `perf_counter` time at which a streamed answer began."""
+
+    @property
+    def prompt(self) -> list[Any]:
+        """The parts of the request that the model reads."""
+        return [self.body.get(name) for name in ("messages", "prompt", "tools", "response_format")]
+
+    def count_tokens(self) -> int:
+        """Fill in the counts that the provider did not report with estimates, and return the total."""
+        reply, estimate = self.reply, partial(estimate_tokens, token_bytes=TOKEN_BYTES_TYPICAL)
+        reply.prompt_tokens = reply.prompt_tokens or estimate(self.prompt)
+        reply.completion_tokens = reply.completion_tokens or estimate([reply.text, reply.tool_calls])
+        return reply.prompt_tokens + reply.completion_tokens
+
+    def read_usage(self, response: dict[str, Any]) -> None:
+        """Take the provider's token counts from a response, if they are valid."""
+        match response.get("usage"):
+            case {"prompt_tokens": int(prompt), "completion_tokens": int(completion)} if min(prompt, completion) >= 0:
+                self.reply.prompt_tokens, self.reply.completion_tokens = prompt, completion
+
+
+class Endpoint:
+    """The configured endpoint. Call `prepare` before each request."""
+
+    def __init__(self, settings: SdkSettings) -> None:
+        self.settings = settings.llm
+        self.url = self.settings.base_url or os.environ.get("OPENAI_BASE_URL") or OPENAI_URL
+        self._host = urlsplit(self.url).hostname or ""
+        self._client: AsyncOpenAI | None = None
+        self._creating = asyncio.Lock()
+        self._batchers: WeakValueDictionary[str, Batcher] = WeakValueDictionary()
+        self._batch_size = self.settings.batch_size
+        self._backoff = Backoff(1.0, 30.0)
+        self._paused_until_s = 0.0
+
+    @property
+    def chat_limit_name(self) -> str:
+        """The parameter that limits a chat reply. OpenAI's models refuse the old name; some servers ignore the new."""
+        return "max_completion_tokens" if self._host.endswith((".openai.com", ".azure.com")) else "max_tokens"
+
+    async def prepare(self) -> None:
+        """Load the client and the current key. Raises ConfigError, or Throttled while the provider wants a pause."""
+        if (left_s := self._paused_until_s - time.monotonic()) > 0:
+            raise Throttled(left_s, "the model endpoint is limiting the request rate", pool=True)
+        async with self._creating:
+            # The import takes a second, which would stall every other task.
+            self._client = self._client or await asyncio.to_thread(self._create_client)
+        assert self._client is not None
+        self._client.api_key = self._read_key()
+
+    async def close(self) -> None:
+        """Close the pooled connections."""
+        if self._client is not None:
+            await self._client.close()
+
+    async def chat(self, call: Call) -> None:
+        """Send a chat request and fill in `call.reply`."""
+        # `post` with plain JSON passes on any server's own parameters, and skips the library's costly type conversions.
+        with self._request([call]) as client:
+            if call.emit:
+                return await _stream_chat(client, call, call.emit)
+            response: Any = await client.post("/chat/completions", body=call.body, cast_to=object)
+            choice = response["choices"][0]
+            message = choice["message"]
+            call.reply = Reply(_text(message), choice.get("finish_reason") or "", message.get("tool_calls") or [])
+            call.read_usage(response)
+
+    async def complete(self, call: Call) -> None:
+        """Send a completion request along with others that have the same parameters, and fill in `call.reply`."""
+        key = json.dumps([self._batch_size, call.body | {"prompt": ""}], sort_keys=True)
+        batcher = self._batchers.setdefault(key, Batcher(self._complete_batch, self._batch_size, BATCH_WAIT_S))
+        await batcher.run({"calls": call})
+
+    async def _complete_batch(self, calls: list[Call]) -> list[BaseException | None]:
+        """Return each call's error or None. One bad prompt must not fail the tasks of other users."""
+        if len(calls) > 1:
+            try:
+                await self._send_prompts(calls)
+                return [None] * len(calls)
+            except (PermanentError, ModelError):
+                pass
+        errors = await asyncio.gather(*(self._send_prompts([call]) for call in calls), return_exceptions=True)
+        if len(calls) > 1 and not any(errors):  # The endpoint does not take this many prompts.
+            self._batch_size = max(1, self._batch_size // 2)
+        return errors
+
+    async def _send_prompts(self, calls: list[Call]) -> None:
+        prompts = [call.body["prompt"] for call in calls]
+        body = calls[0].body | {"prompt": prompts if len(calls) > 1 else prompts[0]}
+        with self._request(calls) as client:
+            response: Any = await client.post("/completions", body=body, cast_to=object)
+            choices = sorted(response["choices"], key=lambda choice: choice.get("index", 0))
+            for call, choice in zip(calls, choices, strict=True):
+                call.reply = Reply(choice["text"], choice.get("finish_reason") or "")
+            # The usage of a batch is not itemized, and llama.cpp reports only that of the first prompt.
+            if len(calls) == 1:
+                calls[0].read_usage(response)
+
+    @contextmanager
+    def _request(self, calls: list[Call]) -> Iterator[AsyncOpenAI]:
+        """Translate the errors of one HTTP request. Their causes are dropped, because they may quote the key."""
+        import openai
+
+        assert self._client is not None
+        key = self._client.api_key
+        record("gpt_requests_per_min")
+        for call in calls:
+            call.is_billable = True
+        try:
+            yield self._client
+        except openai.APIError as error:
+            is_late = type(error.__cause__).__name__ == "ReadTimeout"
+            for call in calls:
+                call.is_billable = is_late or call.answered_at_s is not None
+            detail = " ".join(str(error.body or error).replace(key, "[key]").split())[:DETAIL_CHARS_MAX]
+            if not isinstance(error, openai.APIStatusError):
+                raise ModelError(f"the request to the model endpoint at {self._host} failed: {detail}") from None
+            now_s = time.monotonic()
+            left_s = self._paused_until_s - now_s
+            # Requests that are refused together count as one step of the backoff.
+            backoff_s = self._backoff.next_s() if error.status_code == 429 and left_s <= 0 else left_s
+            delay_s = requested_delay_s(error.response.headers, time.time())
+            failure = error_for_status(error.status_code, detail, delay_s, backoff_s)
+            if isinstance(failure, Throttled):
+                self._paused_until_s = max(self._paused_until_s, now_s + failure.delay_s)
+            raise failure from None
+        except (LookupError, TypeError, AttributeError, ValueError) as error:
+            raise ModelError(
+                f"the model endpoint at {self._host} sent an invalid response ({type(error).__name__}); "
+                "check that llm.base_url is an OpenAI-compatible API"
+            ) from None
+        self._backoff.reset()
+
+    def _create_client(self) -> AsyncOpenAI:
+        with requires_extra("llm", "ctx.llm"):
+            import openai
+        timeout = openai.Timeout(self.settings.timeout_s, connect=CONNECT_TIMEOUT_S)
+        http = openai.DefaultAsyncHttpxClient(event_hooks={"response": [_record_rate_limit]})
+        # The task retries instead of the library, so that it holds no slot while it waits.
+        return openai.AsyncOpenAI(base_url=self.url, api_key=NO_KEY, timeout=timeout, max_retries=0, http_client=http)
+
+    def _read_key(self) -> str:
+        key = self.settings.api_key or os.environ.get("OPENAI_API_KEY", "")
+        if path := self.settings.api_key_file:
+            try:
+                key = Path(path).read_text("utf-8-sig", errors="replace")
+            except OSError as error:
+                raise ConfigError([f"cannot read llm.api_key_file {path}: {error.strerror}"]) from None
+        if not (key := key.strip()) and self.url == OPENAI_URL:
+            raise ConfigError(["ctx.llm has no key; set OPENAI_API_KEY, llm.api_key_file, or llm.base_url"])
+        if not re.fullmatch("[!-~]*", key):
+            raise ConfigError(["the model API key has spaces or non-ASCII characters; supply the key alone"])
+        return key or NO_KEY
+
+
+async def _record_rate_limit(response: Any) -> None:
+    """Record the most used of the rate limits that an HTTP response reports."""
+    shares = []
+    for kind in ("requests", "tokens"):
+        with suppress(KeyError, ValueError, ZeroDivisionError):
+            remaining, limit = (
+                float(response.headers[f"x-ratelimit-{part}-{kind}"]) for part in ("remaining", "limit")
+            )
+            shares.append(1 - remaining / limit)
+    if shares:
+        record("gpt_rate_limit_percent", 100 * max(shares))
+
+
+def _text(message: dict[str, Any]) -> str:
+    return message.get("content") or message.get("refusal") or ""
+
+
+async def _stream_chat(client: AsyncOpenAI, call: Call, emit: Callable[[str], Awaitable[None]]) -> None:
+    from openai import AsyncStream
+
+    reply, body = call.reply, {"stream": True, "stream_options": {"include_usage": True}} | call.body
+    chunks: Any = await client.post(
+        "/chat/completions", body=body, cast_to=object, stream=True, stream_cls=AsyncStream[object]
+    )
+    async with chunks:
+        async for chunk in chunks:
+            call.read_usage(chunk)
+            for choice in chunk.get("choices") or []:
+                reply.finish_reason = choice.get("finish_reason") or reply.finish_reason
+                delta = choice.get("delta") or {}
+                for fragment in delta.get("tool_calls") or []:
+                    _add_tool_call_fragment(reply.tool_calls, fragment)
+                if (text := _text(delta)) or reply.tool_calls:
+                    call.answered_at_s = call.answered_at_s or time.perf_counter()
+                if text:
+                    reply.text += text
+                    await emit(text)
+    if not reply.finish_reason:
+        raise ModelError(f"the model's stream ended early, after {len(reply.text)} characters")
+
+
+def _add_tool_call_fragment(tool_calls: list[dict[str, Any]], fragment: dict[str, Any]) -> None:
+    index = fragment.pop("index", len(tool_calls))
+    if index == len(tool_calls):
+        tool_calls.append(fragment | {"function": {"name": "", "arguments": ""}})
+    for name in ("name", "arguments"):
+        tool_calls[index]["function"][name] += (fragment.get("function") or {}).get(name) or ""
