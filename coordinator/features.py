@@ -134,6 +134,18 @@ FEATURES: tuple[Feature, ...] = (
         ),
     ),
     Feature(
+        "quotas",
+        machine="coordinator.quotas.machine:PART",
+        server="coordinator.quotas.server:PART",
+        roles="coordinator.quotas.roles:ROLES",
+        commands=(
+            CliCommand(
+                "quota", "coordinator.quotas.cli.commands:quota", "Show or change quotas, and list the heaviest users."
+            ),
+        ),
+        event_kinds=("quota",),
+    ),
+    Feature(
         "edge",
         commands=(
             CliCommand(

@@ -41,6 +41,7 @@ from coordinator.security import certificates
 from coordinator.security.credentials import Credentials, daemon_credentials
 from worker_agent.cron.launcher import Launcher, LaunchStats
 from worker_agent.cron.service import LaunchService
+from worker_agent.quotas.service import QuotaService
 from worker_agent.replication.interface import ReplicaRole
 from worker_agent.replication.transport import Replication
 from worker_agent.server import WorkerServer
@@ -172,6 +173,7 @@ class WorkerAgent:
         self.grpc_address = node.grpc_address = await self._advertised_address(await self._server.start())
         # Closed a second time, because calls can be forwarded until the server has stopped.
         stack.push_async_callback(self._state.close)
+        stack.push_async_callback(self._quotas.close)
         stack.push_async_callback(self._server.stop)
         stack.push_async_callback(self._replication.close)
         stack.push_async_callback(self._shards.close)
@@ -277,7 +279,15 @@ class WorkerAgent:
         self._state = StateService(self._shards, state, node.id, credentials)
         self._launcher = self._make_launcher()
         launches = LaunchService(self._launcher, self._settings.id)
-        self._dispatchers = Dispatchers(node.id, self._config, self._shards, self._cluster.task_router, self._clock)
+        self._dispatchers = Dispatchers(
+            node.id,
+            self._config,
+            self._shards,
+            self._cluster.task_router,
+            self._clock,
+            self._cluster.quotas.policy_cache,
+        )
+        self._quotas = QuotaService(self._shards, self._cluster.quotas, self._clock, state.min_in_sync)
         self._server = WorkerServer(
             self._settings.grpc_address,
             credentials,
@@ -285,6 +295,7 @@ class WorkerAgent:
             self._replication,
             launches,
             TaskService(self._dispatchers),
+            self._quotas,
         )
         recorded = self._executor.recorded if self._executor else RecordedMetrics(self._clock.monotonic())
         self._reporter = MetricsReporter(

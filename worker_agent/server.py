@@ -19,6 +19,8 @@ from coordinator.api.v1 import (
     dispatch_pb2_grpc,
     launch_pb2,
     launch_pb2_grpc,
+    quota_pb2,
+    quota_pb2_grpc,
     replication_pb2,
     replication_pb2_grpc,
     state_pb2,
@@ -50,6 +52,7 @@ class WorkerServer:
         replication: replication_pb2_grpc.ReplicationServiceServicer,
         launches: launch_pb2_grpc.LaunchServiceServicer,
         tasks: TaskService,
+        quotas: quota_pb2_grpc.QuotaServiceServicer,
     ) -> None:
         self._address = address
         self._credentials = credentials
@@ -64,6 +67,7 @@ class WorkerServer:
         launch_pb2_grpc.add_LaunchServiceServicer_to_server(launches, registrar)
         task_pb2_grpc.add_TaskServiceServicer_to_server(tasks, registrar)
         dispatch_pb2_grpc.add_DispatchServiceServicer_to_server(tasks, registrar)
+        quota_pb2_grpc.add_QuotaServiceServicer_to_server(quotas, registrar)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
         files = (
             state_pb2.DESCRIPTOR,
@@ -74,6 +78,7 @@ class WorkerServer:
         )
         services = [file.services_by_name.values() for file in files]
         names = [service.full_name for found in services for service in found]
+        names.append(quota_pb2.DESCRIPTOR.services_by_name["QuotaService"].full_name)
         reflection.enable_server_reflection((*names, health.SERVICE_NAME, reflection.SERVICE_NAME), self._server)
 
     @property

@@ -31,6 +31,7 @@ from coordinator.enrolment import client as enrolment
 from coordinator.model.errors import CoordinatorError, TimedOut
 from coordinator.monitoring import client as monitoring
 from coordinator.provisioning import client as provisioning
+from coordinator.quotas import client as quotas
 from coordinator.security.credentials import Credentials
 from coordinator.tasks import client as tasks
 from coordinator.tasks import router
@@ -64,6 +65,7 @@ class AsyncClusterClient:
         self.metrics = monitoring.AsyncMetricsClient(self._masters)
         self.tokens = tokens.AsyncTokensClient(self._masters)
         self.state = AsyncStateClient(self._state_calls, timeout_s)
+        self.quotas = quotas.AsyncQuotasClient(self._masters, self._state_calls)
         self.task_router = router.TaskRouter(self._masters, self._state_calls)
         self.tasks = tasks.AsyncTasksClient(self.task_router)
         self.queues = tasks.AsyncQueuesClient(self.task_router)
@@ -76,6 +78,7 @@ class AsyncClusterClient:
             stack.push_async_callback(self._masters.close)
             stack.push_async_callback(self._workers.close)
             stack.push_async_callback(self._state_calls.close)
+            stack.push_async_callback(self.quotas.close)
             await self.task_router.close()
 
     async def __aenter__(self) -> Self:
@@ -197,6 +200,7 @@ class ClusterClient(Blocking[AsyncClusterClient]):
         self.metrics = monitoring.MetricsClient(client.metrics, self._loop)
         self.tokens = tokens.TokensClient(client.tokens, self._loop)
         self.state = StateClient(client.state, self._loop)
+        self.quotas = quotas.QuotasClient(client.quotas, self._loop)
         self.tasks = tasks.TasksClient(client.tasks, self._loop)
         self.queues = tasks.QueuesClient(client.queues, self._loop)
         self.pools = tasks.PoolsClient(client.pools, self._loop)

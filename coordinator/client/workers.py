@@ -13,7 +13,14 @@ from typing import Any
 import grpc
 from grpc import aio
 
-from coordinator.api.v1 import dispatch_pb2_grpc, launch_pb2_grpc, state_pb2, state_pb2_grpc, task_pb2_grpc
+from coordinator.api.v1 import (
+    dispatch_pb2_grpc,
+    launch_pb2_grpc,
+    quota_pb2_grpc,
+    state_pb2,
+    state_pb2_grpc,
+    task_pb2_grpc,
+)
 from coordinator.client.channels import channel_options
 from coordinator.client.pipeline import Pipeline
 from coordinator.client.state_types import Message
@@ -40,6 +47,7 @@ class WorkerLink:
     launches: launch_pb2_grpc.LaunchServiceAsyncStub
     tasks: task_pb2_grpc.TaskServiceAsyncStub
     dispatch: dispatch_pb2_grpc.DispatchServiceAsyncStub
+    quotas: quota_pb2_grpc.QuotaServiceAsyncStub
     used_at_s: float
     streams: int = 0
     """The number of open-ended streams, which keep the connection from being closed as idle."""
@@ -121,6 +129,7 @@ class WorkerLinks:
                 launch_pb2_grpc.LaunchServiceStub(channel),
                 task_pb2_grpc.TaskServiceStub(channel),
                 dispatch_pb2_grpc.DispatchServiceStub(channel),
+                quota_pb2_grpc.QuotaServiceStub(channel),
                 now_s,
             )
             self._close_idle(now_s)

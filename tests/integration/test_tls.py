@@ -40,7 +40,7 @@ NOW = datetime.datetime.now(datetime.UTC)
 TIMEOUT_S = 10.0
 HEALTH = "/grpc.health.v1.Health/Check"
 OF_WORKERS = tuple(
-    f"/coordinator.api.v1.{name}Service/" for name in ("Launch", "Task", "Dispatch", "State", "Replication")
+    f"/coordinator.api.v1.{name}Service/" for name in ("Launch", "Task", "Dispatch", "Quota", "State", "Replication")
 )
 STREAMS_IN = (
     "/coordinator.api.v1.ReplicationService/Open",

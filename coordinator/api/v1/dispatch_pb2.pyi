@@ -42,6 +42,8 @@ class _ThrottleScopeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Throttl
     """Those with the same user, name and class."""
     THROTTLE_SCOPE_POOL: _ThrottleScope.ValueType  # 2
     """All tasks of the pool."""
+    THROTTLE_SCOPE_INSTANCE: _ThrottleScope.ValueType  # 3
+    """None: only this instance is full. The task keeps its place in the queue."""
 
 class ThrottleScope(_ThrottleScope, metaclass=_ThrottleScopeEnumTypeWrapper):
     """The tasks that a throttle applies to."""
@@ -52,6 +54,8 @@ THROTTLE_SCOPE_USER: ThrottleScope.ValueType  # 1
 """Those with the same user, name and class."""
 THROTTLE_SCOPE_POOL: ThrottleScope.ValueType  # 2
 """All tasks of the pool."""
+THROTTLE_SCOPE_INSTANCE: ThrottleScope.ValueType  # 3
+"""None: only this instance is full. The task keeps its place in the queue."""
 Global___ThrottleScope: _TypeAlias = ThrottleScope  # noqa: Y015
 
 @_typing.final

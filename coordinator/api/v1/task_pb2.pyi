@@ -90,7 +90,7 @@ class _AttemptOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Attemp
     ATTEMPT_OUTCOME_CANCELLED: _AttemptOutcome.ValueType  # 6
     """Stopped at the dispatcher's request."""
     ATTEMPT_OUTCOME_RELEASED: _AttemptOutcome.ValueType  # 7
-    """Returned through no fault of the task, such as a shutdown or state conflict. Does not count as an attempt."""
+    """Returned through no fault of the task, such as a shutdown, state conflict or throttle. Uses up no attempt."""
     ATTEMPT_OUTCOME_CRASHED: _AttemptOutcome.ValueType  # 8
     """The handler process died or was killed. Retried in a process of its own."""
 
@@ -112,7 +112,7 @@ ATTEMPT_OUTCOME_LOST: AttemptOutcome.ValueType  # 5
 ATTEMPT_OUTCOME_CANCELLED: AttemptOutcome.ValueType  # 6
 """Stopped at the dispatcher's request."""
 ATTEMPT_OUTCOME_RELEASED: AttemptOutcome.ValueType  # 7
-"""Returned through no fault of the task, such as a shutdown or state conflict. Does not count as an attempt."""
+"""Returned through no fault of the task, such as a shutdown, state conflict or throttle. Uses up no attempt."""
 ATTEMPT_OUTCOME_CRASHED: AttemptOutcome.ValueType  # 8
 """The handler process died or was killed. Retried in a process of its own."""
 Global___AttemptOutcome: _TypeAlias = AttemptOutcome  # noqa: Y015
@@ -1031,7 +1031,7 @@ class ClassStats(_message.Message):
     delayed: _builtins.int
     """Waiting tasks that are not due."""
     blocked: _builtins.int
-    """Tasks held by serial order or back pressure."""
+    """Tasks held by serial order, back pressure or throttling."""
     running: _builtins.int
     """Running tasks."""
     dead: _builtins.int

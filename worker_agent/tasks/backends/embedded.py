@@ -24,7 +24,7 @@ def locate_primary(host: ShardHost, system_key: str) -> HostedShard:
     """Return the shard of a system key if this worker is its primary. Raises NotPrimary."""
     shard = host.locate(key_hash(system_key))
     if isinstance(shard, Elsewhere) or not shard.is_primary:
-        message = f"the queue's shard has another primary: {shard.primary.node_id or 'unknown'}"
+        message = f"shard {shard.shard_id} has another primary: {shard.primary.node_id or 'unknown'}"
         raise NotPrimary(message, shard.primary.node_id, shard.primary.address, shard.shard_id)
     if shard.restoring_from:
         raise NotPrimary(f"shard {shard.shard_id} is being restored from a backup; wait until it is loaded")
@@ -51,7 +51,7 @@ class EmbeddedStore:
     async def open(self, fence: int) -> None:
         shard = await self._readable_shard()
         if self._read_fence(shard) > fence:
-            raise NotPrimary("a newer dispatcher has opened the queue")
+            raise NotPrimary("a newer writer has opened the store")
         self._fence = fence
         await self._write(shard, {FENCE_ROW: b"%d" % fence})
 
@@ -85,7 +85,7 @@ class EmbeddedStore:
 
     def _check_fence(self, shard: HostedShard) -> None:
         if self._read_fence(shard) != self._fence:
-            raise NotPrimary("another dispatcher has opened the queue")
+            raise NotPrimary("another writer has opened the store")
 
     async def _write(self, shard: HostedShard, rows: Mapping[str, bytes | None]) -> None:
         self._check_replicas(shard)
@@ -101,7 +101,7 @@ class EmbeddedStore:
     def _check_replicas(self, shard: HostedShard) -> None:
         if shard.in_sync_count < self._min_in_sync:
             raise TooFewReplicas(
-                f"the queue's shard {shard.shard_id} has {shard.in_sync_count} in-sync replicas, but "
+                f"shard {shard.shard_id} has {shard.in_sync_count} in-sync replicas, but "
                 f"state.min_in_sync is {self._min_in_sync}; wait until it is repaired"
             )
 

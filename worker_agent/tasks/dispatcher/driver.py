@@ -98,6 +98,7 @@ class Dispatcher:
         next_stage: NextStage,
         clock: Clock,
         observe: Callable[[Turn], None] = lambda _: None,
+        user_weight: Callable[[str], float] = lambda _: 1,
     ) -> None:
         self.partition = partition
         self.clock = clock
@@ -110,6 +111,7 @@ class Dispatcher:
         self._next_stage = next_stage
         self._observe = observe
         self._meter = LoadMeter(clock.monotonic())
+        self._user_weight = user_weight
         self._inbox: deque[_Event] = deque()
         self._applying: list[_Event] = []
         self._turn_ms = 0
@@ -284,6 +286,7 @@ class Dispatcher:
             partitions=self._partitions,
             brokered_queues=brokered,
             offline_queues=offline,
+            user_weight=self._user_weight,
         )
         table = self.machine.table
         async for task in self.records.unfinished():

@@ -15,6 +15,7 @@ from coordinator.api.v1.metrics_pb2 import PartitionSamples
 from coordinator.config.settings import ClusterConfig
 from coordinator.model import Clock
 from coordinator.model.errors import CoordinatorError, NotPrimary, TaskNotFound
+from coordinator.quotas.policy_cache import PolicyCache
 from coordinator.tasks import model
 from coordinator.tasks.router import TaskRouter
 from worker_agent.state.interface import ShardHost
@@ -34,7 +35,13 @@ class Dispatchers:
     """The dispatchers on one worker."""
 
     def __init__(
-        self, worker_id: str, config: ClusterConfig, shards: ShardHost, router: TaskRouter, clock: Clock
+        self,
+        worker_id: str,
+        config: ClusterConfig,
+        shards: ShardHost,
+        router: TaskRouter,
+        clock: Clock,
+        quotas: PolicyCache,
     ) -> None:
         # Report a missing library at start-up, and keep its slow import out of a failover.
         for url in set(map(config.tasks.queues.url, model.QUEUES)) - {"embedded"}:
@@ -44,6 +51,7 @@ class Dispatchers:
         self.metrics = TaskMetrics(self.stats)
         self._config = config
         self._shards = shards
+        self._quotas = quotas
         self._clock = clock
         self._running: dict[str, Dispatcher] = {}
         self._loops: list[asyncio.Task[None]] = []
@@ -111,6 +119,7 @@ class Dispatchers:
                 self.router,
                 self._clock,
                 partial(self.metrics.observe, pool),
+                user_weight=lambda user: self._quotas.latest().weight(user),
             )
         return self._running[partition]
 

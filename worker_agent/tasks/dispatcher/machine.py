@@ -15,7 +15,7 @@ from __future__ import annotations
 import math
 import random
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
@@ -29,6 +29,7 @@ from coordinator.tasks.settings import TaskSettings
 from worker_agent.tasks.dispatcher import lifecycle
 from worker_agent.tasks.dispatcher.queues import WAITING_PHASES, Entry, Lane, Phase
 from worker_agent.tasks.dispatcher.table import TaskTable
+from worker_agent.tasks.dispatcher.throttles import Gate
 
 LEASE_MARGIN = 1.25
 RECHECK_S = 0.5
@@ -79,6 +80,7 @@ class DispatchMachine:
         partitions: int = 1,
         brokered_queues: Collection[str] = (),
         offline_queues: Mapping[str, str] | None = None,
+        user_weight: Callable[[str], float] = lambda _: 1,
     ) -> None:
         """Create an empty machine. `offline_queues` maps each queue whose records are unreadable to the reason."""
         self.pool = settings.pool(pool)
@@ -91,6 +93,8 @@ class DispatchMachine:
         self._settings = settings
         self._balancer = PoolBalancer(rng, self.pool)
         self._rng = rng
+        self._user_weight = user_weight
+        self._pool_gate: Gate | None = None
         self._totals = {priority: task_pb2.ClassStats(priority=priority) for priority in CLASSES}
         self._finished: dict[str, Task] = {}
         """Finished records that were read for this turn."""
@@ -233,6 +237,8 @@ class DispatchMachine:
                 self._end_attempt(instance, entry, result)
                 turn.frames[instance_id].result_acks.add(task_id=entry.id, attempt=result.attempt)
             instance.unknown.discard(result.task_id)
+        if frame.pool_pause_s > 0:
+            self._pause_pool(frame.pool_pause_s)
 
     def on_disconnect(self, instance_id: str) -> None:
         """Stop assigning to an instance. It keeps its attempts until its lease ends."""
@@ -310,6 +316,21 @@ class DispatchMachine:
                 self._balancer.record(instance.id, duration_ms, succeeded, self._now_s)
         lifecycle.end_attempt(entry.task, result, self._now_ms, self._settings, self._rng)
         self.table.update(entry, self._now_ms)
+        self._apply_throttle(entry, result)
+
+    def _apply_throttle(self, entry: Entry, result: dispatch_pb2.AttemptResult) -> None:
+        if not result.throttle:
+            self.table.unpark_successor(entry)
+        elif result.throttle == dispatch_pb2.THROTTLE_SCOPE_USER:
+            self.table.gates.close(entry, self._now_ms, result.retry_after_s)
+        elif result.throttle == dispatch_pb2.THROTTLE_SCOPE_POOL:
+            self._pause_pool(result.retry_after_s)
+        elif entry.phase is Phase.READY:
+            self.table.ready.move_to_front(entry)
+
+    def _pause_pool(self, delay_s: float) -> None:
+        self._pool_gate = self._pool_gate or Gate()
+        self._pool_gate.close(self._now_ms, delay_s)
 
     def _finish(self, entry: Entry, state: task_pb2.TaskState.ValueType, error: str = "") -> None:
         self._refusals[entry.stage].pop(entry.id, None)
@@ -336,6 +357,8 @@ class DispatchMachine:
             return missing
         while self._expired:
             self._expire(self._expired.pop())
+        if self._pool_gate and self._pool_gate.ends_ms <= self._now_ms:
+            self._pool_gate = None
         missing = self._fill_slots()
         self._wake(self._now_s + (self.table.next_timer_ms - self._now_ms) / 1000)
         for instance in self.instances.values():
@@ -376,7 +399,9 @@ class DispatchMachine:
                 break
             lane = min(lanes, key=Lane.rank)
             entry = lane.head
-            if self._hold_reason(entry, self._now_s) or self._yields_to_delivery(lane):
+            if self.table.park(entry):
+                self._claims += 1
+            elif self._hold_reason(entry, self._now_s) or self._yields_to_delivery(lane):
                 skipped.add(lane)
             elif entry.record is None:
                 return [each for each in lane.upcoming(READ_AHEAD) if each.record is None]
@@ -384,14 +409,16 @@ class DispatchMachine:
                 self._claims += 1
                 self._expire(entry)
             elif instance := self._pick(entry, free):
-                ready.record_claim(lane, self._now_ms)
+                ready.record_claim(lane, self._now_ms, self._user_weight)
                 self._claim(entry, instance)
                 if not instance.has_free_slot:
                     del free[instance.id]
             else:
                 skipped.add(lane)
         for lane in skipped:
-            if lane.priority == BACKGROUND and self._background_at_s > self._now_s:
+            if self._pool_gate and self._pool_gate.next_ms > self._now_ms:
+                self._wake(self._now_s + (self._pool_gate.next_ms - self._now_ms) / 1000)
+            elif lane.priority == BACKGROUND and self._background_at_s > self._now_s:
                 self._wake(self._background_at_s)
             else:
                 self._wake(self._now_s + RECHECK_S)
@@ -415,6 +442,8 @@ class DispatchMachine:
 
     def _hold_reason(self, entry: Entry, now_s: float) -> str:
         """Return why a ready task may not take a free slot, or ""."""
+        if self._pool_gate and self._pool_gate.next_ms > self._now_ms:
+            return f"pool {self.pool.name} is throttled by a provider"
         if entry.stage and (reason := self._back_pressure(entry.stage)):
             return reason
         if entry.priority == BACKGROUND and self._background_at_s > now_s:
@@ -443,6 +472,8 @@ class DispatchMachine:
 
     def _claim(self, entry: Entry, instance: Instance) -> None:
         self._claims += 1
+        if self._pool_gate:
+            self._pool_gate.admitted += 1
         if not instance.running:
             instance.heard_at_s = self._now_s
         instance.running[entry.id] = entry
@@ -489,6 +520,8 @@ class DispatchMachine:
                 return "" if holder.is_connected else f"instance {holder.id} is disconnected; its lease has not ended"
             case Phase.FORWARDING:
                 return self._back_pressure(entry.stage)
+            case Phase.THROTTLED:
+                return "throttled with the user's other tasks of this kind; see `clusterctl quota show USER`"
             case Phase.DELAYED:
                 return f"the next attempt is due in {max(0, entry.due_ms - now_ms) / 1000:.1f} s"
             case Phase.SERIAL if self.table.is_partial:
@@ -524,7 +557,7 @@ class DispatchMachine:
         for row in stats.classes:
             row.ready = self._count(row.priority, Phase.READY, Phase.PUBLISHED)
             row.delayed = self._count(row.priority, Phase.DELAYED)
-            row.blocked = self._count(row.priority, Phase.SERIAL, Phase.FORWARDING)
+            row.blocked = self._count(row.priority, Phase.SERIAL, Phase.THROTTLED, Phase.FORWARDING)
             row.running = self._count(row.priority, Phase.RUNNING)
             row.dead = dead[row.priority]
         for lane in self.table.ready.lanes.values():
@@ -534,6 +567,9 @@ class DispatchMachine:
                 row.blocked += lane.size
             else:
                 row.oldest_ready_s = max(row.oldest_ready_s, (now_ms - lane.head.due_ms) / 1000)
+        if self._pool_gate and now_ms < self._pool_gate.ends_ms:  # More instances would not help these tasks.
+            for row in stats.classes:
+                row.blocked, row.ready, row.oldest_ready_s = row.blocked + row.ready, 0, 0
         for name, each in sorted(self.instances.items()):
             reason = self._excluded_reason(each, now_s)
             stats.instances.add(

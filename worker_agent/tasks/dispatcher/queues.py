@@ -2,7 +2,7 @@
 
 Ready tasks are grouped into lanes by class, handler and pipeline stage, so that a task that cannot run never blocks one
 that can. The more urgent class goes first. Within a class the oldest task does, except in the normal queue, where lanes
-and users take turns.
+and users take turns, and users get turns in proportion to their weight (deficit round robin).
 
 Ageing: once a lane is past its SLA and has been passed over `AGEING_CLAIMS` times, it gets one claim ahead of the class
 that passed it. Nothing overtakes P0. A starved class thus gets a fixed share, and an old backlog never outranks all new
@@ -14,6 +14,7 @@ from __future__ import annotations
 import enum
 import sys
 from collections import OrderedDict
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import islice
 
@@ -26,19 +27,21 @@ FAIR_QUEUE = "normal"
 
 
 class Phase(enum.IntEnum):
-    """Where an unfinished task is. The first four refine the WAITING state."""
+    """Where an unfinished task is. The first five refine the WAITING state."""
 
     DELAYED = enum.auto()
     SERIAL = enum.auto()
     """Behind another task of its user."""
     PUBLISHED = enum.auto()
     """Runnable, but not yet delivered by the broker."""
+    THROTTLED = enum.auto()
+    """Parked behind its flow's gate; see throttles.py."""
     READY = enum.auto()
     RUNNING = enum.auto()
     FORWARDING = enum.auto()
 
 
-WAITING_PHASES = (Phase.DELAYED, Phase.SERIAL, Phase.PUBLISHED, Phase.READY)
+WAITING_PHASES = (Phase.DELAYED, Phase.SERIAL, Phase.PUBLISHED, Phase.THROTTLED, Phase.READY)
 
 
 class Entry:
@@ -85,6 +88,8 @@ class Lane:
     is_fair: bool
     users: OrderedDict[str, OrderedDict[Entry, None]] = field(default_factory=OrderedDict)
     """In turn order. A lane that is not fair has the single user ""."""
+    claims: dict[str, float] = field(default_factory=dict)
+    """By user: claims that its earlier turns have not paid for."""
     size: int = 0
     last_claim: int = 0
     passed_over: int = 0
@@ -131,14 +136,28 @@ class ReadyQueues:
         lane.size -= 1
         if not lane.users[user]:
             del lane.users[user]
+            lane.claims.pop(user, None)
         if not lane.size:
             del self.lanes[key]
 
-    def record_claim(self, lane: Lane, now_ms: int) -> None:
-        """End the turn of a lane's first user, and age the lanes that were passed over. Call before `remove`."""
+    def move_to_front(self, entry: Entry) -> None:
+        """Make a task the head of its lane."""
+        lane = self.lanes[entry.priority, entry.name, entry.stage]
+        user = entry.user if lane.is_fair else ""
+        lane.users.move_to_end(user, last=False)
+        lane.users[user].move_to_end(entry, last=False)
+
+    def record_claim(self, lane: Lane, now_ms: int, user_weight: Callable[[str], float]) -> None:
+        """Charge a lane's first user, and age the lanes that were passed over. Call before `remove`."""
         self._claims += 1
         lane.last_claim, lane.passed_over = self._claims, 0
-        lane.users.move_to_end(next(iter(lane.users)))
+        if lane.is_fair:
+            user = next(iter(lane.users))
+            lane.claims[user] = lane.claims.get(user, 0) + 1
+            while lane.claims.get(user, 0) >= (weight := user_weight(user)):
+                lane.claims[user] -= weight
+                lane.users.move_to_end(user)
+                user = next(iter(lane.users))
         if lane.priority == TASK_PRIORITY_P0:
             return
         for other in self.lanes.values():

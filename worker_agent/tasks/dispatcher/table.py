@@ -1,6 +1,6 @@
 """The tasks of one partition: which exist, and which of them are ready to run. Pure.
 
-    submitted -> DELAYED -> SERIAL -> PUBLISHED -> READY -> RUNNING -> FORWARDING -> finished
+    submitted -> DELAYED -> SERIAL -> PUBLISHED -> THROTTLED -> READY -> RUNNING -> FORWARDING -> finished
 
 A task skips the phases that do not apply to it. A serial task joins its user's line when it is first due, and stays at
 the head through its retries. Finished tasks leave memory, except for the ids of dead letters.
@@ -20,6 +20,7 @@ from coordinator.api.v1.task_pb2 import Task
 from coordinator.tasks.model import FINAL_STATES, Priority
 from worker_agent.tasks.dispatcher import lifecycle
 from worker_agent.tasks.dispatcher.queues import WAITING_PHASES, Entry, Phase, ReadyQueues
+from worker_agent.tasks.dispatcher.throttles import FlowGates
 
 CACHED_TASKS_MAX = 2_000
 CACHED_RECORD_BYTES_MAX = 8 << 10
@@ -63,6 +64,7 @@ class TaskTable:
         self.entries: dict[str, Entry] = {}
         self.dead: dict[str, DeadLetter] = {}
         self.ready = ReadyQueues()
+        self.gates = FlowGates(self.entries)
         self.class_counts: Counter[tuple[Priority, Phase | None]] = Counter()
         self.stage_counts: Counter[tuple[str, Phase | None]] = Counter()
         self.queue_sizes: Counter[str] = Counter()
@@ -140,14 +142,27 @@ class TaskTable:
             if entry is not None and entry.phase is Phase.PUBLISHED and entry.queue == queue:
                 self._set_phase(entry, Phase.READY)
                 self._unacked.add(entry)
+                if self.park(entry):  # This acks the message.
+                    continue
             if entry not in self._unacked:
                 self.turn.acks.append((queue, task_id))
+
+    def park(self, entry: Entry) -> bool:
+        """Take a ready task out of its queue if its flow is throttled. Return whether it is."""
+        if is_parked := self.gates.park(entry):
+            self._set_phase(entry, Phase.THROTTLED)
+        return is_parked
+
+    def unpark_successor(self, finished: Entry) -> None:
+        """Make one parked task ready after another task of its flow has run."""
+        if entry := self.gates.release_successor(finished):
+            self._set_phase(entry, Phase.READY)
 
     def fire_timers(self, now_ms: int) -> list[Entry]:
         """Release tasks that are due, and return waiting tasks that have expired. The caller must finish those."""
         expired: dict[Entry, None] = {}
         for _ in range(TIMERS_PER_TURN):
-            if self.next_timer_ms > now_ms:
+            if not self._timers or self._timers[0][0] > now_ms:
                 break
             entry = self.entries.get(heapq.heappop(self._timers)[2])
             if entry is None or entry.phase not in WAITING_PHASES:
@@ -156,12 +171,14 @@ class TaskTable:
                 expired[entry] = None
             elif entry.phase is Phase.DELAYED and entry.due_ms <= now_ms:
                 self._release(entry, now_ms)
+        for entry in self.gates.release_due(now_ms):
+            self._set_phase(entry, Phase.READY)
         return list(expired)
 
     @property
     def next_timer_ms(self) -> float:
         """When `fire_timers` may next have work."""
-        return self._timers[0][0] if self._timers and self.entries else math.inf
+        return min(self._timers[0][0] if self._timers and self.entries else math.inf, self.gates.next_timer_ms)
 
     def line_head(self, entry: Entry) -> Entry:
         """Return the first task in a serial task's line."""
@@ -200,7 +217,7 @@ class TaskTable:
             self._set_phase(entry, Phase.PUBLISHED)
             self.published_at_ms[entry.priority] = now_ms
             self.turn.publishes.append(entry)
-        else:
+        elif not self.park(entry):
             self._set_phase(entry, Phase.READY)
 
     def _activate(self, entry: Entry) -> None:

@@ -5,15 +5,25 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-from coordinator.api.v1 import task_pb2
+from coordinator.api.v1 import dispatch_pb2, task_pb2
 from coordinator.api.v1.dispatch_pb2 import AttemptResult, EmittedOutput, StepCheckpoint, TaskAssignment
 from coordinator.api.v1.state_pb2 import Item
-from coordinator.model.errors import CoordinatorError, Expired, InvalidRequest, TaskCancelled, VersionConflict
+from coordinator.model.errors import (
+    CoordinatorError,
+    Expired,
+    InvalidRequest,
+    QuotaExceeded,
+    QuotaTooSmall,
+    TaskCancelled,
+    VersionConflict,
+)
 from coordinator.tasks import model
 from coordinator.tasks.router import TaskRouter, task_result
+from worker_agent.quotas.attempt import AttemptQuotas
+from worker_agent.quotas.instance import InstanceFull, InstanceQuotas
 from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.context import Invocation
 from worker_agent.tasks.executor.cache_versions import CacheVersions
@@ -41,6 +51,9 @@ class Services(NamedTuple):
     router: TaskRouter
     cache: CacheVersions
     output_bytes_max: int
+    quotas: InstanceQuotas
+    pause_pool: Callable[[DispatcherStream, float], None]
+    """Passes a pool's throttle from one partition to the others."""
 
 
 class Attempt:
@@ -62,6 +75,7 @@ class Attempt:
         self._calls: set[asyncio.Task[Any]] = set()
         self._serial_children: set[str] = set()
         self.key = (assignment.task_id, assignment.attempt)
+        self.quotas = AttemptQuotas(services.quotas, assignment)
         self.awaited_children = 0
         self.log = ""
         self.task = asyncio.create_task(self._run())
@@ -109,8 +123,12 @@ class Attempt:
             if not isinstance(error, CoordinatorError):
                 _log.exception("task %s: internal error", self._assignment.task_id)
             result = AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_FAILED, error=f"{type(error).__name__}: {error}")
+        finally:
+            self.quotas.close()
         self._is_interruptible = False
         self._cancel_calls()
+        if result.throttle == dispatch_pb2.THROTTLE_SCOPE_POOL:
+            self._services.pause_pool(self._stream, result.retry_after_s)
         result.task_id, result.attempt = self.key
         result.log = self.log
         self._result = result
@@ -125,7 +143,12 @@ class Attempt:
                 if marker.version:
                     self._has_marker = True
                     return AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_SUCCEEDED, result=marker.value.decode())
+            await self.quotas.allocate()
             process = await (supervisor.pick_isolated() if assignment.isolate else supervisor.pick(self._stream.pool))
+        except QuotaTooSmall:
+            raise
+        except QuotaExceeded as error:
+            return _throttled(error)
         except CoordinatorError as error:
             outcome = task_pb2.ATTEMPT_OUTCOME_RELEASED
             return AttemptResult(outcome=outcome, error=str(error), retry_after_s=RELEASE_DELAY_S)
@@ -213,10 +236,13 @@ class Attempt:
         await self._stream.flushed.wait()
 
     async def _serve_reserve_tokens(self, tokens: float) -> tuple[str, float, str]:
-        return "unlimited", 0, ""
+        try:
+            return await self.quotas.reserve_tokens(tokens), 0, ""
+        except QuotaExceeded as error:
+            return "", error.retry_after_s, str(error)
 
     async def _serve_settle_tokens(self, reservation_id: str, tokens: float) -> None:
-        pass
+        self.quotas.settle_tokens(reservation_id, tokens)
 
     async def _serve_submit(self, fields: dict[str, Any]) -> str:
         router, submission = self._services.router, task_pb2.TaskSubmission(**fields)
@@ -236,7 +262,17 @@ class Attempt:
         self.awaited_children += 1
         self._stream.send_status()
         try:
-            return task_result(await self._services.router.wait(task_id))
+            return task_result(await self.quotas.wait_unallocated(self._services.router.wait(task_id)))
         finally:
             self.awaited_children -= 1
             self._stream.send_status()
+
+
+def _throttled(error: QuotaExceeded) -> AttemptResult:
+    """Return the result of an attempt that did not get its allocation."""
+    result = AttemptResult(outcome=task_pb2.ATTEMPT_OUTCOME_RELEASED, error=f"Throttled: {error}")
+    if isinstance(error, InstanceFull):
+        result.throttle = dispatch_pb2.THROTTLE_SCOPE_INSTANCE
+    else:
+        result.throttle, result.retry_after_s = dispatch_pb2.THROTTLE_SCOPE_USER, error.retry_after_s
+    return result

@@ -23,6 +23,7 @@ from coordinator.model import Clock
 from coordinator.model.errors import ConfigError, CoordinatorError
 from coordinator.runtime.backoff import Backoff
 from coordinator.tasks import model
+from worker_agent.quotas.instance import InstanceQuotas
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.tasks.executor.attempt import Services
 from worker_agent.tasks.executor.cache_versions import CacheVersions
@@ -63,7 +64,16 @@ class Executor:
         self._supervisor = Supervisor(settings, sdk, self.recorded, self._send_status)
         self._state = TaskState(cluster, config.tasks, clock)
         self.cache = CacheVersions(cluster)
-        self._services = Services(self._supervisor, self._state, cluster.task_router, self.cache, sdk.payload_bytes_max)
+        self._quotas = InstanceQuotas(cluster.quotas, settings.id, clock, self._lease_s, self._send_status)
+        self._services = Services(
+            self._supervisor,
+            self._state,
+            cluster.task_router,
+            self.cache,
+            sdk.payload_bytes_max,
+            self._quotas,
+            self._pause_pool,
+        )
         self._registration = catalog_pb2.RegisterAppRequest()
         self._registration_problem = "the app is not registered yet"
         self._instance = catalog_pb2.AppInstance(weight=settings.weight)
@@ -92,7 +102,11 @@ class Executor:
         instance = self._registration.instance
         instance.id, instance.incarnation, instance.app = self._settings.id, incarnation, self._settings.app
         instance.gateway_address, instance.gateway_tls = gateway_address, gateway_tls
-        self._background = [asyncio.create_task(self._follow_catalog()), asyncio.create_task(self._clean_up())]
+        self._background = [
+            asyncio.create_task(self._follow_catalog()),
+            asyncio.create_task(self._clean_up()),
+            asyncio.create_task(self._quotas.keep_renewing()),
+        ]
 
     async def drain(self) -> None:
         """Take no more tasks, and give running ones `stop_grace_s`. Return the rest without using up an attempt."""
@@ -221,8 +235,14 @@ class Executor:
         for stream in self._streams:
             stream.send_status()
 
+    def _pause_pool(self, source: DispatcherStream, delay_s: float) -> None:
+        for stream in self._streams:
+            if stream.pool == source.pool and stream is not source:
+                stream.pause_pool(delay_s)
+
     async def _clean_up(self) -> None:
         while True:
             await asyncio.sleep(POLL_S)
             self._supervisor.trim()
+            self._supervisor.confine(self._quotas.limits.get("cpu_cores"), self._quotas.limits.get("memory_gb"))
             await self._state.delete_markers()

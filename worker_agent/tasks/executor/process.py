@@ -25,6 +25,7 @@ from coordinator.tasks.model import LOG_CHARS_MAX
 from worker_agent.process.child import RunProcess, describe_exit
 from worker_agent.process.environment import without_secrets
 from worker_agent.process.watchdog import Watchdog
+from worker_agent.quotas.process_limits import limit_process
 from worker_agent.sdk.context import Invocation
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.tasks.executor.channel import ENDPOINT_VARIABLE, Channel, ChannelClosed
@@ -75,6 +76,7 @@ class HandlerProcess:
         """Also set if the process ends without connecting."""
         self._ending = asyncio.Event()
         self._background: list[asyncio.Task[Any]] = []
+        self._confinement: tuple[float | None, float | None] = (None, None)
         self._is_started = False
         self.attempts: dict[int, Attempt] = {}
         self.retired = asyncio.Event()
@@ -160,6 +162,12 @@ class HandlerProcess:
             self._on_change()
         if not self.attempts:
             self._ending.set()
+
+    def confine(self, cpu_cores: float | None, memory_gb: float | None) -> None:
+        """Apply operating-system limits if they have changed."""
+        if self._child is not None and not self._ending.is_set() and (cpu_cores, memory_gb) != self._confinement:
+            self._confinement = cpu_cores, memory_gb
+            limit_process(self._child.process_id, self._settings.id, cpu_cores, memory_gb)
 
     def kill(self, reason: str) -> None:
         """End the process without running its shutdown hooks."""

@@ -52,6 +52,7 @@ class DispatcherStream:
         self._outbox: deque[Report] | None = None
         """None while disconnected. The attempts keep what must be sent again."""
         self._is_status_due = False
+        self._pool_pause_s = 0.0
         self._wake = asyncio.Event()
         self._revoked: set[asyncio.Task[None]] = set()
         self.pool = model.split_partition(hello.partition)[0]
@@ -94,6 +95,12 @@ class DispatcherStream:
         """Include the status and a heartbeat in the next frame."""
         self._is_status_due = True
         self._wake.set()
+
+    def pause_pool(self, delay_s: float) -> None:
+        """Tell the dispatcher that the pool is throttled."""
+        if self._outbox is not None:
+            self._pool_pause_s = max(self._pool_pause_s, delay_s)
+            self._wake.set()
 
     @property
     def _heartbeat_s(self) -> float:
@@ -156,8 +163,12 @@ class DispatcherStream:
                 self._is_status_due = False
                 frame.heartbeat_s = self._clock.monotonic()
                 frame.status.CopyFrom(self._status())
+                if (spare := self._services.quotas.spare_slots) is not None:
+                    allocated = sum(attempt.quotas.is_allocated for attempt in self.held.values())
+                    frame.status.slots = min(frame.status.slots, allocated + spare)
                 # A parent gives up its slot while it waits, or parents could fill the pool and deadlock.
                 frame.status.slots += sum(bool(attempt.awaited_children) for attempt in self.held.values())
+            frame.pool_pause_s, self._pool_pause_s = self._pool_pause_s, 0
             size = 0
             while outbox and size < model.BATCH_BYTES:
                 report = outbox.popleft()

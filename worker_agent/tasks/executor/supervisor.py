@@ -126,6 +126,11 @@ class Supervisor:
             if not process.attempts and not self._isolating.locked():
                 process.retire()
 
+    def confine(self, cpu_cores: float | None, memory_gb: float | None) -> None:
+        """Apply the instance's limits to the current processes. See `limit_process`."""
+        for process in self._processes:
+            process.confine(cpu_cores, memory_gb)
+
     def _usable(self, pool: str) -> list[HandlerProcess]:
         group = self._groups[pool if pool in self._groups else SHARED]
         return [process for process in group if not process.retired.is_set()]

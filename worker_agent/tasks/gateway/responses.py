@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
+
 from aiohttp import web
 from aiohttp.typedefs import Handler
 from grpc import StatusCode
 
-from coordinator.model.errors import CoordinatorError, PayloadTooLarge
+from coordinator.model.errors import CoordinatorError, PayloadTooLarge, QuotaExceeded
 from coordinator.runtime.grpc_errors import error_status, log_internal_error
 from worker_agent.tasks.gateway import schema
 
@@ -57,4 +59,6 @@ async def report_errors(request: web.Request, handler: Handler) -> web.StreamRes
         raise  # The caller is gone.
     except Exception as error:
         status, body = describe_error(error)
+        if isinstance(error, QuotaExceeded):
+            return json_response(body, status, {"Retry-After": str(math.ceil(error.retry_after_s))})
         return json_response(body, status, _ERROR_HEADERS.get(status))

@@ -14,7 +14,8 @@ from aiohttp import web
 from pydantic import ValidationError
 
 from coordinator.api.v1 import task_pb2
-from coordinator.model.errors import CoordinatorError, InvalidArguments, InvalidRequest, PayloadTooLarge
+from coordinator.model.errors import CoordinatorError, InvalidArguments, InvalidRequest, PayloadTooLarge, QuotaExceeded
+from coordinator.quotas.client import AsyncQuotasClient
 from coordinator.tasks.model import parse_priority
 from coordinator.tasks.router import TaskRouter
 from coordinator.tokens.verifier import TokenVerifier
@@ -33,9 +34,13 @@ Query = TypeVar("Query", bound=schema.Query)
 class TaskRoutes:
     """Translates HTTP requests to router calls."""
 
-    def __init__(self, router: TaskRouter, verifier: TokenVerifier) -> None:
+    def __init__(
+        self, router: TaskRouter, verifier: TokenVerifier, quotas: AsyncQuotasClient, instance_id: str
+    ) -> None:
         self._router = router
         self._verifier = verifier
+        self._quotas = quotas
+        self._instance_id = instance_id
         self._released: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def table(self) -> list[web.RouteDef]:
@@ -68,7 +73,9 @@ class TaskRoutes:
     async def _submit(self, request: web.Request) -> web.StreamResponse:
         await self._authorize(request, "SubmitTasks")
         query = _parse_query(request, schema.SubmitQuery)
-        outcome = await self._router.submit(await _read_submission(request, query))
+        submission = await _read_submission(request, query)
+        await self._check_quota(submission.user)
+        outcome = await self._router.submit(submission)
         accepted = schema.Accepted(outcome.id, outcome.is_duplicate)
         if EVENT_STREAM in request.headers.get("Accept", ""):
             return await self._stream(request, outcome.id, encode_event("accepted", schema.encode(accepted)))
@@ -97,6 +104,13 @@ class TaskRoutes:
     async def _authorize(self, request: web.Request, method: str) -> None:
         authorization = request.headers.get("Authorization", "")
         await self._verifier.authorize(authorization, f"/coordinator.api.v1.TaskService/{method}")
+
+    async def _check_quota(self, user: str) -> None:
+        """Count a submission if a limit applies to it. Raises QuotaExceeded."""
+        if (await self._quotas.policy_cache.get()).is_limited(("submissions",), user, self._instance_id):
+            decision = await self._quotas.check(user, "submissions", instance=self._instance_id)
+            if not decision.allowed:
+                raise QuotaExceeded(f"{decision.reason}; try again later", decision.throttle_delay_ms / 1000)
 
     async def _wait(self, task_id: str, wait_s: float) -> task_pb2.Task | None:
         """Return the final record, or None if the task does not finish in time."""

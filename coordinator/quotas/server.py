@@ -1,0 +1,52 @@
+"""QuotaPolicyService on the masters."""
+
+from __future__ import annotations
+
+import hashlib
+from functools import lru_cache
+
+from coordinator.api.v1 import quota_pb2
+from coordinator.api.v1.command_pb2 import Command
+from coordinator.api.v1.quota_pb2 import GetQuotaPolicyResponse
+from coordinator.api.v1.quota_pb2_grpc import QuotaPolicyServiceServicer, add_QuotaPolicyServiceServicer_to_server
+from coordinator.quotas.machine import RULES, RULES_MAX, check_rule
+from coordinator.quotas.policy import Rule
+from coordinator.serving import Call, Master, ServerPart, Service
+
+
+class QuotaPolicyService(QuotaPolicyServiceServicer):
+    """Implements the masters' part of quota.proto."""
+
+    def __init__(self, master: Master) -> None:
+        self._master = master
+        # Every instance polls, so the table is encoded once per change.
+        self._encoded_rows: object = None
+        self._encoded = GetQuotaPolicyResponse()
+
+    async def SetQuota(self, request: quota_pb2.SetQuotaRequest, context: Call) -> quota_pb2.SetQuotaResponse:
+        check_rule(request.change.rule)
+        await self._master.submit(Command(set_quota=request.change), request.request_id, context)
+        return quota_pb2.SetQuotaResponse()
+
+    async def GetQuotaPolicy(self, request: quota_pb2.GetQuotaPolicyRequest, context: Call) -> GetQuotaPolicyResponse:
+        state = await self._master.read(request.consistency, context)
+        if RULES.of(state) is not self._encoded_rows:
+            data = b"".join(map(_encode, RULES.sorted_rows(state)))
+            self._encoded_rows, self._encoded = RULES.of(state), GetQuotaPolicyResponse.FromString(data)
+            self._encoded.digest = hashlib.sha256(data).digest()
+        if request.known_digest == self._encoded.digest:
+            return GetQuotaPolicyResponse(digest=request.known_digest)
+        return self._encoded
+
+
+@lru_cache(2 * RULES_MAX)
+def _encode(rule: Rule) -> bytes:
+    """Encode a response with one rule. Concatenated messages merge, so unchanged rules cost the Raft loop little."""
+    return GetQuotaPolicyResponse(rules=[rule.to_proto()]).SerializeToString(deterministic=True)
+
+
+PART = ServerPart(
+    services=[
+        Service("coordinator.api.v1.QuotaPolicyService", QuotaPolicyService, add_QuotaPolicyServiceServicer_to_server)
+    ]
+)

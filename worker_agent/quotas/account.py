@@ -1,0 +1,142 @@
+"""The counters of one user, instance or cluster. Pure.
+
+Every limit is checked the same way: charged + held + requested <= limit. For a rate, the charged amount drains at that
+rate and the limit is the burst. Held amounts do not drain, so a reservation can be used late without an overshoot.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from functools import lru_cache
+from typing import NamedTuple
+
+from coordinator.quotas.model import CONSUMABLES, GAUGES
+from coordinator.quotas.policy import Amounts, Subject
+
+DAY_MS = 86_400_000
+HELD_RETRY_MS = 500
+"""The delay when only open reservations are in the way, because they may be settled at any time."""
+DIGITS = 6
+"""Sums are rounded, so that holding and releasing fractions returns to zero."""
+
+_COUNTERS: dict[str, tuple[str, ...]] = {name: (name,) for name in GAUGES}
+"""The limits that each resource counts against."""
+_COUNTERS |= {name: (f"{name}_burst", f"{name}_per_day", f"{name}_per_month") for name in CONSUMABLES}
+_RATES = {f"{name}_burst": f"{name}_per_min" for name in CONSUMABLES}
+_encode = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
+
+
+class Shortage(NamedTuple):
+    """A limit that does not allow an amount."""
+
+    delay_ms: float
+    """Infinite if it never will."""
+    subject: Subject
+    limit_name: str
+    limit: float
+    usage: float
+    amount: float
+
+
+@lru_cache(64)
+def month_end_ms(day: int) -> int:
+    """Return the end of the UTC month that contains a day, which is counted from the epoch."""
+    date = datetime.fromtimestamp(day * DAY_MS / 1000, UTC)
+    return int(datetime(date.year + date.month // 12, date.month % 12 + 1, 1, tzinfo=UTC).timestamp()) * 1000
+
+
+class Account:
+    """A subject's counters under its current limits."""
+
+    __slots__ = ("charged", "held", "limits", "subject", "time_ms")
+
+    time_ms: int
+    """Never decreases, so a clock that goes back does not refill anything twice."""
+    charged: dict[str, float]
+    """By limit name."""
+    held: dict[str, float]
+    """By resource. Invariant: the sum over the subject's open reservations, without zeros."""
+
+    def __init__(self, subject: Subject, limits: Amounts, row: bytes | None) -> None:
+        self.subject, self.limits = subject, limits
+        self.time_ms, self.charged, self.held = json.loads(row) if row else (0, {}, {})
+
+    def encode(self) -> bytes | None:
+        """Return the row to store, or None if all counters are zero."""
+        return _encode((self.time_ms, self.charged, self.held)).encode() if self.charged or self.held else None
+
+    def advance(self, now_ms: int) -> None:
+        """Drain the rate counters, and reset the budgets whose period has ended."""
+        if now_ms <= self.time_ms:
+            return
+        for name, value in list(self.charged.items()):
+            if name in _RATES:
+                value -= self.limits.get(_RATES[name], math.inf) * (now_ms - self.time_ms) / 60_000
+            elif now_ms >= self._period_end_ms(name):
+                value = 0
+            if value > 0:
+                self.charged[name] = value
+            else:
+                del self.charged[name]
+        self.time_ms = now_ms
+
+    def charge(self, amounts: Amounts) -> None:
+        """Count consumable resources as used, even beyond their limits."""
+        for resource, amount in amounts.items():
+            if amount and resource in CONSUMABLES:
+                for name in _COUNTERS[resource]:
+                    if name not in _RATES or name in self.limits:
+                        self.charged[name] = self.charged.get(name, 0) + amount
+
+    def hold(self, amounts: Amounts, sign: int) -> None:
+        """Add (1) or remove (-1) a reservation's amounts."""
+        for resource, amount in amounts.items():
+            if (total := round(self.held.pop(resource, 0) + sign * amount, DIGITS)) > 0:
+                self.held[resource] = total
+
+    def available(self, resource: str) -> float:
+        """Return how much of a resource the tightest limit has left."""
+        return min(self._capacity(name) - self._usage(resource, name) for name in _COUNTERS[resource])
+
+    def shortages(self, amounts: Amounts) -> Iterator[Shortage]:
+        """Yield each limit that the amounts would exceed."""
+        for resource, amount in amounts.items():
+            for name in _COUNTERS[resource]:
+                if name in self.limits:
+                    limit, usage = self._capacity(name), self._usage(resource, name)
+                    if (excess := round(usage + amount - limit, DIGITS)) > 0:
+                        delay_ms = math.inf if amount > limit else self._delay_ms(resource, name, excess)
+                        yield Shortage(delay_ms, self.subject, name, limit, usage, amount)
+
+    def usage(self) -> dict[str, float]:
+        """Return what counts against each limit, without zeros."""
+        return {
+            name: value
+            for resource, names in _COUNTERS.items()
+            for name in names
+            if (value := self._usage(resource, name)) and (name not in _RATES or name in self.limits)
+        }
+
+    def _usage(self, resource: str, name: str) -> float:
+        return self.charged.get(name, 0) + self.held.get(resource, 0)
+
+    def _capacity(self, name: str) -> float:
+        if name in _RATES and not (rate := self.limits.get(_RATES[name])):
+            return math.inf if rate is None else 0
+        return self.limits.get(name, math.inf)
+
+    def _delay_ms(self, resource: str, name: str, excess: float) -> float:
+        certain_excess = round(excess - self.held.get(resource, 0), DIGITS)
+        if name not in _RATES:
+            return self._period_end_ms(name) - self.time_ms if certain_excess > 0 else HELD_RETRY_MS
+        if not (rate := self.limits[_RATES[name]]):
+            return math.inf
+        # A tiny rate must not overflow the response.
+        return min(365 * DAY_MS, max(certain_excess * 60_000 / rate, min(excess * 60_000 / rate, HELD_RETRY_MS)))
+
+    def _period_end_ms(self, name: str) -> int:
+        day = self.time_ms // DAY_MS
+        return (day + 1) * DAY_MS if name.endswith("_per_day") else month_end_ms(day)

@@ -1,0 +1,114 @@
+"""Hold reservations for the attempts of one instance.
+
+A task that some limit on task resources applies to holds an *allocation* while its handler runs. Other tasks reach the
+ledger only through `ctx.quota`. The instance renews all of its reservations, so they expire only if it dies.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+
+from coordinator.api.v1.quota_pb2 import QuotaDecision, QuotaOperation, RenewQuota, ReserveQuota
+from coordinator.client.retry import may_retry
+from coordinator.model import Clock
+from coordinator.model.errors import CoordinatorError, QuotaExceeded
+from coordinator.quotas.client import AsyncQuotasClient
+from coordinator.quotas.model import TASK_RESOURCES, TTL_S_MAX
+from coordinator.quotas.policy import Amounts, Subject
+
+TTL_LEASES = 3
+"""A reservation lives for this many task leases, and is renewed once per lease."""
+TTL_S_MIN = 5.0
+RECHECK_S_MAX = 10.0
+"""A throttled task tries again after at most this long, so that it notices a raised limit."""
+CROWDED_S = 5.0
+"""After being full, an instance takes one new task at a time for this long."""
+
+
+class InstanceFull(QuotaExceeded):
+    """This instance has no room for an allocation. Another one may have."""
+
+
+class InstanceQuotas:
+    """An instance's access to the ledger. Calls `on_change` when `spare_slots` has changed."""
+
+    def __init__(
+        self, client: AsyncQuotasClient, instance_id: str, clock: Clock, lease_s: float, on_change: Callable[[], None]
+    ) -> None:
+        self._client = client
+        self._id = instance_id
+        self._clock = clock
+        self._ttl_s = min(max(TTL_LEASES * lease_s, TTL_S_MIN), TTL_S_MAX)
+        self._on_change = on_change
+        self._open: set[str] = set()
+        self._full_until_s = -math.inf
+
+    @property
+    def limits(self) -> Amounts:
+        """The limits of the whole instance."""
+        return self._client.policy_cache.latest().limits(Subject("instance", self._id))
+
+    @property
+    def spare_slots(self) -> int | None:
+        """How many slots to offer beyond the tasks that hold allocations, or None for all."""
+        since_s = self._clock.monotonic() - self._full_until_s
+        return 0 if since_s < 0 else 1 if since_s < CROWDED_S else None
+
+    async def keep_renewing(self) -> None:
+        """Renew the open reservations until cancelled."""
+        self._client.policy_cache.latest()  # Start loading it before the first task arrives.
+        while True:
+            await asyncio.sleep(self._ttl_s / TTL_LEASES)
+            for reservation_id in self._open:
+                self._client.router.apply_soon(QuotaOperation(reservation_id=reservation_id, renew=RenewQuota()))
+
+    async def reserve_tokens(self, user: str, tokens: float) -> str:
+        """Reserve one model call and return the id. Raises QuotaExceeded, also while the ledger is unavailable."""
+        try:
+            return self._accept(await self._client.reserve(user, tokens, instance=self._id, ttl_s=self._ttl_s))
+        except CoordinatorError as error:
+            if may_retry(error):
+                raise QuotaExceeded(f"the quota ledger is unavailable: {error}") from None
+            raise
+
+    def settle(self, reservation_id: str, tokens: float) -> None:
+        """Close a reservation in the background, ahead of any later one from this instance."""
+        self._open.discard(reservation_id)
+        self._client.router.settle_soon(reservation_id, {"tokens": tokens})
+
+    async def allocate(self, user: str, priority: str) -> str:
+        """Reserve a task's allocation. Return the id, or "" if no limit applies.
+
+        Raises:
+            CoordinatorError: InstanceFull, QuotaExceeded or QuotaTooSmall, or the ledger is unavailable.
+        """
+        policy = await self._client.policy_cache.get()
+        if not policy.is_limited(TASK_RESOURCES, user, self._id):
+            return ""
+        hold = policy.task_hold(user, self._id, priority)
+        request = ReserveQuota(user=user, instance=self._id, hold=hold, ttl_s=self._ttl_s)
+        decision = await self._client.router.reserve(request)
+        if decision.scope in ("instance", "unreserved"):
+            delay_s = decision.throttle_delay_ms / 1000
+            self._full_until_s = self._clock.monotonic() + delay_s
+            self._on_change()
+            asyncio.get_running_loop().call_later(delay_s + 0.01, self._on_change)
+            raise InstanceFull(decision.reason, delay_s)
+        if self.spare_slots is not None:
+            self._on_change()
+        return self._accept(decision)
+
+    def release(self, allocation_id: str) -> None:
+        """Return a task's allocation."""
+        self.settle(allocation_id, 0)
+        if self.spare_slots is not None:
+            self._full_until_s = min(self._full_until_s, self._clock.monotonic())
+            self._on_change()
+
+    def _accept(self, decision: QuotaDecision) -> str:
+        if not decision.allowed:
+            raise QuotaExceeded(decision.reason, min(decision.throttle_delay_ms / 1000, RECHECK_S_MAX))
+        self._open.add(decision.reservation_id)
+        return decision.reservation_id

@@ -1,0 +1,259 @@
+"""The decisions of the quota ledger. Pure.
+
+Invariants:
+- An operation changes all of its accounts or none of them.
+- A reservation is closed once: by its settlement, or by expiry, which charges what it holds, since that may be spent.
+- Between turns, memory holds only the open reservations and the day's top users. Accounts live in storage.
+
+One turn is `begin`, `supply` with the rows that it names, any calls of `apply` and `describe`, and `take_rows`. The
+caller commits those rows before it answers. If that fails, it discards the ledger and recovers a new one from storage.
+
+    account/SCOPE/NAME     an Account
+    state/open/ID          a Reservation
+    state/top/USER         "DAY TOKENS" of one of the day's top users
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from coordinator.api.v1 import quota_pb2
+from coordinator.api.v1.quota_pb2 import GetQuotaUsageRequest, QuotaDecision, QuotaOperation, ReserveQuota
+from coordinator.model import check_key
+from coordinator.model.errors import (
+    CoordinatorError,
+    InvalidRequest,
+    Overloaded,
+    QuotaTooSmall,
+    RefusalReason,
+    Refused,
+)
+from coordinator.quotas import model
+from coordinator.quotas.model import format_amount
+from coordinator.quotas.policy import PRIORITY_MULTIPLIERS, Amounts, Policy, Subject
+from coordinator.runtime.grpc_errors import encode_error
+from worker_agent.quotas.account import DAY_MS, DIGITS, Account, Shortage
+
+ACCOUNTS, STATE = "account/", "state/"
+OPEN, TOP = f"{STATE}open/", f"{STATE}top/"
+RESERVATIONS_MAX = 100_000
+EXPIRY_SCAN_MS = 250
+SLICE_SHARE = 0.25
+
+_DONE = QuotaDecision(allowed=True)
+
+
+class Reservation(NamedTuple):
+    """An open reservation."""
+
+    expires_ms: int
+    ttl_ms: int
+    hold: Amounts
+    subjects: list[Subject]
+
+
+def _account_key(subject: Subject) -> str:
+    return f"{ACCOUNTS}{subject.scope}/{subject.name}"
+
+
+class Ledger:
+    """Counts the usage of the whole cluster."""
+
+    def __init__(self) -> None:
+        self._open: dict[str, Reservation] = {}
+        self._top: dict[str, tuple[int, float]] = {}
+        """Day and tokens by user. These pairs only grow, so keeping the largest is exact."""
+        self._top_floor = (0, 0.0)
+        self._scanned_at_ms = 0
+        self._policy, self._now_ms = Policy(), 0
+        self._needed: list[Subject] = []
+        self._expired: list[str] = []
+        self._accounts: dict[Subject, Account] = {}
+        self._changed: set[Subject] = set()
+        self._rows: dict[str, bytes | None] = {}
+
+    def recover(self, key: str, row: bytes) -> None:
+        """Load one stored row from under `STATE`."""
+        if key.startswith(OPEN):
+            stored = Reservation(*json.loads(row))
+            self._open[key.removeprefix(OPEN)] = stored._replace(subjects=[Subject(*each) for each in stored.subjects])
+        else:
+            day, tokens = row.split()
+            self._top[key.removeprefix(TOP)] = int(day), float(tokens)
+
+    def begin(
+        self, policy: Policy, now_ms: int, requests: Iterable[QuotaOperation | GetQuotaUsageRequest]
+    ) -> list[str]:
+        """Start a turn, and return the keys of the rows that it needs."""
+        self._policy, self._now_ms, self._expired = policy, now_ms, []
+        if abs(now_ms - self._scanned_at_ms) >= EXPIRY_SCAN_MS:
+            expired = [id_ for id_, each in self._open.items() if each.expires_ms <= now_ms]
+            self._expired = expired[: model.OPERATIONS_MAX]
+            self._scanned_at_ms = now_ms if len(expired) <= model.OPERATIONS_MAX else 0
+        needed = {subject for id_ in self._expired for subject in self._open[id_].subjects}
+        for request in requests:
+            if isinstance(request, GetQuotaUsageRequest):
+                needed.update(self._queried_subjects(request))
+            elif request.HasField("reserve"):
+                needed.update(self._subjects(request.reserve))
+            elif reservation := self._open.get(request.reservation_id):
+                needed.update(reservation.subjects)
+        self._needed = list(needed)
+        return list(map(_account_key, self._needed))
+
+    def supply(self, rows: Sequence[bytes | None]) -> None:
+        """Load the rows that `begin` named, and expire overdue reservations."""
+        for subject, row in zip(self._needed, rows, strict=True):
+            self._accounts[subject] = Account(subject, self._policy.limits(subject), row)
+        for reservation_id in self._expired:
+            reservation = self._open[reservation_id]
+            for subject in reservation.subjects:  # An idle ledger has no turns, so the expiry may be long past.
+                self._accounts[subject].advance(reservation.expires_ms)
+            self._close(reservation_id, reservation.hold)
+        for account in self._accounts.values():
+            account.advance(self._now_ms)
+
+    def sweep(self, rows: Iterable[tuple[str, bytes]]) -> None:
+        """Delete those of the stored accounts whose counters have all returned to zero."""
+        for key, row in rows:
+            subject = Subject(*key.removeprefix(ACCOUNTS).split("/", 1))
+            account = Account(subject, self._policy.limits(subject), row)
+            account.advance(self._now_ms)
+            if not account.charged and not account.held:
+                self._rows[key] = None  # `take_rows` overrides this if the turn changes the account.
+
+    def take_rows(self) -> dict[str, bytes | None]:
+        """End the turn, and return the rows to write. None deletes a row."""
+        rows = self._rows
+        for subject in self._changed:
+            account = self._accounts[subject]
+            rows[_account_key(subject)] = account.encode()
+            if subject.scope == "user" and (tokens := account.charged.get("tokens_per_day")):
+                self._rank(subject.name, (account.time_ms // DAY_MS, tokens))
+        self._rows, self._accounts, self._changed = {}, {}, set()
+        return rows
+
+    def apply(self, operation: QuotaOperation) -> QuotaDecision:
+        """Apply one of the turn's operations. Errors are returned in the decision."""
+        reservation_id = operation.reservation_id
+        try:
+            check_key(reservation_id, "reservation id")
+            match operation.WhichOneof("kind"):
+                case "reserve":
+                    return self._reserve(reservation_id, operation.reserve)
+                case "settle":
+                    self._close(reservation_id, _read_amounts(operation.settle.used, model.CONSUMABLES))
+                case "renew":
+                    reservation = self._find(reservation_id)
+                    self._store(reservation_id, reservation._replace(expires_ms=self._now_ms + reservation.ttl_ms))
+                case _:
+                    raise InvalidRequest("the operation is empty; set reserve, settle or renew")
+        except CoordinatorError as error:
+            return QuotaDecision(error=encode_error(error))
+        return _DONE
+
+    def describe(self, request: GetQuotaUsageRequest) -> quota_pb2.GetQuotaUsageResponse:
+        """Answer one of the turn's queries."""
+        policy = self._policy
+        response = quota_pb2.GetQuotaUsageResponse(profile=policy.profile, open_reservations=len(self._open))
+        for subject in self._queried_subjects(request):
+            account, (scope, name) = self._accounts[subject], subject
+            tier = policy.tier(name) if scope == "user" else ""
+            response.accounts.add(scope=scope, name=name, tier=tier, limits=account.limits, usage=account.usage())
+        for priority in () if request.top else PRIORITY_MULTIPLIERS:
+            requested, granted = policy.allocate(request.user, request.instance, priority)
+            response.allocations.add(priority=priority, requested=requested, granted=granted)
+        return response
+
+    def _subjects(self, request: ReserveQuota) -> list[Subject]:
+        return self._policy.subjects(request.user or None, request.instance or None)
+
+    def _queried_subjects(self, request: GetQuotaUsageRequest) -> list[Subject]:
+        if not request.top:
+            return self._policy.subjects(request.user, request.instance)
+        today = sorted((-tokens, user) for user, (day, tokens) in self._top.items() if day >= self._now_ms // DAY_MS)
+        return [Subject("user", user) for _, user in today[: request.top]]
+
+    def _reserve(self, reservation_id: str, request: ReserveQuota) -> QuotaDecision:
+        spend, hold = _read_amounts(request.spend, model.CONSUMABLES), _read_amounts(request.hold, model.RESOURCES)
+        subjects = self._subjects(request)
+        for scope, name in subjects:
+            if name:
+                check_key(name, scope)
+        if not 0 <= request.ttl_s <= model.TTL_S_MAX:
+            raise InvalidRequest(f"ttl_s is {request.ttl_s:g}; use 0 to {model.TTL_S_MAX:g}")
+        if existing := self._open.get(reservation_id):
+            if existing.subjects[0] != subjects[0]:
+                raise InvalidRequest(f"reservation {reservation_id!r} belongs to another user; choose a unique id")
+            return QuotaDecision(allowed=True, reservation_id=reservation_id, held=existing.hold)
+        accounts, required = [self._accounts[subject] for subject in subjects], dict(spend)
+        for resource, amount in hold.items():
+            if request.is_slice:
+                left = min(account.available(resource) for account in accounts) - spend.get(resource, 0)
+                hold[resource] = math.floor(max(0, min(amount, SLICE_SHARE * left)))
+            else:
+                required[resource] = spend.get(resource, 0) + amount
+        if shortages := [each for account in accounts if account.limits for each in account.shortages(required)]:
+            return self._refuse(max(shortages, key=lambda shortage: shortage.delay_ms))
+        if len(self._open) >= RESERVATIONS_MAX:
+            raise Overloaded(f"{RESERVATIONS_MAX} quota reservations are open; try again later")
+        for account in accounts:
+            account.charge(spend)
+            account.hold(hold, 1)
+        self._changed.update(subjects)
+        ttl_ms = math.ceil(1000 * (request.ttl_s or model.DEFAULT_TTL_S))
+        self._store(reservation_id, Reservation(self._now_ms + ttl_ms, ttl_ms, hold, subjects))
+        return QuotaDecision(allowed=True, reservation_id=reservation_id, held=hold)
+
+    def _refuse(self, shortage: Shortage) -> QuotaDecision:
+        limit = f"{shortage.limit_name} of {shortage.subject} is {format_amount(shortage.limit)}"
+        amount = format_amount(shortage.amount)
+        if shortage.delay_ms == math.inf:
+            raise QuotaTooSmall(
+                f"{limit}, so {amount} can never be allowed; ask for less or see `clusterctl quota set`"
+            )
+        delay_ms = math.ceil(shortage.delay_ms)
+        return QuotaDecision(
+            throttle_delay_ms=delay_ms,
+            retry_after=(self._now_ms + delay_ms) / 1000,
+            current_usage=shortage.usage,
+            limit=shortage.limit,
+            limit_name=shortage.limit_name,
+            scope=shortage.subject.scope,
+            reason=f"{limit}, with {format_amount(shortage.usage)} used and {amount} requested",
+        )
+
+    def _find(self, reservation_id: str) -> Reservation:
+        if reservation := self._open.get(reservation_id):
+            return reservation
+        message = f"reservation {reservation_id!r} is not open; it was settled or has expired"
+        raise Refused(RefusalReason.NOT_FOUND, message)
+
+    def _store(self, reservation_id: str, reservation: Reservation) -> None:
+        self._open[reservation_id] = reservation
+        self._rows[OPEN + reservation_id] = json.dumps(reservation).encode()
+
+    def _close(self, reservation_id: str, used: Amounts) -> None:
+        reservation = self._find(reservation_id)
+        for subject in reservation.subjects:
+            self._accounts[subject].hold(reservation.hold, -1)
+            self._accounts[subject].charge(used)
+        self._changed.update(reservation.subjects)
+        del self._open[reservation_id]
+        self._rows[OPEN + reservation_id] = None
+
+    def _rank(self, user: str, score: tuple[int, float]) -> None:
+        if score <= self._top.get(user, self._top_floor):
+            return
+        self._top[user], self._rows[TOP + user] = score, b"%d %r" % score
+        if len(self._top) > model.TOP_USERS_MAX:
+            last = min(self._top, key=self._top.__getitem__)
+            self._top_floor, self._rows[TOP + last] = self._top.pop(last), None
+
+
+def _read_amounts(amounts: Amounts, resources: Sequence[str]) -> dict[str, float]:
+    model.check_amounts(amounts, resources)
+    return {name: round(amounts[name], DIGITS) for name in amounts}

@@ -1,0 +1,150 @@
+"""QuotaService: run the ledger on the primary of its system key.
+
+Each turn applies the waiting requests, commits once, and only then answers. The ledger is loaded on first use and has
+no timers, so a cluster that uses no quotas pays nothing for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+from copy import copy
+from typing import Any, NamedTuple
+
+from coordinator.api.v1.quota_pb2 import (
+    ApplyQuotaRequest,
+    ApplyQuotaResponse,
+    GetQuotaUsageRequest,
+    GetQuotaUsageResponse,
+    QuotaOperation,
+)
+from coordinator.api.v1.quota_pb2_grpc import QuotaServiceServicer
+from coordinator.model import Clock
+from coordinator.model.errors import CoordinatorError, InvalidRequest, OutcomeUnknown, Overloaded
+from coordinator.quotas.client import AsyncQuotasClient
+from coordinator.quotas.model import LEDGER_KEY, OPERATIONS_MAX
+from coordinator.runtime.grpc_errors import log_internal_error
+from coordinator.runtime.grpc_handlers import Context
+from worker_agent.quotas.ledger import ACCOUNTS, STATE, Ledger
+from worker_agent.state.interface import ShardHost
+from worker_agent.tasks.backends.embedded import EmbeddedStore, locate_primary
+
+CALLS_MAX = 2_000
+PAGE_ROWS = 200
+SWEEP_INTERVAL_S = 5.0
+"""One page per interval visits a million accounts in seven hours."""
+REFRESH_TIMEOUT_S = 1.0
+
+
+class _Call(NamedTuple):
+    requests: Sequence[QuotaOperation | GetQuotaUsageRequest]
+    reply: asyncio.Future[list[Any] | CoordinatorError]
+
+
+class QuotaService(QuotaServiceServicer):
+    """Implements the workers' part of quota.proto."""
+
+    def __init__(self, shards: ShardHost, client: AsyncQuotasClient, clock: Clock, min_in_sync: int) -> None:
+        self._shards = shards
+        self._client = client
+        self._clock = clock
+        self._store = EmbeddedStore(shards, LEDGER_KEY, min_in_sync)
+        self._ledger: Ledger | None = None
+        self._calls: deque[_Call] = deque()
+        self._turns: asyncio.Task[None] | None = None
+        self._swept_at_s, self._swept_key = clock.monotonic(), ""
+
+    async def close(self) -> None:
+        """Stop the ledger. Call this after the server has stopped."""
+        if self._turns is not None:
+            self._turns.cancel()
+            await asyncio.wait([self._turns])
+
+    async def ApplyQuota(self, request: ApplyQuotaRequest, context: Context) -> ApplyQuotaResponse:
+        if (count := len(request.operations)) > OPERATIONS_MAX:
+            raise InvalidRequest(f"the request has {count} operations; send at most {OPERATIONS_MAX} per call")
+        if request.is_routed:
+            return ApplyQuotaResponse(decisions=await self._request(list(request.operations)))
+        response: ApplyQuotaResponse = await self._client.router.call("ApplyQuota", request)
+        return response
+
+    async def GetQuotaUsage(self, request: GetQuotaUsageRequest, context: Context) -> GetQuotaUsageResponse:
+        response: GetQuotaUsageResponse
+        if request.is_routed:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._client.policy_cache.refresh(), REFRESH_TIMEOUT_S)
+            (response,) = await self._request([request])
+        else:
+            response = await self._client.router.call("GetQuotaUsage", request)
+        return response
+
+    async def _request(self, requests: Sequence[QuotaOperation | GetQuotaUsageRequest]) -> list[Any]:
+        locate_primary(self._shards, LEDGER_KEY)
+        if len(self._calls) >= CALLS_MAX:
+            raise Overloaded(f"the quota ledger has {CALLS_MAX} calls waiting; try again later")
+        self._calls.append(call := _Call(requests, asyncio.get_running_loop().create_future()))
+        if self._turns is None or self._turns.done():
+            self._turns = asyncio.create_task(self._run_turns())
+        if isinstance(outcome := await call.reply, CoordinatorError):
+            raise copy(outcome)
+        return outcome
+
+    async def _run_turns(self) -> None:
+        while calls := self._take_calls():
+            outcomes: Sequence[list[Any] | CoordinatorError]
+            try:
+                outcomes = await self._turn(calls)
+            except Exception as error:
+                self._ledger = None  # Memory may differ from storage now.
+                failure = (
+                    error if isinstance(error, CoordinatorError) else log_internal_error(error, "the quota ledger")
+                )
+                outcomes = [failure] * len(calls)
+            for call, outcome in zip(calls, outcomes, strict=True):
+                if not call.reply.done():
+                    call.reply.set_result(outcome)
+            await asyncio.sleep(0)  # A turn without a commit never suspends, and heartbeats share this loop.
+
+    def _take_calls(self) -> list[_Call]:
+        calls, count = [], 0
+        while self._calls and count + len(self._calls[0].requests) <= OPERATIONS_MAX:
+            if not (call := self._calls.popleft()).reply.cancelled():
+                calls.append(call)
+                count += len(call.requests)
+        return calls
+
+    async def _turn(self, calls: list[_Call]) -> list[list[Any]]:
+        policy = await self._client.policy_cache.get()
+        ledger = self._ledger = self._ledger or await self._load()
+        keys = ledger.begin(policy, self._clock.wall_ms(), (each for call in calls for each in call.requests))
+        ledger.supply(await self._store.read(keys))
+        if self._clock.monotonic() - self._swept_at_s >= SWEEP_INTERVAL_S:
+            ledger.sweep(page := await self._store.scan(ACCOUNTS, self._swept_key, PAGE_ROWS))
+            self._swept_at_s, self._swept_key = self._clock.monotonic(), page[-1][0] if page else ""
+        outcomes: list[list[Any]] = [
+            [
+                ledger.apply(each) if isinstance(each, QuotaOperation) else ledger.describe(each)
+                for each in call.requests
+            ]
+            for call in calls
+        ]
+        if not (rows := ledger.take_rows()):
+            await self._store.confirm()  # Another worker may have hosted the ledger since the last turn.
+            return outcomes
+        try:
+            await self._store.commit(rows)
+        except CoordinatorError as error:
+            raise OutcomeUnknown(f"the quota ledger could not confirm a commit: {error}") from None
+        return outcomes
+
+    async def _load(self) -> Ledger:
+        await self._store.open(max(await self._store.stored_fence() + 1, self._clock.wall_ms()))
+        ledger, after = Ledger(), ""
+        while page := await self._store.scan(STATE, after, PAGE_ROWS):
+            for key, row in page:
+                ledger.recover(key, row)
+            after = page[-1][0]
+            await asyncio.sleep(0)
+        return ledger

@@ -1,0 +1,124 @@
+"""Hold back tasks that would only be throttled again. Pure.
+
+A throttled attempt closes a gate for its delay. The gate then admits one task, and twice as many in each following
+step, until another attempt is throttled. A backlog of any size therefore costs only a few wasted attempts per delay.
+
+The pool has one gate. Each *flow*, the tasks with one user, handler and class, has another while it is throttled.
+Gates are not stored: after a failover, the first throttled attempt closes them again.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+from worker_agent.tasks.dispatcher.queues import Entry, Phase
+
+STEP_MS = 250
+STEPS_MAX = 20
+"""A gate is fully open after this many steps without a throttle."""
+PAUSE_S_MAX = 60.0
+RELEASES_PER_TURN = 500
+
+Flow = tuple[str, str, int]
+
+
+@dataclass(slots=True)
+class Gate:
+    """Paces the tasks behind one throttle."""
+
+    opens_ms: int = 0
+    admitted: int = 0
+    """Since it was last closed."""
+
+    def close(self, now_ms: int, delay_s: float) -> None:
+        """Admit nothing for a delay, and then start slowly."""
+        self.opens_ms = max(self.opens_ms, now_ms + round(1000 * min(delay_s, PAUSE_S_MAX)))
+        self.admitted = 0
+
+    @property
+    def next_ms(self) -> int:
+        """When the next task may pass."""
+        return self.opens_ms + STEP_MS * ((self.admitted + 1).bit_length() - 1)
+
+    @property
+    def ends_ms(self) -> int:
+        """When the gate can be forgotten."""
+        return self.opens_ms + STEP_MS * STEPS_MAX
+
+
+@dataclass(slots=True)
+class _FlowGate(Gate):
+    parked: list[tuple[int, str]] = field(default_factory=list)
+    """A heap of (sequence, task id). Tasks that have left the THROTTLED phase are skipped."""
+    passed: set[str] = field(default_factory=set)
+    wake_ms: float = math.inf
+
+
+def _flow(entry: Entry) -> Flow:
+    return entry.user, entry.name, entry.priority
+
+
+class FlowGates:
+    """The gates of the throttled flows, and the tasks that are parked behind them, oldest first."""
+
+    def __init__(self, entries: dict[str, Entry]) -> None:
+        self._entries = entries
+        self._gates: dict[Flow, _FlowGate] = {}
+        self._timers: list[tuple[int, Flow]] = []
+
+    @property
+    def next_timer_ms(self) -> float:
+        """When `release_due` may next have work."""
+        return self._timers[0][0] if self._timers else math.inf
+
+    def close(self, entry: Entry, now_ms: int, delay_s: float) -> None:
+        """Close the gate of a throttled task's flow."""
+        gate = self._gates.setdefault(_flow(entry), _FlowGate())
+        gate.close(now_ms, delay_s)
+        gate.passed.clear()
+        self._schedule(_flow(entry), gate.next_ms)
+
+    def park(self, entry: Entry) -> bool:
+        """Park a runnable task unless it may pass. If this returns True, move the task to THROTTLED."""
+        if not self._gates or (gate := self._gates.get(_flow(entry))) is None or entry.id in gate.passed:
+            return False
+        heapq.heappush(gate.parked, (entry.sequence, entry.id))
+        self._schedule(_flow(entry), gate.next_ms)
+        return True
+
+    def release_successor(self, finished: Entry) -> Entry | None:
+        """Let one task through in place of one that has run, which may have freed what the flow is waiting for."""
+        return self._pop(gate) if self._gates and (gate := self._gates.get(_flow(finished))) else None
+
+    def release_due(self, now_ms: int) -> Iterator[Entry]:
+        """Yield the parked tasks that may pass now."""
+        for _ in range(RELEASES_PER_TURN):
+            if self.next_timer_ms > now_ms:
+                return
+            at_ms, flow = heapq.heappop(self._timers)
+            if (gate := self._gates.get(flow)) is None or gate.wake_ms != at_ms:
+                continue
+            gate.wake_ms = math.inf
+            if gate.next_ms <= now_ms and (entry := self._pop(gate)):
+                gate.admitted += 1
+                yield entry
+            if gate.parked or now_ms < gate.ends_ms:
+                self._schedule(flow, gate.next_ms if gate.parked else gate.ends_ms)
+            else:
+                del self._gates[flow]
+
+    def _schedule(self, flow: Flow, at_ms: int) -> None:
+        if at_ms < self._gates[flow].wake_ms:
+            self._gates[flow].wake_ms = at_ms
+            heapq.heappush(self._timers, (at_ms, flow))
+
+    def _pop(self, gate: _FlowGate) -> Entry | None:
+        while gate.parked:
+            entry = self._entries.get(heapq.heappop(gate.parked)[1])
+            if entry is not None and entry.phase is Phase.THROTTLED:
+                gate.passed.add(entry.id)
+                return entry
+        return None
