@@ -63,7 +63,7 @@ class _Command(Daemon):
         return list(self.arguments)
 
 
-class _Testbed(AsyncExitStack):
+class Testbed(AsyncExitStack):
     """A temporary directory, and the processes that are stopped before it is removed."""
 
     def __init__(self) -> None:
@@ -112,7 +112,7 @@ async def peer_system(name: str, slots: int) -> AsyncIterator[System]:
     kind = tasks_peers.PEERS[name]
     if not all(map(find_spec, kind.modules)):
         raise PackageError(f"run `uv pip install --python {sys.executable} {' '.join(kind.modules)}`")
-    async with _Testbed() as testbed:
+    async with Testbed() as testbed:
         peer = kind(testbed.start_redis() if kind.backend == "redis" else testbed.start_postgres(), slots)
         await testbed.enter_async_context(peer.connected())
         command = (sys.executable, "-m", tasks_peers.__name__, name, peer.url, str(slots))
@@ -131,7 +131,7 @@ async def our_system(
     pools: tuple[PoolSettings, ...] = (),
 ) -> AsyncIterator[tuple[System, AsyncClusterClient]]:
     """Run one master, and workers with one handler process each. Raises PackageError if Redis is unavailable."""
-    async with _Testbed() as testbed:
+    async with Testbed() as testbed:
         url = testbed.start_redis() if backend == "redis" else backend
         os.environ[SLOTS_VARIABLE] = str(slots)
 

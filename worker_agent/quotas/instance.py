@@ -11,9 +11,8 @@ import math
 from collections.abc import Callable
 
 from coordinator.api.v1.quota_pb2 import QuotaDecision, QuotaOperation, RenewQuota, ReserveQuota
-from coordinator.client.retry import may_retry
 from coordinator.model import Clock
-from coordinator.model.errors import CoordinatorError, QuotaExceeded
+from coordinator.model.errors import CoordinatorError, QuotaExceeded, QuotaTooSmall
 from coordinator.quotas.client import AsyncQuotasClient
 from coordinator.quotas.model import TASK_RESOURCES, TTL_S_MAX
 from coordinator.quotas.policy import Amounts, Subject
@@ -68,10 +67,10 @@ class InstanceQuotas:
         """Reserve one model call and return the id. Raises QuotaExceeded, also while the ledger is unavailable."""
         try:
             return self._accept(await self._client.reserve(user, tokens, instance=self._id, ttl_s=self._ttl_s))
-        except CoordinatorError as error:
-            if may_retry(error):
-                raise QuotaExceeded(f"the quota ledger is unavailable: {error}") from None
+        except (QuotaExceeded, QuotaTooSmall):
             raise
+        except CoordinatorError as error:  # This includes a worker that has not been upgraded yet.
+            raise QuotaExceeded(f"the quota ledger is unavailable: {error}") from None
 
     def settle(self, reservation_id: str, tokens: float) -> None:
         """Close a reservation in the background, ahead of any later one from this instance."""

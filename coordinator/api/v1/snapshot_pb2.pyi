@@ -12,6 +12,7 @@ from coordinator.api.v1 import catalog_pb2 as _catalog_pb2
 from coordinator.api.v1 import command_pb2 as _command_pb2
 from coordinator.api.v1 import enrolment_types_pb2 as _enrolment_types_pb2
 from coordinator.api.v1 import provisioning_types_pb2 as _provisioning_types_pb2
+from coordinator.api.v1 import quota_types_pb2 as _quota_types_pb2
 from coordinator.api.v1 import scaling_types_pb2 as _scaling_types_pb2
 from coordinator.api.v1 import token_types_pb2 as _token_types_pb2
 from coordinator.api.v1 import types_pb2 as _types_pb2
@@ -133,6 +134,7 @@ class Snapshot(_message.Message):
     MANAGED_POOLS_FIELD_NUMBER: _builtins.int
     MANAGED_INSTANCES_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
+    QUOTA_RULES_FIELD_NUMBER: _builtins.int
     format_version: _builtins.int
     """Snapshot format version, currently 1."""
     cluster_id: _builtins.str
@@ -229,6 +231,10 @@ class Snapshot(_message.Message):
     def tokens(self) -> _containers.RepeatedCompositeFieldContainer[_token_types_pb2.Token]:
         """Bearer tokens, sorted by name."""
 
+    @_builtins.property
+    def quota_rules(self) -> _containers.RepeatedCompositeFieldContainer[_quota_types_pb2.QuotaRule]:
+        """Quota rules, sorted by scope and name."""
+
     def __init__(
         self,
         *,
@@ -260,10 +266,11 @@ class Snapshot(_message.Message):
         managed_pools: _abc.Iterable[_provisioning_types_pb2.ManagedPool] | None = ...,
         managed_instances: _abc.Iterable[_provisioning_types_pb2.ManagedInstance] | None = ...,
         tokens: _abc.Iterable[_token_types_pb2.Token] | None = ...,
+        quota_rules: _abc.Iterable[_quota_types_pb2.QuotaRule] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_instances", b"app_instances", "cluster_id", b"cluster_id", "cluster_version", b"cluster_version", "ended_moves", b"ended_moves", "enrolments", b"enrolments", "events", b"events", "format_version", b"format_version", "index", b"index", "jobs", b"jobs", "join_tokens", b"join_tokens", "launches", b"launches", "managed_instances", b"managed_instances", "managed_pools", b"managed_pools", "masters", b"masters", "moves", b"moves", "next_event_sequence", b"next_event_sequence", "next_move_id", b"next_move_id", "next_shard_id", b"next_shard_id", "nodes", b"nodes", "pipelines", b"pipelines", "pool_scales", b"pool_scales", "pools", b"pools", "results", b"results", "settings", b"settings", "shards", b"shards", "task_definitions", b"task_definitions", "time_unix_ms", b"time_unix_ms", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_instances", b"app_instances", "cluster_id", b"cluster_id", "cluster_version", b"cluster_version", "ended_moves", b"ended_moves", "enrolments", b"enrolments", "events", b"events", "format_version", b"format_version", "index", b"index", "jobs", b"jobs", "join_tokens", b"join_tokens", "launches", b"launches", "managed_instances", b"managed_instances", "managed_pools", b"managed_pools", "masters", b"masters", "moves", b"moves", "next_event_sequence", b"next_event_sequence", "next_move_id", b"next_move_id", "next_shard_id", b"next_shard_id", "nodes", b"nodes", "pipelines", b"pipelines", "pool_scales", b"pool_scales", "pools", b"pools", "quota_rules", b"quota_rules", "results", b"results", "settings", b"settings", "shards", b"shards", "task_definitions", b"task_definitions", "time_unix_ms", b"time_unix_ms", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -49,15 +49,18 @@ class LoadMeter:
             found = [pool, samples[Subject("class", CLASSES[priority].name)]]
             return [*found, samples[Subject("stage", stage)]] if stage else found
 
+        is_throttled, metrics = machine.is_throttled(now_ms), _PHASE_METRICS
+        if is_throttled:
+            metrics = {phase: name for phase, name in metrics.items() if name != "queue_depth"}
         pool.values.update(slots=machine.routable_slots(now_s), dead_letters=len(table.dead))
         for (priority, phase), count in table.class_counts.items():
             if phase is not None:
                 for sample in affected(priority):
-                    sample.add(_PHASE_METRICS.get(phase, "tasks_delayed"), count)
+                    sample.add(metrics.get(phase, "tasks_delayed"), count)
         for (stage, phase), count in table.stage_counts.items():
             if phase is not None:
-                samples[Subject("stage", stage)].add(_PHASE_METRICS.get(phase, "tasks_delayed"), count)
-        for lane in table.ready.lanes.values():
+                samples[Subject("stage", stage)].add(metrics.get(phase, "tasks_delayed"), count)
+        for lane in () if is_throttled else table.ready.lanes.values():
             # More instances would not start these tasks any sooner, so they are not demand.
             is_blocked, is_limited = machine.has_back_pressure(lane), machine.is_rate_limited(lane, now_s)
             for sample in affected(lane.priority, lane.stage):

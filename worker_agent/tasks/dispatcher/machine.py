@@ -357,7 +357,7 @@ class DispatchMachine:
             return missing
         while self._expired:
             self._expire(self._expired.pop())
-        if self._pool_gate and self._pool_gate.ends_ms <= self._now_ms:
+        if not self.is_throttled(self._now_ms):
             self._pool_gate = None
         missing = self._fill_slots()
         self._wake(self._now_s + (self.table.next_timer_ms - self._now_ms) / 1000)
@@ -501,6 +501,10 @@ class DispatchMachine:
         """Return whether a lane waits for the next pipeline stage."""
         return bool(self._back_pressure(lane.stage))
 
+    def is_throttled(self, now_ms: int) -> bool:
+        """Return whether a provider has recently throttled the pool, so that more instances would not help."""
+        return self._pool_gate is not None and now_ms < self._pool_gate.ends_ms
+
     def is_rate_limited(self, lane: Lane, now_s: float) -> bool:
         """Return whether a lane waits for a rate limit instead of a slot."""
         # The limit lifts for a moment before each claim. A lane that waits for slots falls a whole burst behind it.
@@ -567,7 +571,7 @@ class DispatchMachine:
                 row.blocked += lane.size
             else:
                 row.oldest_ready_s = max(row.oldest_ready_s, (now_ms - lane.head.due_ms) / 1000)
-        if self._pool_gate and now_ms < self._pool_gate.ends_ms:  # More instances would not help these tasks.
+        if self.is_throttled(now_ms):
             for row in stats.classes:
                 row.blocked, row.ready, row.oldest_ready_s = row.blocked + row.ready, 0, 0
         for name, each in sorted(self.instances.items()):

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import faulthandler
 import gc
+import math
 import os
 import sys
 import traceback
@@ -19,7 +20,7 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from coordinator.api.v1 import catalog_pb2, dispatch_pb2, task_pb2
-from coordinator.model.errors import ConfigError, InvalidRequest
+from coordinator.model.errors import ConfigError, InvalidRequest, QuotaTooSmall
 from coordinator.tasks.model import ERROR_CHARS_MAX
 from worker_agent.sdk import metrics
 from worker_agent.sdk.app import App
@@ -83,16 +84,15 @@ class _Service:
         metrics.current_pool.set(self._pools.get(call.name, ""))
         try:
             result, writes = await self._runner.run(call, _RemoteRuntime(self.channel, number))
-        except BaseException as error:
-            if throttled := _find_throttle(error):
+        except BaseException as raised:
+            error = _unwrap_quota_error(raised)
+            if isinstance(error, Throttled):
                 return {
                     "outcome": task_pb2.ATTEMPT_OUTCOME_RELEASED,
-                    "error": _valid_unicode(describe_error(throttled)[:ERROR_CHARS_MAX]),
+                    "error": _valid_unicode(describe_error(error)[:ERROR_CHARS_MAX]),
                     "log": _valid_unicode(log.text),
-                    "retry_after_s": throttled.delay_s,
-                    "throttle": dispatch_pb2.THROTTLE_SCOPE_POOL
-                    if throttled.pool
-                    else dispatch_pb2.THROTTLE_SCOPE_USER,
+                    "retry_after_s": error.delay_s,
+                    "throttle": dispatch_pb2.THROTTLE_SCOPE_POOL if error.pool else dispatch_pb2.THROTTLE_SCOPE_USER,
                 }, {}
             log.write(traceback.format_exc())
             is_permanent = isinstance(error, PermanentError | InvalidRequest)
@@ -136,12 +136,12 @@ class _Service:
             traceback.print_exc()
 
 
-def _find_throttle(error: BaseException) -> Throttled | None:
-    """Return the error if it is Throttled, or the strongest member of a group that contains nothing else."""
-    if not isinstance(error, BaseExceptionGroup):
-        return error if isinstance(error, Throttled) else None
-    found = [each for each in map(_find_throttle, error.exceptions) if each]
-    return max(found, key=lambda each: (each.pool, each.delay_s)) if len(found) == len(error.exceptions) else None
+def _unwrap_quota_error(error: BaseException) -> BaseException:
+    """Return the strongest member of a group that has only quota refusals, as from a TaskGroup. Keep other errors."""
+    if not isinstance(error, BaseExceptionGroup) or error.split((Throttled, QuotaTooSmall))[1]:
+        return error
+    members = map(_unwrap_quota_error, error.exceptions)
+    return max(members, key=lambda each: (each.pool, each.delay_s) if isinstance(each, Throttled) else (True, math.inf))
 
 
 def _valid_unicode(text: str) -> str:

@@ -1,0 +1,265 @@
+"""Quotas on real clusters: the client, tasks, the gateway, clusterctl and failover."""
+
+import asyncio
+import json
+import os
+import sys
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, contextmanager
+from dataclasses import replace
+from itertools import pairwise
+from pathlib import Path
+from random import Random
+
+import aiohttp
+import pytest
+
+from coordinator.api.v1.quota_pb2 import ApplyQuotaRequest, QuotaOperation, ReserveQuota
+from coordinator.cli.main import run
+from coordinator.client import AsyncClusterClient, ClusterClient
+from coordinator.client.workers import WorkerLinks
+from coordinator.config.settings import ClusterConfig
+from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.model.errors import QuotaTooSmall, Refused, TaskFailed
+from coordinator.quotas.client import AsyncQuotasClient
+from coordinator.quotas.model import LEDGER_KEY
+from coordinator.tasks.settings import PoolSettings
+from tests.support.gateway import gateway_address
+
+TIMEOUT_S = 40
+
+
+@contextmanager
+def running(directory: Path, size: int) -> Iterator[LocalCluster]:
+    """Run `size` masters and workers. Only w1 has the app."""
+
+    def configure(config: ClusterConfig) -> ClusterConfig:
+        return replace(
+            config,
+            placement=replace(config.placement, shards=1, replicas=size),
+            tasks=replace(config.tasks, pools=(PoolSettings("provider", partitions=2),)),
+            workers=(replace(config.workers[0], app="tests.support.quota_app:app"), *config.workers[1:]),
+        )
+
+    with LocalCluster(directory, masters=size, workers=size, change=configure) as cluster:
+        cluster.start()
+        cluster.wait_ready(TIMEOUT_S)
+        client = cluster.client()
+        wait_until(lambda: client.tasks.catalog().instances and client.quotas.set("user"), TIMEOUT_S, "all is ready")
+        yield cluster
+        for log in (directory / "logs").iterdir():
+            assert "Traceback" not in log.read_text(), log
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    with running(tmp_path_factory.mktemp("quotas"), 1) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def replicated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    with running(tmp_path_factory.mktemp("replicated"), 3) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def client(cluster: LocalCluster) -> ClusterClient:
+    return cluster.client()
+
+
+def connect(cluster: LocalCluster, master_id: str = "") -> AsyncClusterClient:
+    addresses = [each.grpc_address for each in cluster.config.masters if master_id in ("", each.id)]
+    return AsyncClusterClient(addresses, credentials=cluster.credentials(), timeout_s=TIMEOUT_S)
+
+
+@pytest.fixture
+async def quotas(cluster: LocalCluster) -> AsyncIterator[AsyncQuotasClient]:
+    async with connect(cluster) as client:
+        yield client.quotas
+
+
+def settled_tokens(client: ClusterClient, user: str) -> float:
+    """Wait until a user has no open calls, and return its tokens of this month."""
+    wait_until(lambda: "concurrency" not in client.quotas.usage(user).accounts[0].usage, TIMEOUT_S, "all is settled")
+    return client.quotas.usage(user).accounts[0].usage["tokens_per_month"]
+
+
+async def test_simultaneous_reservations_are_exact(quotas: AsyncQuotasClient) -> None:
+    """Three of twenty calls for 300 of 1,000 tokens are admitted. A settlement returns the unused part, once."""
+    await quotas.set("user", "ann", limits={"tokens_per_min": 1000})
+    decisions = await asyncio.gather(*(quotas.reserve("ann", 300) for _ in range(20)))
+    first, _, _ = (each for each in decisions if each.allowed)
+    await quotas.settle(first.reservation_id, 100)
+    with pytest.raises(Refused, match="was settled"):
+        await quotas.settle(first.reservation_id, 100)
+    assert (await quotas.reserve("ann", 300)).allowed
+    with pytest.raises(QuotaTooSmall, match="tokens_burst of user 'ann' is 1,000"):
+        await quotas.reserve("ann", 1001)
+
+
+async def test_a_cancelled_caller_leaves_no_reservation(quotas: AsyncQuotasClient) -> None:
+    """The client releases what the ledger granted after the caller gave up."""
+    await quotas.set("user", "hasty", limits={"concurrency": 1})
+    call = asyncio.create_task(quotas.reserve("hasty"))
+    await asyncio.sleep(0)
+    call.cancel()
+    await asyncio.wait([call])
+    assert (await quotas.reserve("hasty")).allowed
+
+
+async def test_unused_slices_are_returned(cluster: LocalCluster, quotas: AsyncQuotasClient) -> None:
+    """After one client has leased more than it used, another gets exactly the rest."""
+    await quotas.set("user", "lessee", limits={"requests_per_month": 1000})
+    async with connect(cluster) as other:
+        assert all([(await other.quotas.check("lessee")).allowed for _ in range(50)])
+    assert sum(each.allowed for each in await asyncio.gather(*(quotas.check("lessee") for _ in range(1000)))) == 950
+
+
+def test_a_throttled_task_resumes_when_there_is_room(client: ClusterClient) -> None:
+    """It has one attempt, yet succeeds after being throttled. An impossible one fails at once."""
+    client.quotas.set("user", "bob", limits={"tokens_per_month": 100})
+    blocker = client.quotas.reserve("bob", 100)
+    task = client.tasks.submit("ask", user="bob")
+    wait_until(
+        lambda: any("Throttled: tokens_per_month" in each.error for each in task.get().attempts), TIMEOUT_S, "throttled"
+    )
+    client.quotas.settle(blocker.reservation_id, 0)
+    task.result(TIMEOUT_S)
+    with pytest.raises(TaskFailed, match="QuotaTooSmall: tokens_per_month"):
+        client.tasks.submit("ask", {"tokens": 101}, user="bob", attempts_max=1000).result(TIMEOUT_S)
+    assert settled_tokens(client, "bob") == 5
+
+
+def test_a_task_can_fan_out_beyond_its_concurrency(client: ClusterClient) -> None:
+    """Its calls take turns, and none is abandoned or charged twice."""
+    client.quotas.set("user", "wide", limits={"concurrency": 2})
+    client.tasks.submit("ask", {"calls": 8, "sleep_s": 0.02}, user="wide").result(TIMEOUT_S)
+    assert settled_tokens(client, "wide") == 40
+
+
+@pytest.mark.parametrize(("scope", "limit"), [("user", "tasks"), ("instance", "network_mbps")])
+def test_allocations_govern_admission(client: ClusterClient, scope: str, limit: str) -> None:
+    """With room for one task, tasks never overlap, and a parent does not block its children."""
+    client.quotas.set(scope, limits={limit: 1})
+    try:
+        tasks = [client.tasks.submit("work", {"children": children}, user=scope) for children in (2, 0, 0, 0)]
+        spans = sorted(task.result(TIMEOUT_S) for task in tasks)
+        assert all(earlier[1] <= later[0] for earlier, later in pairwise(spans))
+    finally:
+        client.quotas.set(scope, reset=True)
+
+
+def test_a_provider_throttle_reaches_every_partition(client: ClusterClient) -> None:
+    """After one 429, no user's task in that pool starts."""
+    first = client.tasks.submit("rate_limited")
+    wait_until(lambda: any(each.error for each in first.get().attempts), TIMEOUT_S, "throttled")
+    client.tasks.submit("work").result(TIMEOUT_S)
+    tasks = [client.tasks.submit("rate_limited", user=f"user{n}").get() for n in range(8)]
+    assert {task.id.split(".")[1] for task in tasks} == {"0", "1"}
+    assert {task.waiting_reason for task in tasks} == {"pool provider is throttled by a provider"}
+
+
+async def test_the_gateway_answers_429_with_retry_after(cluster: LocalCluster, client: ClusterClient) -> None:
+    """Only the user who exceeded the rate is refused, and no task is created."""
+    client.quotas.set("user", "web", limits={"submissions_per_min": 0.1, "submissions_burst": 2})
+    headers = {"Authorization": f"Bearer {client.tokens.create('web')}"}
+    async with aiohttp.ClientSession(f"http://{gateway_address(cluster, 'w1')}", headers=headers) as http:
+        for user, status in (("web", 202), ("web", 202), ("other", 202), ("web", 429)):
+            async with http.post(f"/v1/tasks/work?user={user}", json={}) as response:
+                assert response.status == status
+                body = await response.text()
+    assert 500 < int(response.headers["Retry-After"]) <= 600
+    assert "submissions_burst of user 'web' is 2" in body
+    assert len(client.tasks.list(user="web").tasks) == 2
+
+
+def test_clusterctl(cluster: LocalCluster, client: ClusterClient, capsys: pytest.CaptureFixture[str]) -> None:
+    """Limits can be set, shown and ranked. Invalid commands change nothing."""
+
+    def clusterctl(command: str, status: int = 0) -> str:
+        assert run(["--config", str(cluster.config_path), *command.split()]) == status
+        return " ".join(capsys.readouterr().out.split())
+
+    clusterctl("quota set user zoe --tier enterprise tokens_per_month=1e6 cpu_cores=2 tokens_per_min=unlimited")
+    before = client.quotas.policy()
+    for bad, status in (("--tier gold", 2), ("tasks=x", 2), ("", 2), ("tasks=1 cpu_cores=nan", 1), ("task=1", 1)):
+        clusterctl(f"quota set user zoe {bad}", status)
+    assert client.quotas.policy() == before
+    client.quotas.settle(client.quotas.reserve("zoe").reservation_id, 12_345)
+    shown = clusterctl("quota show zoe")
+    assert "user zoe tokens_per_month 12,345 1,000,000" in shown
+    assert "P0 2/8 16/16" in shown
+    assert "each user tokens_per_min - 200,000" in clusterctl("quota show")
+    assert "tier=enterprise" in clusterctl("quota show --rules")
+    assert "OPEN CALLS zoe enterprise 12,345" in clusterctl("quota top")
+    assert json.loads(clusterctl("-o json quota top"))["accounts"][0]["name"] == "zoe"
+
+
+@pytest.mark.full
+@pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit")
+def test_an_instances_limits_confine_its_handlers(client: ClusterClient) -> None:
+    """The operating system enforces them until they are removed."""
+
+    def expect(*limits: int) -> None:
+        wait_until(lambda: tuple(client.tasks.submit("probe_limits").result()) == limits, TIMEOUT_S, f"{limits}")
+
+    client.quotas.set("instance", "w1", limits={"cpu_cores": 0.5, "memory_gb": 1.5})
+    expect(1, False)
+    client.quotas.set("instance", "w1", reset=True)
+    expect(len(os.sched_getaffinity(0)), True)
+
+
+def test_a_crashed_handler_leaves_no_reservation(client: ClusterClient) -> None:
+    """The executor settles it at its estimate."""
+    with pytest.raises(TaskFailed):
+        client.tasks.submit("crash", user="unlucky").result(TIMEOUT_S)
+    assert settled_tokens(client, "unlucky") == 70
+
+
+@pytest.mark.full
+async def test_concurrency_is_shared_by_all_masters_and_workers(replicated: LocalCluster) -> None:
+    """A user with four parallel calls gets four in all, however it reaches the cluster."""
+    admin = replicated.client()
+    admin.quotas.set("user", "ann", limits={"concurrency": 4})
+    async with AsyncExitStack() as stack:
+        clients = [await stack.enter_async_context(connect(replicated, each)) for each in replicated.master_ids]
+        decisions = await asyncio.gather(*(each.quotas.reserve("ann") for each in clients * 4))
+        assert sum(each.allowed for each in decisions) == 4
+        stack.push_async_callback((links := WorkerLinks(replicated.credentials())).close)
+        operation = QuotaOperation(reservation_id="r", reserve=ReserveQuota(user="ann", hold={"concurrency": 1}))
+        for view in admin.nodes.list().nodes:
+            link = await links.connect(view.node.grpc_address, TIMEOUT_S)
+            (decision,) = (await link.quotas.ApplyQuota(ApplyQuotaRequest(operations=[operation]))).decisions
+            assert (decision.allowed, decision.current_usage) == (False, 4)
+        await asyncio.gather(*(clients[0].quotas.settle(each.reservation_id, 0) for each in decisions if each.allowed))
+
+
+@pytest.mark.full
+async def test_64_clients_share_one_budget_through_a_failover(replicated: LocalCluster) -> None:
+    """The ledger's worker and the leader are killed under load. Every token is counted once, and nothing stays open."""
+    admin, budget, spent, rng = replicated.client(timeout_s=TIMEOUT_S), 100_000, 0, Random(1)
+    admin.quotas.set("cluster", limits={"tokens_per_month": budget})
+    victims = [admin.shards.locate([LEDGER_KEY]).locations[0].primary, admin.status().leader_id]
+
+    async def spend(quotas: AsyncQuotasClient, number: int) -> None:
+        nonlocal spent
+        while spent <= budget - 100:
+            if number % 8 == 0:
+                used, decision = 100, await quotas.check(f"user{number}", "tokens", 100)
+            else:  # The time to live exceeds the test, so expiry cannot hide a leak.
+                used, decision = rng.randint(50, 100), await quotas.reserve(f"user{number}", 100, ttl_s=3600)
+            spent += used * decision.allowed
+            while victims and spent > budget / 3:
+                replicated.kill(victims.pop(0))
+            if decision.reservation_id:
+                await quotas.settle(decision.reservation_id, used)
+            await asyncio.sleep(0.01 if decision.allowed else 0.2)
+        assert not (await quotas.reserve(f"user{number}", 100)).allowed
+
+    async with AsyncExitStack() as stack:
+        clients = [await stack.enter_async_context(connect(replicated)) for _ in range(64)]
+        await asyncio.gather(*(spend(each.quotas, number) for number, each in enumerate(clients)))
+    usage = admin.quotas.usage()
+    assert spent <= budget
+    assert (usage.accounts[1].usage["tokens_per_month"], usage.open_reservations) == (spent, 0)
