@@ -9,6 +9,7 @@ import pytest
 
 from coordinator.api.v1.dispatch_pb2 import ExecutorFrame
 from coordinator.model.errors import InvalidRequest
+from coordinator.monitoring.samples import Sample
 from coordinator.quotas.policy import TIERS
 from tests.support.dispatch_machine import MachineDriver
 from tools.benchmarks.quota.replay import SLA_S, Replay, Request
@@ -31,7 +32,8 @@ def ready(pool: MachineDriver) -> int:
     """Return the waiting tasks that are demand, on which the statistics and the autoscaler's metric must agree."""
     now = pool.clock.monotonic(), pool.clock.wall_ms()
     count = sum(row.ready for row in pool.machine.stats(*now).classes)
-    assert LoadMeter(0).report("default.0", pool.machine, *now).samples[0].values["queue_depth"] == count
+    report = LoadMeter(0).report("default.0", pool.machine, *now)
+    assert Sample.from_proto(report.samples[0], "pool").values["queue_depth"] == count
     return count
 
 

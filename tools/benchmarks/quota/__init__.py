@@ -121,6 +121,8 @@ async def _measure_ours(emit: Emit, load_s: float, users: int) -> None:
 async def _measure_rate(
     emit: Emit, system: str, check: Check, load_s: float, kind: str, callers: int, users: int
 ) -> None:
+    calls = 0
+
     async def call() -> None:
         nonlocal calls
         while time.perf_counter() < started_s + load_s:
@@ -130,7 +132,7 @@ async def _measure_rate(
                 await asyncio.sleep(0)
 
     await asyncio.gather(*(check("warm-up") for _ in range(callers)))
-    calls, started_s = 0, time.perf_counter()
+    started_s = time.perf_counter()
     await asyncio.gather(*(call() for _ in range(callers)))
     per_s = calls / (time.perf_counter() - started_s)
     emit(system, "checks_per_s", per_s, "1/s", {"kind": kind, "callers": callers, "users": users})
