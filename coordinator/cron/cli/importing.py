@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from typing import TextIO
 
 import click
 import yaml
@@ -19,11 +18,11 @@ from coordinator.model.errors import InvalidRequest
 
 
 @click.command("import", cls=Command)
-@click.argument("file", type=click.File(encoding="utf-8-sig"))
+@click.argument("file", type=click.Path(exists=True, dir_okay=False, allow_dash=True, path_type=Path))
 @click.option("--time-zone", default="UTC", show_default=True, help="Time zone of schedules that do not name one.")
 @click.option("--system", is_flag=True, help="The crontab has a user field. Implied for etc/crontab and cron.d/*.")
 @pass_session
-def import_jobs(session: Session, file: TextIO, time_zone: str, system: bool) -> None:
+def import_jobs(session: Session, file: Path, time_zone: str, system: bool) -> None:
     """Convert a crontab or Kubernetes CronJobs to a job file.
 
     Prints the file for `cron apply` and needs no cluster. Whatever cannot be converted is named on standard error. The
@@ -48,15 +47,15 @@ def import_jobs(session: Session, file: TextIO, time_zone: str, system: bool) ->
         raise click.exceptions.Exit(1)
 
 
-def _convert(file: TextIO, time_zone: str, system: bool) -> Conversion:
+def _convert(path: Path, time_zone: str, system: bool) -> Conversion:
     try:
-        text = file.read()
+        with click.open_file(path, encoding="utf-8-sig") as file:
+            text = file.read()
         if re.search(r"\A\s*\{|^(apiVersion|kind):", text, re.MULTILINE):
             return convert_manifests(yaml.safe_load_all(text), time_zone)
     except (UnicodeDecodeError, yaml.YAMLError) as error:
         # The error's own message quotes the line, which may hold a secret.
         mark = getattr(error, "problem_mark", None)
         problem = f"invalid YAML at line {mark.line + 1}" if mark else "not UTF-8 text"
-        raise InvalidRequest(f"{file.name}: {problem}; give a crontab or Kubernetes manifests") from None
-    path = Path(file.name)
+        raise InvalidRequest(f"{path}: {problem}; give a crontab or Kubernetes manifests") from None
     return convert_crontab(text, time_zone, system or path.match("etc/crontab") or path.match("cron.d/*"))
