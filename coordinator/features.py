@@ -116,6 +116,15 @@ FEATURES: tuple[Feature, ...] = (
     Feature(
         "autoscaling",
         machine="coordinator.autoscaling.machine:PART",
+        server="coordinator.autoscaling.server:PART",
+        roles="coordinator.autoscaling.roles:ROLES",
+        commands=(
+            CliCommand(
+                "scale",
+                "coordinator.autoscaling.cli.commands:scale",
+                "Inspect, control or simulate the autoscaling of pools.",
+            ),
+        ),
         event_kinds=("scale",),
     ),
     Feature(

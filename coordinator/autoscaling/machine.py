@@ -16,6 +16,8 @@ from coordinator.machine.state import RowChanged, State
 from coordinator.machine.table import Table
 from coordinator.model.errors import RefusalReason, Refused
 
+CLUSTER_VERSION = 2
+
 
 class PoolScaleChanged(RowChanged[PoolScale]):
     """A pool's scaling state was created, updated or deleted."""
@@ -63,6 +65,8 @@ def _delete(draft: Draft, command: scaling_types_pb2.DeletePoolScale) -> None:
 
 
 PART = MachinePart(
-    handlers={2: {"scale_pool": _scale_pool, "set_scaling_paused": _set_paused, "delete_pool_scale": _delete}},
+    handlers={
+        CLUSTER_VERSION: {"scale_pool": _scale_pool, "set_scaling_paused": _set_paused, "delete_pool_scale": _delete}
+    },
     tables=[POOL_SCALES],
 )

@@ -99,13 +99,14 @@ class PoolScale:
     decisions: tuple[Decision, ...] = ()
 
     def apply(self, decision: Decision) -> PoolScale:
-        """Return the state after a decision."""
+        """Return the state after a decision. Moving into the limits starts no cooldown."""
+        change = 0 if decision.rule == Cause.LIMITS else decision.after - self.desired
         return replace(
             self,
             desired=decision.after,
             revision=self.revision + 1,
-            scaled_out_ms=decision.at_ms if decision.after > self.desired else self.scaled_out_ms,
-            scaled_in_ms=decision.at_ms if decision.after < self.desired else self.scaled_in_ms,
+            scaled_out_ms=decision.at_ms if change > 0 else self.scaled_out_ms,
+            scaled_in_ms=decision.at_ms if change < 0 else self.scaled_in_ms,
             decisions=(*self.decisions, decision)[-DECISIONS_KEPT:],
         )
 

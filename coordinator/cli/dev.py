@@ -23,9 +23,9 @@ from coordinator.cli.session import Session, pass_session
 from coordinator.cli.status import status_text
 from coordinator.cli.table import paragraph
 from coordinator.client import LINEARIZABLE, STALE, ClusterClient
-from coordinator.client.locator import CONFIG_NAME, quickstart_config
+from coordinator.client.locator import CONFIG_NAME, quickstart_config, state_directory
 from coordinator.config.loader import load
-from coordinator.dev import check, quickstart
+from coordinator.dev import check, demo, quickstart
 from coordinator.dev.app import EXAMPLE_APP, Schemas, has_loop_task, inspect_app, submit_example
 from coordinator.dev.consul_agent import DEFAULT_PORTS, ConsulAgent
 from coordinator.dev.daemons import program
@@ -54,6 +54,12 @@ EXAMPLES = ("status", "shards locate alice bob", "cron list", "nodes drain w1 --
     type=click.Path(path_type=Path),
     help="Directory for configuration, data and logs (default: ~/.local/state/coordinator/quickstart).",
 )
+@click.option(
+    "--demo",
+    "is_demo",
+    is_flag=True,
+    help="Show autoscaling under a rising and falling load. Uses its own default directory.",
+)
 @click.option("--check", "is_check", is_flag=True, help="Test a temporary cluster on free ports, then exit 0 or 1.")
 @click.option(
     "--keys",
@@ -67,6 +73,7 @@ def dev(
     workers: int | None,
     consul: bool,
     directory: Path | None,
+    is_demo: bool,
     is_check: bool,
     keys: Path | None,
 ) -> int:
@@ -80,12 +87,15 @@ def dev(
     \b
     Examples:
       clusterctl dev --app my_agent:app --workers 5
+      clusterctl dev --demo
       clusterctl dev --check
     """
     if session.config_path or session.addresses:
         raise click.UsageError("dev creates its own cluster; use --dir instead of --config or --address")
     if is_check and (app or consul or workers):
         raise click.UsageError("--check cannot be combined with --app, --consul or --workers")
+    if is_demo and (app or is_check):
+        raise click.UsageError("--demo cannot be combined with --app or --check")
     if keys and not is_check:
         raise click.UsageError("--keys requires --check")
     directory = directory.expanduser().absolute() if directory else None
@@ -94,7 +104,9 @@ def dev(
     try:
         if is_check:
             return 0 if _run_check(directory, _read_keys(keys)) else 1
-        _run_cluster(directory or quickstart_config().parent, app, workers, consul)
+        if is_demo:
+            directory, app, workers = directory or state_directory() / "demo", EXAMPLE_APP, workers or demo.WORKERS
+        _run_cluster(directory or quickstart_config().parent, app, workers, consul, is_demo)
     except WaitTimeout as error:
         raise LocalError(str(error)) from None
     except OSError as error:
@@ -117,7 +129,7 @@ def _stop(cluster: LocalCluster) -> None:
         raise LocalError(f"killed {', '.join(killed)} after the stop timed out; see {cluster.directory / 'logs'}")
 
 
-def _run_cluster(directory: Path, app: str | None, workers: int | None, use_consul: bool) -> None:
+def _run_cluster(directory: Path, app: str | None, workers: int | None, use_consul: bool, is_demo: bool) -> None:
     saved = quickstart.load_directory(directory)
     count = workers or (len(saved.workers) if saved else 3)
     worker_ids = [f"w{number}" for number in range(1, count + 1)]
@@ -127,6 +139,7 @@ def _run_cluster(directory: Path, app: str | None, workers: int | None, use_cons
     app = app or config.worker.app or EXAMPLE_APP
     tasks = inspect_app(app)
     config = quickstart.with_loop_tasks(config, enabled=has_loop_task(tasks))
+    config = demo.configure(config) if is_demo else config
     quickstart.check_not_in_use(directory, config, worker_ids)
     if config != saved:
         quickstart.save_directory(directory, config)
@@ -142,7 +155,11 @@ def _run_cluster(directory: Path, app: str | None, workers: int | None, use_cons
             client = cluster.client(timeout_s=2.0)  # Short, so that the view reports an outage instead of freezing.
             quickstart.wait_serving(cluster, client, worker_ids)
             click.echo(_summary(cluster, worker_ids, consul, app, tasks))
-            (_show_live if sys.stdout.isatty() else _show_events)(cluster, client)
+            if is_demo:
+                for line in demo.run(client):
+                    click.echo(line)
+            else:
+                (_show_live if sys.stdout.isatty() else _show_events)(cluster, client)
         except KeyboardInterrupt:
             click.echo("\nstopping")
         finally:
@@ -156,6 +173,7 @@ def _summary(
     instance = cluster.client().tasks.catalog().instances[worker_ids[0]]
     gateway = f"{'https' if instance.gateway_tls else 'http'}://{instance.gateway_address}/v1/tasks"
     row = "  {0} {1.id:<4} gRPC {1.grpc_address}   health and metrics http://{1.http_address}/health, /metrics"
+    scaling = ("scale status", "scale history") if cluster.config.scaling.pools else ()
     command = shlex.join([str(program("clusterctl")), "--config", str(cluster.config_path)])
     return "\n".join(
         [
@@ -171,7 +189,7 @@ def _summary(
             *([f"  Consul      {consul.ui_url}"] if consul else []),
             f"  files       {cluster.directory} (cluster.toml, certificates, data, logs)",
             "\nTry next, in another terminal:",
-            *(f"  {command} {example}" for example in (submit_example(tasks), *EXAMPLES)),
+            *(f"  {command} {example}" for example in (submit_example(tasks), *scaling, *EXAMPLES)),
             "\nCtrl-C stops everything.\n",
         ]
     )

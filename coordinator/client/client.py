@@ -14,6 +14,7 @@ from contextlib import AsyncExitStack
 from typing import Self
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
+from coordinator.autoscaling import client as scaling
 from coordinator.client import admin
 from coordinator.client.blocking import Blocking, blocking, blocking_iterator
 from coordinator.client.errors import translate_rpc_errors
@@ -63,6 +64,7 @@ class AsyncClusterClient:
         self.instances = provisioning.AsyncInstancesClient(self._masters)
         self.join_tokens = enrolment.AsyncJoinTokensClient(self._masters)
         self.metrics = monitoring.AsyncMetricsClient(self._masters)
+        self.scaling = scaling.AsyncScalingClient(self._masters)
         self.tokens = tokens.AsyncTokensClient(self._masters)
         self.state = AsyncStateClient(self._state_calls, timeout_s)
         self.quotas = quotas.AsyncQuotasClient(self._masters, self._state_calls)
@@ -198,6 +200,7 @@ class ClusterClient(Blocking[AsyncClusterClient]):
         self.instances = provisioning.InstancesClient(client.instances, self._loop)
         self.join_tokens = enrolment.JoinTokensClient(client.join_tokens, self._loop)
         self.metrics = monitoring.MetricsClient(client.metrics, self._loop)
+        self.scaling = scaling.ScalingClient(client.scaling, self._loop)
         self.tokens = tokens.TokensClient(client.tokens, self._loop)
         self.state = StateClient(client.state, self._loop)
         self.quotas = quotas.QuotasClient(client.quotas, self._loop)

@@ -8,6 +8,7 @@ import math
 from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
+from coordinator.autoscaling.settings import ScalingSettings
 from coordinator.balancing.settings import HealthSettings
 from coordinator.config.addresses import check_address
 from coordinator.config.diagnostics import Report
@@ -320,6 +321,7 @@ class ClusterConfig:
     cron: CronSettings = field(default_factory=CronSettings)
     tasks: TaskSettings = field(default_factory=TaskSettings)
     llm: LlmSettings = field(default_factory=LlmSettings)
+    scaling: ScalingSettings = field(default_factory=ScalingSettings)
     cache: CacheSettings = field(default_factory=CacheSettings)
     browser: BrowserSettings = field(default_factory=BrowserSettings)
     health: HealthSettings = field(default_factory=HealthSettings)

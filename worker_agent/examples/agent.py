@@ -1,5 +1,7 @@
 """A small agent with memory. It needs no API key and no download. See chat.py for one that calls a model."""
 
+import asyncio
+
 from worker_agent import App, Context
 
 app = App()
@@ -26,3 +28,9 @@ async def loop(ctx: Context, name: str) -> str:
     """Log one turn of a periodic loop. Replace this with the loop's work."""
     ctx.log.info("running loop %s", name)
     return name
+
+
+@app.task(pool="gpt")
+async def think(seconds: float) -> None:
+    """Occupy a slot like a slow model call. `clusterctl dev --demo` uses this as its load."""
+    await asyncio.sleep(seconds)

@@ -1,0 +1,134 @@
+"""Run the autoscaler on the leader: read metrics, commit decisions, and pass committed sizes to the reconciler."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+
+from coordinator.api.v1.cluster_pb2 import CONSISTENCY_STALE
+from coordinator.api.v1.command_pb2 import Command
+from coordinator.api.v1.scaling_pb2 import DemandForecast
+from coordinator.api.v1.scaling_types_pb2 import DeletePoolScale
+from coordinator.autoscaling import prediction
+from coordinator.autoscaling.autoscaler import Autoscaler, Observation
+from coordinator.autoscaling.machine import CLUSTER_VERSION, POOL_SCALES, require_scale
+from coordinator.autoscaling.model import Decision
+from coordinator.autoscaling.requests import commit_decision, describe_fleet
+from coordinator.machine.state import State
+from coordinator.model.errors import CoordinatorError, Refused
+from coordinator.monitoring.monitor import Monitor
+from coordinator.monitoring.registry import Subject
+from coordinator.provisioning.driver import Reconciler, replace_instance
+from coordinator.provisioning.status import pool_status
+from coordinator.serving import Master
+from coordinator.tasks.catalog import POOLS
+
+INTERVAL_S = 1.0
+STARTUP_GRACE_S = 15.0
+"""How long a new leader waits for a pool's workers to report before it starts instances in their place."""
+
+_log = logging.getLogger(__name__)
+
+
+class ScalingLeader:
+    """One per master. Get it with `master.shared(ScalingLeader)`."""
+
+    def __init__(self, master: Master) -> None:
+        self._master = master
+        self._monitor = master.shared(Monitor)
+        self.decisions: dict[str, Decision] = {}
+        """The latest evaluation of each pool in this term."""
+        self.forecasts: dict[str, DemandForecast] = {}
+
+    async def run(self) -> None:
+        """Scale the configured pools until cancelled at the end of the term."""
+        self.decisions, self.forecasts = {}, {}
+        reconciler = Reconciler(self._master)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(reconciler.run())
+            group.create_task(self._forecast_pools())
+            await self._scale_pools(reconciler)
+
+    async def _state(self) -> State:
+        # A decision from an outdated row is refused by its revision, so no read barrier is needed.
+        return await self._master.read(CONSISTENCY_STALE, None)
+
+    async def _scale_pools(self, reconciler: Reconciler) -> None:
+        autoscalers = {settings.name: Autoscaler(settings) for settings in self._master.config.scaling.pools}
+        managed: dict[str, int] = {}
+        grace_ends_s = self._master.clock.monotonic() + STARTUP_GRACE_S
+        while True:
+            await asyncio.sleep(INTERVAL_S)
+            state = await self._state()
+            if state.cluster_version < CLUSTER_VERSION:
+                continue
+            is_settled = self._master.clock.monotonic() >= grace_ends_s
+            for pool in sorted({*autoscalers, *POOL_SCALES.of(state)}):
+                try:
+                    if pool in autoscalers:
+                        if is_settled or pool in managed or not self._is_awaiting_workers(state, pool):
+                            await self._evaluate(pool, autoscalers[pool])
+                            managed[pool] = await self._publish(pool)
+                            reconciler.set_desired(managed)
+                    elif is_settled:
+                        await self._master.submit(Command(delete_pool_scale=DeletePoolScale(pool=pool)), "", None)
+                except CoordinatorError as error:
+                    _log.info("pool %s: scaling decision failed and will be made again: %s", pool, error)
+                await asyncio.sleep(0)  # Let Raft run between pools.
+
+    def _is_awaiting_workers(self, state: State, pool: str) -> bool:
+        """Return whether workers may be about to report for a pool, as after a restart of the whole cluster."""
+        config = self._master.config
+        provisioner = next((each for each in config.provisioners if each.pool == pool), config.provisioner)
+        if provisioner.app and pool not in POOLS.of(state):
+            return False  # A new pool has no metrics until its first instance starts.
+        return "busy_slots" not in self._monitor.values(Subject("pool", pool))
+
+    async def _evaluate(self, pool: str, autoscaler: Autoscaler) -> None:
+        state, subject, clock = await self._state(), Subject("pool", pool), self._master.clock
+        scale, status = POOL_SCALES.of(state).get(pool), pool_status(state, pool)
+        seen = Observation(
+            clock.monotonic(),
+            clock.wall_ms(),
+            self._monitor.values(subject),
+            describe_fleet(state, status),
+            prediction.trusted_slots(self.forecasts.get(pool)),
+            lambda condition: self._monitor.evaluate(condition, subject),
+        )
+        decision = autoscaler.decide(scale, seen)
+        if autoscaler.should_record(scale, decision, seen.now_s):
+            await commit_decision(self._master, pool, scale.revision if scale else 0, decision)
+        self.decisions[pool] = decision
+        if decision.replaces_all:
+            # If a failover interrupts this, the next leader repeats the decision after the backoff.
+            for instance_id in status.ready:
+                with suppress(Refused):  # The instance is already gone.
+                    await replace_instance(self._master, instance_id, decision.reason)
+
+    async def _publish(self, pool: str) -> int:
+        """Publish a pool's committed size as a metric, and return how many instances the provisioner must run."""
+        state = await self._state()
+        desired, status = require_scale(state, pool).desired, pool_status(state, pool)
+        failures = status.failures if status.is_failing else 0
+        self._monitor.publish(Subject("pool", pool), desired_instances=desired, start_failures=failures)
+        return max(0, desired - len(status.unmanaged))
+
+    async def _forecast_pools(self) -> None:
+        pools = self._master.config.scaling.pools
+        predictors = {each.name: prediction.Predictor(each) for each in pools if each.forecast != "off"}
+        while predictors:
+            for pool, predictor in predictors.items():
+                subject, now_ms = Subject("pool", pool), self._master.clock.wall_ms()
+                start_ms = now_ms - prediction.HISTORY_S * 1_000
+                try:
+                    history = await self._monitor.history(
+                        prediction.METRIC, subject, start_ms, now_ms, step_s=prediction.STEP_S
+                    )
+                    forecast = await asyncio.to_thread(predictor.predict, history, now_ms)
+                except Exception as error:  # A forecast is optional, so a numerical failure must not stop the master.
+                    _log.warning("pool %s: cannot forecast: %s", pool, error)
+                    forecast = DemandForecast(absent_reason=str(error))
+                self.forecasts[pool] = forecast
+                self._monitor.publish(subject, demand_forecast=forecast.slots if forecast.HasField("slots") else None)
+            await asyncio.sleep(prediction.STEP_S)

@@ -1,0 +1,60 @@
+"""Commit size changes for the autoscaler, operators and remediations."""
+
+from __future__ import annotations
+
+from statistics import fmean
+
+from coordinator.api.v1.cluster_pb2 import CONSISTENCY_LINEARIZABLE
+from coordinator.api.v1.command_pb2 import Command
+from coordinator.api.v1.scaling_types_pb2 import ScalePool
+from coordinator.autoscaling.limits import Bound, Fleet, limit_scale_out
+from coordinator.autoscaling.machine import not_autoscaled, require_scale
+from coordinator.autoscaling.model import Cause, Decision, Limit
+from coordinator.autoscaling.settings import PoolScalingSettings
+from coordinator.machine.state import State
+from coordinator.provisioning.status import PoolStatus, pool_status
+from coordinator.serving import Master
+from coordinator.tasks.catalog import INSTANCES
+
+
+def require_settings(master: Master, pool: str) -> PoolScalingSettings:
+    """Return a pool's settings. Raises Refused if it is not autoscaled."""
+    if (settings := master.config.scaling.pool(pool)) is None:
+        raise not_autoscaled(pool)
+    return settings
+
+
+def describe_fleet(state: State, status: PoolStatus) -> Fleet:
+    """Summarize a pool's instances."""
+    ready, registered = (*status.ready, *status.unmanaged), INSTANCES.of(state)
+    slots = [row.slots.get(status.pool, 0) for name in ready if (row := registered.get(name))]
+    return Fleet(len(ready), len(status.unmanaged), status.is_failing, fmean(slots or [0]))
+
+
+async def commit_decision(master: Master, pool: str, revision: int, decision: Decision) -> None:
+    """Apply a decision. Raises Refused if the pool has left `revision`, or another CoordinatorError."""
+    operation = ScalePool(pool=pool, expected_revision=revision, decision=decision.to_proto())
+    await master.submit(Command(cause=f"autoscaler/{pool}/{revision}", scale_pool=operation), "", None)
+
+
+async def request_scale_out(
+    master: Master, pool: str, *, reason: str, count: int = 1, dry_run: bool = False
+) -> Decision:
+    """Add up to `count` instances, subject to the same limits and cooldown as a threshold rule.
+
+    Returns:
+        The decision. If `after` equals `before`, nothing was committed and `limit` says why.
+
+    Raises:
+        Refused: The pool is not autoscaled (NOT_FOUND), or another decision came first (STALE).
+    """
+    settings = require_settings(master, pool)
+    state = await master.read(CONSISTENCY_LINEARIZABLE, None)
+    scale, fleet = require_scale(state, pool), describe_fleet(state, pool_status(state, pool))
+    now_ms, wanted = master.clock.wall_ms(), scale.desired + count
+    size, limit = limit_scale_out(settings, scale, fleet, now_ms, wanted, Bound(fleet.ready + count, Limit.STARTING))
+    inputs = (("ready_instances", fleet.ready),)
+    decision = Decision(now_ms, scale.desired, size, wanted, Cause.REMEDIATION, reason, limit, inputs)
+    if size > scale.desired and not dry_run:
+        await commit_decision(master, pool, scale.revision, decision)
+    return decision

@@ -1,0 +1,42 @@
+"""Sliding windows over regularly spaced samples, in constant amortized time."""
+
+from __future__ import annotations
+
+from collections import deque
+
+
+class MeanWindow:
+    """The mean of the last `length_s` seconds."""
+
+    def __init__(self, length_s: float) -> None:
+        self._length_s = length_s
+        self._samples: deque[tuple[float, float]] = deque()
+        self._total = 0.0
+
+    def add(self, now_s: float, value: float) -> float:
+        """Add a sample and return the mean."""
+        samples = self._samples
+        while samples and samples[0][0] <= now_s - self._length_s:
+            self._total -= samples.popleft()[1]
+        samples.append((now_s, value))
+        self._total += value
+        return self._total / len(samples)
+
+
+class PeakWindow:
+    """The maximum of the last `length_s` seconds."""
+
+    def __init__(self, length_s: float) -> None:
+        self._length_s = length_s
+        self._samples: deque[tuple[float, float]] = deque()
+        """Invariant: values decrease."""
+
+    def add(self, now_s: float, value: float) -> float:
+        """Add a sample and return the maximum."""
+        samples = self._samples
+        while samples and samples[-1][1] <= value:
+            samples.pop()
+        while samples and samples[0][0] <= now_s - self._length_s:
+            samples.popleft()
+        samples.append((now_s, value))
+        return samples[0][1]

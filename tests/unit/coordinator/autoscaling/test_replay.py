@@ -1,0 +1,111 @@
+"""Trace files, the replay's model, and `clusterctl scale simulate`."""
+
+import json
+import math
+from pathlib import Path
+
+import pytest
+
+from coordinator.autoscaling.autoscaler import Observation
+from coordinator.autoscaling.replay.forecasts import replay_forecasts
+from coordinator.autoscaling.replay.policies import POLICIES, make_policy
+from coordinator.autoscaling.replay.simulation import Workload, replay
+from coordinator.autoscaling.replay.trace import Trace, read_trace
+from coordinator.autoscaling.settings import PoolScalingSettings
+from coordinator.cli import main
+
+SETTINGS = PoolScalingSettings()
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    return tmp_path / "load.csv"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "timestamp,gpt\n0,1\n60,2\n180,4\n",
+        "0,1\n60,2\n120,\n\n180,4",
+        "time,load\n1700000000000,1\n1700000060000,2\n1700000180000,4\n",
+        '\ufeff"Time","Value",Label\r\n2025-01-01T00:00Z,"1",0\r\n2025-01-01 00:01,2,0\r\n2025-01-01T01:03+01:00,4,0',
+    ],
+)
+def test_series_formats(path: Path, text: str) -> None:
+    """Exported history and common CSV dialects give the same series, with its gap."""
+    path.write_bytes(text.encode())
+    trace = read_trace(path)
+    assert (trace.step_s, trace.values) == (60, pytest.approx([1, 2, math.nan, 4], nan_ok=True))
+
+
+def test_a_request_log_keeps_its_work(path: Path) -> None:
+    """Each request occupies one slot for the service time. Rows need not be sorted."""
+    path.write_text("time,user,tokens\n2.5,ann,7\n0,bob,9\n2.5,ann,1\n")
+    assert read_trace(path, service_s=10).values == [2, 3, 1]
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        ("", "1: a trace needs at least two rows"),
+        ("t,v\n0,1\n\nnoon,2\n", "4: invalid time 'noon'"),
+        *((f"t,v\n0,1\n60,{value}\n", "3: invalid load") for value in ("many", "-1", "inf")),
+        ("t,v\n0,1\n60\n", "3: expected 2 columns"),
+        ('t,v\n0,1\n60,"2', "3: invalid CSV"),
+        ("t,v\n60,1\n0,1\n", "3: time '0' does not increase"),
+        ("t,v\n0,1\n1700000000,1\n", "3: time '1700000000' is over a year"),
+        ("t,v\n0,\n60,\n", "2: column 'v' has no values"),
+        ("t,gpt,tts\n0,1,2\n60,1,2\n", "1: choose one of gpt, tts"),
+    ],
+)
+def test_a_malformed_trace_names_its_line(
+    path: Path, capsys: pytest.CaptureFixture[str], text: str, error: str
+) -> None:
+    """The command fails with one error."""
+    path.write_text(text)
+    assert main.run(["scale", "simulate", str(path)]) == 1
+    assert capsys.readouterr().err.startswith(f"error: {path}:{error}")
+
+
+def test_the_model_matches_a_hand_calculation() -> None:
+    """Five excess slots queue up for 5 s of detection and 30 s of start-up, and take as long to clear."""
+
+    class SecondInstance:
+        def size(self, current: int, seen: Observation) -> int:
+            return 2 if seen.metrics["queue_depth"] else current
+
+    outcome = replay(Trace(0, 100, [7, 15]), SecondInstance(), SETTINGS, Workload(startup_s=30, service_s=1))
+    assert outcome.backlog_max == 5 * 35
+    assert outcome.instance_hours * 3_600 == pytest.approx(200 + 95)
+    assert (outcome.in_band_share, outcome.overloaded_share) == (130 / 200, 65 / 200)
+
+
+def test_hpa_has_its_tolerance_and_stabilization() -> None:
+    """It ignores 76%, follows 98%, and shrinks five minutes after the load."""
+    outcome = replay(Trace(0, 600, [70, 76, 97, 34]), make_policy("hpa", SETTINGS), SETTINGS, Workload())
+    sizes = {point.time_s: point.instances for point in outcome.points}
+    assert [sizes[time_s] for time_s in (1_195, 1_795, 2_080, 2_130)] == [10, 14, 14, 5]
+
+
+def test_forecasts_prevent_overload_without_seeing_the_future() -> None:
+    """An hourly peak is learned, and changing later values changes no earlier forecast."""
+    values = [100.0 if minute % 60 >= 50 else 30.0 for minute in range(600)]
+    trace = Trace(0, 60, values)
+    forecasts = replay_forecasts(trace, SETTINGS)
+    assert replay_forecasts(Trace(0, 60, [*values[:400], 999]), SETTINGS) == forecasts[:401]
+    reactive, predictive = (
+        replay(trace, make_policy("tracking", SETTINGS), SETTINGS, Workload(), each) for each in ([], forecasts)
+    )
+    assert predictive.overloaded_share < reactive.overloaded_share
+
+
+def test_simulate_compares_policies_and_draws(path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """It needs no cluster, and applies --peak and --max."""
+    path.write_text("".join(f"{minute * 60},{minute}\n" for minute in range(30)))
+    command, chart = ["scale", "simulate", str(path), "--peak", "8", "--max", "9"], path.with_suffix(".svg")
+    assert main.run([*command, "-o", "json"]) == 0
+    outcomes = json.loads(capsys.readouterr().out)
+    assert {name: each["instances_max"] for name, each in outcomes.items()} == dict.fromkeys(POLICIES, 9)
+    assert main.run([*command, "--policy", "rules", "--plot", str(chart)]) == 0
+    assert "INSTANCE-HOURS" in capsys.readouterr().out
+    assert "rules: " in chart.read_text()

@@ -1,0 +1,121 @@
+"""Replicated scaling state, remediation requests, settings and the forecast's inputs."""
+
+import math
+from dataclasses import replace
+from typing import cast
+
+import pytest
+
+from coordinator.api.v1.command_pb2 import Command, SetClusterVersion
+from coordinator.api.v1.scaling_types_pb2 import DeletePoolScale, ScalePool, SetScalingPaused
+from coordinator.autoscaling.machine import POOL_SCALES
+from coordinator.autoscaling.model import DECISIONS_KEPT, Decision
+from coordinator.autoscaling.prediction import Predictor, trusted_slots
+from coordinator.autoscaling.requests import request_scale_out
+from coordinator.autoscaling.settings import PoolScalingSettings, ScalingRule, ScalingSettings
+from coordinator.config.loader import parse, render
+from coordinator.config.settings import ClusterConfig
+from coordinator.dev.local_cluster import make_config
+from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
+from coordinator.machine.state import State
+from coordinator.model.clock import ManualClock
+from coordinator.model.errors import ConfigError, Refused
+from coordinator.serving import Master
+from tests.support.machine_driver import MachineDriver
+
+
+def resize(size: int, revision: int | None = None) -> ScalePool:
+    decision = Decision(0, 0, size, size, "tracking", "test", inputs=(("slots", 1.5),))
+    return ScalePool(pool="gpt", expected_revision=revision, decision=decision.to_proto())
+
+
+@pytest.fixture
+def driver() -> MachineDriver:
+    driver = MachineDriver()
+    assert "needs cluster version 2" in driver.refuse(scale_pool=resize(0, 0)).message
+    driver.accept(set_cluster_version=SetClusterVersion(version=2))
+    driver.accept(scale_pool=resize(0, 0))
+    return driver
+
+
+def test_a_decision_applies_once(driver: MachineDriver) -> None:
+    """A second leader's decision on the same revision is refused, and so is one that a pause overtook."""
+    driver.accept(scale_pool=resize(3, 1))
+    assert POOL_SCALES.of(driver.state)["gpt"].scaled_out_ms == driver.time_ms
+    driver.refuse(scale_pool=resize(4, 1))
+    driver.accept(set_scaling_paused=SetScalingPaused(pool="gpt", paused=True))
+    driver.refuse(scale_pool=resize(4, 2))
+    driver.accept(delete_pool_scale=DeletePoolScale(pool="gpt"))
+    driver.refuse(scale_pool=resize(4, 3))
+
+
+def test_history_is_bounded_and_survives_a_snapshot(driver: MachineDriver) -> None:
+    """Cooldowns and decisions are restored exactly."""
+    for number in range(DECISIONS_KEPT + 5):
+        driver.accept(scale_pool=resize(number % 7))
+    assert len(POOL_SCALES.of(driver.state)["gpt"].decisions) == DECISIONS_KEPT
+    assert POOL_SCALES.of(decode_snapshot(encode_snapshot(driver.state))) == POOL_SCALES.of(driver.state)
+
+
+async def test_a_remediation_obeys_the_limits(driver: MachineDriver) -> None:
+    """A dry run commits nothing, and repeated requests do not add up."""
+
+    class SingleMaster:
+        config = ClusterConfig(scaling=ScalingSettings((PoolScalingSettings("gpt", instances_max=3),)))
+        clock = ManualClock()
+
+        async def read(self, *_: object) -> State:
+            return driver.state
+
+        async def submit(self, command: Command, *_: object) -> None:
+            driver.accept(scale_pool=command.scale_pool)
+
+    async def request(count: int, pool: str = "gpt", dry_run: bool = False) -> tuple[int, str]:
+        decision = await request_scale_out(
+            cast(Master, SingleMaster()), pool, reason="CPU", count=count, dry_run=dry_run
+        )
+        return POOL_SCALES.of(driver.state)[pool].desired, decision.limit
+
+    assert await request(1, dry_run=True) == (0, "")
+    assert await request(1) == (1, "")
+    assert await request(1) == (1, "scale-out cooldown")
+    SingleMaster.clock.advance(100)
+    assert await request(1) == (1, "instances not ready")
+    assert await request(9) == (3, "maximum")
+    with pytest.raises(Refused, match="not autoscaled"):
+        await request(1, "other")
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        ('rules.hot.when = "slots > 1 and cpu_percnt > 5"', "column 15: unknown metric 'cpu_percnt'"),
+        ('rules.emergency.when = "slots > 1"', "reserved name"),
+        ('disabled_rules = ["cpu"]', "unknown rule 'cpu'"),
+        ("instances_min = 101", "must be at most 100"),
+    ],
+)
+def test_invalid_settings_are_refused(options: str, error: str) -> None:
+    """The error names the line and the mistake."""
+    with pytest.raises(ConfigError, match=f"cluster.toml:2: .*{error}"):
+        parse(f"[scaling.pools.gpt]\n{options}\n{render(make_config(1, 0))}", "cluster.toml")
+
+
+def test_settings_survive_rendering() -> None:
+    """An empty table still enables its pool."""
+    pools = PoolScalingSettings("a"), PoolScalingSettings("b", rules=(ScalingRule("slow", "wait_time > 1s"),))
+    config = replace(make_config(1, 0), scaling=ScalingSettings(pools))
+    assert parse(render(config), "cluster.toml") == config
+
+
+def test_only_a_proven_forecast_of_current_history_is_trusted() -> None:
+    """A wave is predicted 15 minutes ahead. Short, outdated and flat histories give nothing to act on."""
+    wave = [(minute * 60_000, 50 + 40 * math.sin(minute / 20)) for minute in range(1_000)]
+
+    def predict(history: list[tuple[int, float]]) -> float | None:
+        return trusted_slots(Predictor(PoolScalingSettings()).predict(history, 900 * 60_000))
+
+    assert predict(wave[:900]) == pytest.approx(wave[914][1], abs=3)
+    assert predict(wave[800:900]) is None
+    assert predict(wave[:800]) is None
+    assert predict([(at_ms, 5.0) for at_ms, _ in wave[:900]]) is None

@@ -1,0 +1,40 @@
+"""Replay a trace under target tracking, the threshold rules and the Kubernetes HPA formula."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from coordinator.autoscaling.replay.forecasts import replay_forecasts
+from coordinator.autoscaling.replay.policies import POLICIES, HpaPolicy, make_policy
+from coordinator.autoscaling.replay.simulation import Outcome, Workload, replay
+from coordinator.autoscaling.replay.trace import Trace
+from coordinator.autoscaling.settings import PoolScalingSettings
+from tools.benchmarks.result import OURS, Emit
+
+PEAK_INSTANCES = 70
+SETTINGS = PoolScalingSettings()
+WORKLOAD = Workload()
+
+
+def compare(emit: Emit, trace: Trace, trace_name: str) -> None:
+    """Report each policy at its defaults, and HPA again with its target tuned to our cost."""
+    trace = trace.scaled_to(PEAK_INSTANCES * WORKLOAD.slots)
+    forecasts = replay_forecasts(trace, SETTINGS)
+    outcomes = {name: replay(trace, make_policy(name, SETTINGS), SETTINGS, WORKLOAD, forecasts) for name in POLICIES}
+    outcomes[OURS] = outcomes.pop("tracking")
+    outcomes["hpa_equal_cost"] = _hpa_at_cost(trace, outcomes["hpa"], outcomes[OURS].instance_hours)
+    params = {"trace": trace_name}
+    for system, outcome in outcomes.items():
+        emit(system, "in_band_share", outcome.in_band_share, "share", params)
+        emit(system, "overloaded_share", outcome.overloaded_share, "share", params)
+        emit(system, "instance_hours", outcome.instance_hours, "h", params)
+        emit(system, "size_changes", outcome.changes, "count", params)
+
+
+def _hpa_at_cost(trace: Trace, default: Outcome, instance_hours: float) -> Outcome:
+    """Return the closest of a few HPA runs. Cost is roughly inversely proportional to the target."""
+    settings, runs = SETTINGS, [default]
+    while len(runs) < 6 and abs((ratio := runs[-1].instance_hours / instance_hours) - 1) > 0.002:
+        settings = replace(settings, target_percent=settings.target_percent * ratio)
+        runs.append(replay(trace, HpaPolicy(settings), settings, WORKLOAD))
+    return min(runs, key=lambda run: abs(run.instance_hours - instance_hours))
