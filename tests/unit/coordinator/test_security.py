@@ -24,6 +24,7 @@ from coordinator.api.v1 import (
     provisioning_pb2,
     quota_pb2,
     replication_pb2,
+    scaling_pb2,
     session_pb2,
     state_pb2,
     task_pb2,
@@ -184,7 +185,18 @@ def test_dns_names_are_labels_and_distinct(names: tuple[str, str]) -> None:
 
 def services() -> list[ServiceDescriptor]:
     own = (cluster_pb2, cron_pb2, session_pb2, state_pb2, replication_pb2, launch_pb2, enrolment_pb2, provisioning_pb2)
-    modules = (*own, quota_pb2, metrics_pb2, catalog_pb2, dispatch_pb2, task_pb2, token_pb2, health_pb2, reflection_pb2)
+    modules = (
+        *own,
+        scaling_pb2,
+        quota_pb2,
+        metrics_pb2,
+        catalog_pb2,
+        dispatch_pb2,
+        task_pb2,
+        token_pb2,
+        health_pb2,
+        reflection_pb2,
+    )
     return [service for module in modules for service in module.DESCRIPTOR.services_by_name.values()]
 
 
@@ -199,6 +211,7 @@ def test_the_whole_table() -> None:
     changes = {"DrainNode", "UndrainNode", "RemoveNode", "SetNodeWeight", "SplitShard", "MergeShards"}
     changes |= {"CreateJoinToken", "ListJoinTokens", "RevokeJoinToken", "ReplaceInstance"}
     changes |= {"ReleaseShard", "DiscardCopies", "RecoverShard", "ReadOutput", "SetQuota", "GetLatestFrames"}
+    changes |= {"SetPoolSize", "SetScalingPaused"}
     changes |= {"ChangeSettings", "AbortMove", "ApplyJobs", "DeleteJob", "SetJobPaused", "TransferLeadership", "Backup"}
     changes |= {"ReplaceMaster", "CancelLaunches", "FinishRestore", "CreateToken", "ListTokens", "RevokeToken"}
     for method in authorization.allowed_roles():

@@ -35,7 +35,8 @@ def test_series_formats(path: Path, text: str) -> None:
     """Exported history and common CSV dialects give the same series, with its gap."""
     path.write_bytes(text.encode())
     trace = read_trace(path)
-    assert (trace.step_s, trace.values) == (60, pytest.approx([1, 2, math.nan, 4], nan_ok=True))
+    assert trace.step_s == 60
+    assert trace.values == pytest.approx([1, 2, math.nan, 4], nan_ok=True)
 
 
 def test_a_request_log_keeps_its_work(path: Path) -> None:
