@@ -20,7 +20,7 @@ _LAUNCHER = """\
 #!/bin/sh
 root=$(dirname "$(readlink -f "$0")")
 export LD_LIBRARY_PATH="{libraries}" FONTCONFIG_FILE="$root/fonts.conf"
-exec "$root/usr/lib/chromium/chromium" "$@"
+exec "$root/usr/lib/chromium/{package}" "$@"
 """
 _FONTS = """\
 <fontconfig>
@@ -31,23 +31,24 @@ _FONTS = """\
 """
 
 
-def install() -> Path:
+def install(*, headless: bool = True) -> Path:
     """Return the executable from PATH or the cache, downloading it if needed. Raises PackageError."""
-    if on_path := shutil.which("chromium") or shutil.which("google-chrome"):
+    package = "chromium-headless-shell" if headless else "chromium"
+    if on_path := shutil.which(package) or shutil.which("chromium") or shutil.which("google-chrome"):
         return Path(on_path)
-    target = cache_directory() / "chromium"
+    target = cache_directory() / package
     try:
         target.parent.mkdir(parents=True, exist_ok=True)
         with FileLock(f"{target}.lock"):
             if not target.exists():
                 with tempfile.TemporaryDirectory(prefix=".chromium-", dir=target.parent) as scratch:
-                    os.rename(_fetch(Path(scratch)), target)
+                    os.rename(_fetch(package, Path(scratch)), target)
     except OSError as error:
         raise PackageError(f"cannot install into {target}: {error}; add chromium to PATH") from None
     return target / "chromium"
 
 
-def _fetch(scratch: Path) -> Path:
+def _fetch(package: str, scratch: Path) -> Path:
     """Download and unpack the packages, and return their directory."""
     for name in ("state/lists/partial", "cache/archives/partial"):
         (scratch / name).mkdir(parents=True)
@@ -56,14 +57,14 @@ def _fetch(scratch: Path) -> Path:
     (scratch / "apt.conf").write_text(APT_CONFIGURATION.format(scratch=scratch) + machine_sources)
     apt = ["apt-get", "-c", str(scratch / "apt.conf"), "-qy"]
     run_command([*apt, "update"], scratch)
-    run_command([*apt, "install", "--download-only", "--no-install-recommends", "chromium"], scratch)
+    run_command([*apt, "install", "--download-only", "--no-install-recommends", package], scratch)
     root = scratch / "package"
     for archive in sorted(scratch.glob("cache/archives/*.deb")):
         run_command(["dpkg", "-x", str(archive), str(root)], scratch)
     patterns = ("lib/*-linux-*", "usr/lib/*-linux-*", "usr/lib/*-linux-*/pulseaudio", "usr/lib/chromium")
     libraries = ":".join(f"$root/{path.relative_to(root)}" for pattern in patterns for path in root.glob(pattern))
     (root / "fonts.conf").write_text(_FONTS)
-    (root / "chromium").write_text(_LAUNCHER.format(libraries=libraries))
+    (root / "chromium").write_text(_LAUNCHER.format(libraries=libraries, package=package))
     (root / "chromium").chmod(0o755)
     run_command([str(root / "chromium"), "--version"], scratch)
     return root

@@ -114,8 +114,9 @@ async def measure_memory(emit: Emit, pages: int) -> None:
 
 
 @contextlib.asynccontextmanager
-async def _pool(**options: Any) -> AsyncIterator[BrowserPool]:
-    settings = BrowserSettings(executable=str(chromium.install()), sandbox=False, **options)
+async def _pool(headless: bool = True, **options: Any) -> AsyncIterator[BrowserPool]:
+    executable = str(chromium.install(headless=headless))
+    settings = BrowserSettings(executable=executable, headless=headless, sandbox=False, **options)
     pool = BrowserPool(SdkSettings.from_config(ClusterConfig(browser=settings), Path()))
     try:
         await pool.start()

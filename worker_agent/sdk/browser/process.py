@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from playwright.async_api import Browser, Playwright
 
 PROGRAMS = ("chromium", "chromium-browser", "google-chrome", "chrome")
+HEADLESS_PROGRAMS = ("chromium-headless-shell", "chrome-headless-shell", *PROGRAMS)
+"""The full browser builds a window for each context even when headless, which triples the cost of a new user."""
 LAUNCH_TIMEOUT_S = 60.0
 CLOSE_TIMEOUT_S = 2.0
 """Time for each stage of closing: the browser's own exit, the kill, and the driver's exit."""
@@ -47,6 +49,7 @@ class BrowserProcess:
         with requires_extra("browser", "ctx.browser"):
             from playwright.async_api import Error, async_playwright
         settings = self._settings
+        programs = HEADLESS_PROGRAMS if settings.headless else PROGRAMS
         is_root = sys.platform != "win32" and os.geteuid() == 0
         if settings.sandbox and is_root:
             _log.warning("Chromium has no sandbox when it runs as root; run the worker as another user")
@@ -54,7 +57,7 @@ class BrowserProcess:
         self._playwright = await async_playwright().start()
         try:
             self._browser = await self._playwright.chromium.launch(
-                executable_path=settings.executable or next(filter(None, map(shutil.which, PROGRAMS)), None),
+                executable_path=settings.executable or next(filter(None, map(shutil.which, programs)), None),
                 headless=settings.headless,
                 chromium_sandbox=settings.sandbox and not is_root,
                 args=[f"--host-resolver-rules={rules}"] if rules else [],
