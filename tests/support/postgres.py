@@ -16,9 +16,18 @@ import psycopg
 from coordinator.dev.local_cluster import wait_until
 from coordinator.dev.ports import free_ports
 from tests.support.brokers import ENCODED_PASSWORD, PASSWORD, START_TIMEOUT_S
-from tools.dev.conda_package import CondaPackage
+from tools.dev.debian_package import Package
 
-POSTGRES = CondaPackage("postgresql", "18", "postgres")
+POSTGRES = Package(
+    "PostgreSQL",
+    "postgresql-15",
+    "15",
+    "bookworm",
+    program="postgres",
+    version_argument="--version",
+    libraries=("libpq5", "libicu72", "libxml2", "libldap-2.5-0", "libsasl2-2"),
+    program_directory="usr/lib/postgresql/15/bin",
+)
 
 
 class PostgresServer:
@@ -32,8 +41,11 @@ class PostgresServer:
         self._user = "nobody" if os.geteuid() == 0 else None
         if self._user:
             shutil.chown(directory, self._user)
-            if not all(parent.stat().st_mode & 0o001 for parent in self._programs.parents):  # In root's home.
-                self._programs = shutil.copytree(self._programs.parent, directory / "prefix", symlinks=True) / "bin"
+        self._environment = dict(os.environ)
+        if binary == POSTGRES.cached:  # Run a copy, because the cache may be in root's private home directory.
+            copy = shutil.copytree(POSTGRES.directory, directory / "package", symlinks=True)
+            self._programs = copy / POSTGRES.program_directory
+            self._environment["LD_LIBRARY_PATH"] = ":".join(map(str, copy.glob("usr/lib/*-linux-*")))
         (directory / "password").write_text(PASSWORD)
         initdb = self._run("initdb", "-Ufleet", "-Apassword", "--pwfile=password", "-EUTF8", "--no-locale", "--no-sync")
         assert initdb.wait() == 0, (directory / "log").read_text()
@@ -41,7 +53,9 @@ class PostgresServer:
     def _run(self, program: str, *arguments: str) -> subprocess.Popen[bytes]:
         command = [str(self._programs / program), "-Ddata", *arguments]
         with open(self._directory / "log", "ab") as log:
-            return subprocess.Popen(command, cwd=self._directory, user=self._user, stdout=log, stderr=log)
+            return subprocess.Popen(
+                command, cwd=self._directory, env=self._environment, user=self._user, stdout=log, stderr=log
+            )
 
     def start(self) -> None:
         """Start the server and wait until it accepts connections."""

@@ -128,6 +128,18 @@ async def test_a_waiter_takes_over_a_failed_load(fleet: Fleet, is_cancelled: boo
     assert first.cancelled() or isinstance(first.exception(), LookupError)
 
 
+async def test_the_lease_of_a_dead_process_expires(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another process loads once the first one stops renewing its lease."""
+    monkeypatch.setattr("worker_agent.sdk.cache.tiered.LOAD_LEASE_S", 0.2)
+    dying, stuck = fleet.process(), Loader("error", is_released=False)
+    loading = asyncio.create_task(dying.get_or_load(fleet, "key", stuck, DAY_S))
+    await until(lambda: stuck.calls)
+    await dying.close()
+    assert await fleet.process().get_or_load(fleet, "key", Loader("1"), DAY_S) == "1"
+    loading.cancel()
+    await asyncio.wait([loading])
+
+
 @pytest.mark.parametrize("is_reloaded", [False, True])
 async def test_invalidation_during_a_load(fleet: Fleet, level: int, is_reloaded: bool) -> None:
     """The slow result is not stored, and a later reader does not wait for it."""

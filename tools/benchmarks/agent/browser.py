@@ -72,21 +72,22 @@ async def measure_optimizations(emit: Emit, count: int) -> None:
         for system, value in ((OURS, ours), ("without", without)):
             emit(system, metric, value, unit, {"optimization": optimization, "claim": claim})
 
-    async def load_ms(pool: BrowserPool, users: list[str], block: Collection[str] = ()) -> float:
-        samples = []
-        for user in users:
-            await asyncio.sleep(PAUSE_S)
-            samples.append(await _visit(pool, user, url, block))
-        return statistics.median(samples)
+    async def load_ms(pool: BrowserPool, user: str, block: Collection[str] = ()) -> float:
+        await asyncio.sleep(PAUSE_S / 2)
+        return await _visit(pool, user, url, block)
 
     users = [str(number) for number in range(count)]
     async with RawTestServer(_serve) as server:
         url = str(server.make_url("/"))
-        async with _pool() as pool:
-            plain_ms, headless_mib = await load_ms(pool, users), _memory_mib()
-            compare("cache", "30-50% less", "page_load_ms", "ms", await load_ms(pool, users), plain_ms)
-        async with _pool(blocked_hosts=("ads.localhost",)) as pool:
-            compare("blocking", "40-60% less", "page_load_ms", "ms", await load_ms(pool, users, BLOCKED), plain_ms)
+        async with _pool() as pool, _pool(blocked_hosts=("ads.localhost",)) as blocking:
+            # Interleaved, so that a change in the machine's load affects all three alike.
+            rounds = [
+                (await load_ms(pool, user), await load_ms(pool, user), await load_ms(blocking, user, BLOCKED))
+                for user in users
+            ]
+        plain_ms, cached_ms, blocked_ms = map(statistics.median, zip(*rounds, strict=True))
+        compare("cache", "30-50% less", "page_load_ms", "ms", cached_ms, plain_ms)
+        compare("blocking", "40-60% less", "page_load_ms", "ms", blocked_ms, plain_ms)
         rates = []
         for tabs in (8, 1):
             async with _pool(tabs_max=tabs) as pool:
@@ -96,9 +97,12 @@ async def measure_optimizations(emit: Emit, count: int) -> None:
                 rates.append(3 * count / (time.perf_counter() - started_s))
         compare("8 tabs", "2-3x", "pages_per_s", "1/s", *rates)
         if os.environ.get("DISPLAY"):
-            async with _pool(headless=False) as pool:
-                await load_ms(pool, users)
-                compare("headless", "20-30% less", "browser_memory_mib", "MiB", headless_mib, _memory_mib())
+            sizes_mib = []
+            for headless in (True, False):
+                async with _pool(headless) as pool, pool.page("ann") as page:
+                    await page.goto(url)
+                    sizes_mib.append(_memory_mib())
+            compare("headless", "20-30% less", "browser_memory_mib", "MiB", *sizes_mib)
         else:
             print("headless mode was not compared: there is no display; use xvfb-run", file=sys.stderr)
 
