@@ -139,7 +139,8 @@ def evaluate(request: state_pb2.WriteRequest, reader: Reader, overlay: Overlay, 
     size = reader.size(user)
     keys_bound = size.keys + write.keys_put + sum(other.keys_put for other in pending)
     bytes_bound = size.bytes + write.bytes_put + sum(other.bytes_put for other in pending)
-    if keys_bound > settings.user_keys_max or bytes_bound > settings.user_bytes_max:
+    may_exceed = keys_bound > settings.user_keys_max or bytes_bound > settings.user_bytes_max
+    if may_exceed and not user.startswith(CACHE_PREFIX):  # Cache versions have a fixed bound of their own.
         if pending:
             return WaitFor(tuple(pending))
         if excess := _limit_error(request, reader, settings):

@@ -28,6 +28,7 @@ def call(method: str, *arguments: Any, private: bool = False) -> tuple[str, dict
 
 def one_pool_per_worker(config: ClusterConfig) -> ClusterConfig:
     workers = zip(config.workers, ("first", "second"), strict=True)
+    config = replace(config, state=replace(config.state, user_keys_max=1))  # Must not limit cache versions.
     return replace(config, workers=tuple(replace(worker, pools=(pool,)) for worker, pool in workers))
 
 
@@ -104,6 +105,8 @@ def test_invalidation_across_workers_without_servers(tmp_path: Path) -> None:
         deadline_s = time.monotonic() + STALE_S_MAX
         while (started_s := time.monotonic()) and read("new") == "old":
             assert started_s < deadline_s
+        for task in [client.tasks.submit(*call("delete", str(number))) for number in range(64)]:
+            task.result(timeout_s=30)
         assert list(client.state.users()) == []
 
 
