@@ -80,7 +80,7 @@ class AsyncClusterClient:
             stack.push_async_callback(self._masters.close)
             stack.push_async_callback(self._workers.close)
             stack.push_async_callback(self._state_calls.close)
-            stack.push_async_callback(self.quotas.close)
+            stack.push_async_callback(self.quotas.cleanup.aclose)
             await self.task_router.close()
 
     async def __aenter__(self) -> Self:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 
 from coordinator.api.v1 import quota_pb2
 from coordinator.api.v1.quota_pb2 import GetQuotaUsageRequest, GetQuotaUsageResponse, QuotaDecision, QuotaOperation
@@ -30,12 +30,11 @@ class AsyncQuotasClient:
         self.router = router.LedgerRouter(calls, masters.timeout_s)
         self.policy_cache = PolicyCache(lambda request: self._get_policy(request, REFRESH_TIMEOUT_S))
         self._leases = Leases(self.router, SystemClock())
-
-    async def close(self) -> None:
-        """Return the leased slices and stop the background work."""
-        self._leases.close()
-        await self.router.close()
-        await self.policy_cache.close()
+        self.cleanup = AsyncExitStack()
+        """Returns the leased slices and stops the background work when the cluster client closes."""
+        self.cleanup.push_async_callback(self.policy_cache.close)
+        self.cleanup.push_async_callback(self.router.close)
+        self.cleanup.callback(self._leases.close)
 
     async def set(
         self,
