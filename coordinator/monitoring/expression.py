@@ -12,7 +12,6 @@ operation on None is None. Division by zero is None too.
 from __future__ import annotations
 
 import ast
-import math
 import operator
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -30,6 +29,7 @@ Window = Callable[[str, float], Sequence[float]]
 TEXT_CHARS_MAX = 400
 """Also bounds the depth of recursion."""
 WINDOW_S_MAX = 900
+NUMBER_MAX = 1e18
 
 _UNITS: dict[str, dict[str, float]] = {
     "percent": {"%": 1},
@@ -170,8 +170,10 @@ class _Compiler:
         symbol, compare, opposite = _COMPARISONS[type(kind)]
         if is_negated:
             symbol, compare, _ = _COMPARISONS[opposite]
-        names = [node for side in (left, right) for node in ast.walk(side) if isinstance(node, ast.Name)]
-        units = {METRICS[self._metric(node)].unit for node in names if node.id not in _FUNCTIONS}
+        nodes = [*ast.walk(left), *ast.walk(right)]
+        functions = [node.func for node in nodes if isinstance(node, ast.Call)]
+        names = [node for node in nodes if isinstance(node, ast.Name) and node not in functions]
+        units = {METRICS[self._metric(node)].unit for node in names}
         term = _combine(self._number(left, units), symbol, self._number(right, units), compare)
         if term.is_constant:
             raise self._error(left.col_offset, "the comparison has no metric; see `clusterctl metrics list`")
@@ -210,7 +212,7 @@ class _Compiler:
     def _convert(self, node: ast.expr, units: set[str]) -> float:
         """Return a literal in the unit of the metrics that it is compared with."""
         value, unit = self._numbers[node.col_offset]
-        if not math.isfinite(value):
+        if value > NUMBER_MAX:
             raise self._error(node.col_offset, "the number is too large")
         if not unit:
             return value

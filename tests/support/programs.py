@@ -9,6 +9,8 @@ import pytest
 from tools.dev import chromium, conda_package, debian_package
 from tools.dev.run_tests import SERVERS_REQUIRED
 
+PROMETHEUS = debian_package.Package("Prometheus", "prometheus", "2.42.0", "bookworm", "prometheus", "--version")
+
 
 def require_program(package: debian_package.Package | conda_package.CondaPackage) -> Path:
     """Return a package's executable. If it cannot be installed, fail under `tools/test` and skip otherwise."""

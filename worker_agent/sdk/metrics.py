@@ -32,7 +32,7 @@ def record(name: str, value: float = 1) -> None:
     if 0 <= value < math.inf:
         with _lock:
             total, count = _recorded.get(key, (0.0, 0))
-            _recorded[key] = total + value, count + 1
+            _recorded[key] = total + float(value), count + 1
 
 
 @contextmanager

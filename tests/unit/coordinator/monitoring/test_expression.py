@@ -1,0 +1,132 @@
+"""The expression language: results, missing data, errors, and agreement with Prometheus."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from itertools import product
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from coordinator.monitoring.expression import ExpressionError, check_expression, parse
+from coordinator.monitoring.registry import prometheus_name
+from tests.support.programs import PROMETHEUS, require_program
+
+
+@pytest.mark.parametrize(
+    ("text", "threshold"),
+    [
+        ("gpt_response_time > 5000", 5_000),
+        ("gpt_response_time > 1.5s", 1_500),
+        ("500 < gpt_tokens_per_min", 500),
+        ("queue_depth_gpt > 20", 20),
+        ("memory_percent > 90", 90),
+        ("swap_usage > 50", 50),
+        ("gc_frequency > 10/min", 10),
+        ("cpu_percent > 95", 95),
+        ("load_avg > cpu_cores * 2", 8),
+        ("context_switches > 50000/sec", 50_000),
+        ("network_latency > 200ms", 200),
+        ("packet_loss > 1%", 1),
+        ("bandwidth_utilization > 90%", 90),
+        ("disk_queue_depth > 10", 10),
+        ("disk_utilization > 90%", 90),
+        ("io_wait > 20%", 20),
+        ("request_rate > 120/min", 2),
+        ("memory_bytes > 2GiB", 2 << 30),
+        ("certificate_days_left > 36h", 1.5),
+        (" -demand <\n -8/cpu_cores", 2),
+    ],
+)
+def test_thresholds_convert_to_the_unit_of_the_metric(text: str, threshold: float) -> None:
+    condition = parse(text, "pool")
+    values = threshold, threshold + 0.01, None
+    assert [condition.evaluate({condition.metrics[0]: each, "cpu_cores": 4}) for each in values] == [False, True, None]
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("demand > 1 or cpu_percent > 1", True),
+        ("demand > 9 or cpu_percent > 1", None),
+        ("demand > 1 and cpu_percent > 1", None),
+        ("demand > 9 and cpu_percent > 1", False),
+        ("not cpu_percent > 1", None),
+        ("not (demand > 9 and cpu_percent > 1)", True),
+        ("not 1 < demand < 3", True),
+        ("demand / slots > 1", None),
+        ("avg(cpu_percent, 1m) < 30", None),
+    ],
+)
+def test_missing_data_is_neither_true_nor_false(text: str, expected: bool | None) -> None:
+    assert parse(text).evaluate({"demand": 5, "slots": 0}) is expected
+
+
+@pytest.mark.parametrize(
+    ("text", "column", "message"),
+    [
+        ("", 1, "syntax error"),
+        ("cpu_percent >", 14, "syntax error"),
+        ("  error_rate > 5% or cpu_precent > 1", 22, "did you mean cpu_percent"),
+        ("cpu_percent", 1, "expected a comparison"),
+        ("1 > 0", 1, "no metric"),
+        ("cpu_percent > 5s", 15, "unit 's' does not fit; use %"),
+        ("demand > slots * 80%", 18, "write 0.8"),
+        ("demand > 1 && slots > 1", 12, "unexpected '&'"),
+        ("demand > 9 ** 9", 10, "expected a number"),
+        ("demand.real > 1", 1, "expected a number"),
+        ("demand > True", 10, "expected a number"),
+        ("demand > 1e999", 10, "too large"),
+        ("avg(demand, 1e308d) > 1", 13, "too large"),
+        ("demand / 0 > 1", 10, "division by zero"),
+        ("avg(demand, 1h) > 1", 13, "from 1s to 15m"),
+        ("avg(demand, 5) > 1", 13, "from 1s to 15m"),
+        ("rate(demand, 5m) > 1", 1, "avg, min or max"),
+        ("shards_unavailable > 0", 1, "no value per pool"),
+        ("-" * 500, 401, "too long"),
+    ],
+)
+def test_errors_have_a_position(text: str, column: int, message: str) -> None:
+    with pytest.raises(ExpressionError, match=f"at column {column}: .*{message}"):
+        parse(text, "pool")
+
+
+@given(st.lists(st.sampled_from([*"()<>-+*/,.% 01e", "demand", "avg", "5m", " not ", " or ", " in ", "demand > 1"])))
+def test_any_text_is_refused_or_can_be_evaluated(tokens: list[str]) -> None:
+    if not check_expression(text := "".join(tokens)):
+        assert parse(text).evaluate({"demand": 0}) in (True, False, None)
+
+
+@pytest.mark.full
+def test_prometheus_selects_the_same_subjects(tmp_path: Path) -> None:
+    """Every combination of missing, zero and positive inputs gives the same result in both languages."""
+    conditions = (
+        "demand > 1 or slots > 1",
+        "not (demand > 1 and slots > 1)",
+        "not (demand > 1 or slots == 0) or 1 < slots <= 2",
+        "demand / slots > 0.8",
+        "-demand < -(slots - 1) * 2",
+        "avg(demand, 1m) != max(slots, 30s)",
+    )
+    pools = {f"{a}-{b}": {"demand": a, "slots": b} for a, b in product((None, 0, 2, 5), repeat=2)}
+    series = [
+        {"series": f'{prometheus_name(name, "pool")}{{pool="{pool}",instance="m1"}}', "values": str(value)}
+        for pool, values in pools.items()
+        for name, value in values.items()
+        if value is not None
+    ]
+    checks = [
+        {
+            "expr": f"count by (pool) ({each.to_promql('pool')})",
+            "exp_samples": [
+                {"labels": f'{{pool="{pool}"}}', "value": 1} for pool in pools if each.evaluate(pools[pool])
+            ],
+        }
+        for each in map(parse, conditions)
+    ]
+    path = tmp_path / "test.yml"
+    path.write_text(json.dumps({"tests": [{"interval": "1m", "input_series": series, "promql_expr_test": checks}]}))
+    subprocess.run([require_program(PROMETHEUS).with_name("promtool"), "test", "rules", path], check=True)
