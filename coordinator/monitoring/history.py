@@ -119,11 +119,12 @@ class History:
     def _transaction(self) -> Iterator[sqlite3.Connection]:
         try:
             if self._connection is None:
+                self._path.touch(0o600)  # SQLite gives its journal files the same mode.
                 self._connection = sqlite3.connect(self._path)
                 self._connection.executescript(_SCHEMA)
             with self._connection:
                 yield self._connection
-        except sqlite3.Error as error:
+        except (sqlite3.Error, OSError) as error:
             self.close()
             if getattr(error, "sqlite_errorname", "").startswith(("SQLITE_CORRUPT", "SQLITE_NOTADB")):
                 self._set_aside()

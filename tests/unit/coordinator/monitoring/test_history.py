@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import os
 from array import array
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import closing
 from pathlib import Path
 
@@ -24,7 +25,7 @@ def history(tmp_path: Path) -> Iterator[History]:
         yield history
 
 
-def write(history: History, values_by_second: dict[int, float]) -> None:
+def write(history: History, values_by_second: Mapping[int, float]) -> None:
     history.append(pack("cluster", START_MS + 1000 * s, {"": {"demand": v}}) for s, v in values_by_second.items())
 
 
@@ -90,3 +91,9 @@ def test_a_corrupt_file_is_set_aside(history: History, tmp_path: Path) -> None:
     write(history, {10: 2})
     assert read(history, 10) == {10: 2}
     assert (tmp_path / "metrics.corrupt").exists()
+
+
+@pytest.mark.skipif(os.name != "posix", reason="needs POSIX permissions")
+def test_the_files_are_private(history: History, tmp_path: Path) -> None:
+    write(history, {0: 1})
+    assert {path.stat().st_mode & 0o077 for path in tmp_path.iterdir()} == {0}

@@ -10,6 +10,7 @@ from typing import TypeVar
 
 import pytest
 
+from coordinator.api.v1.dispatch_pb2 import ExecutorFrame
 from coordinator.api.v1.metrics_pb2 import PartitionSamples
 from coordinator.api.v1.session_pb2 import Heartbeat, NodeMetrics
 from coordinator.model import NodeState
@@ -163,6 +164,15 @@ def test_work_that_more_instances_cannot_speed_up_is_not_demand(leader: Leader) 
         driver.submit("chat", user="ann")
         driver.submit("work", "P6")
     leader.check(WORK, demand=2, tasks_blocked=2, tasks_delayed=2)
+
+
+def test_the_backlog_of_a_pool_that_a_provider_throttles_is_not_demand(leader: Leader) -> None:
+    driver = MeteredDriver(leader)
+    driver.attach()
+    driver.send("w1", ExecutorFrame(pool_pause_s=5))
+    driver.submit()
+    driver.submit()
+    leader.check(WORK, demand=0, tasks_delayed=2)
 
 
 def test_many_users_are_estimated_from_a_bounded_sketch() -> None:
