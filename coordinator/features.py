@@ -49,6 +49,18 @@ FEATURES: tuple[Feature, ...] = (
         event_kinds=("cron", "launch"),
     ),
     Feature(
+        "alerts",
+        machine="coordinator.alerts.machine:PART",
+        server="coordinator.alerts.server:PART",
+        roles="coordinator.alerts.roles:ROLES",
+        commands=(
+            CliCommand(
+                "alerts", "coordinator.alerts.cli.commands:alerts", "List and silence alerts, and manage their rules."
+            ),
+        ),
+        event_kinds=("alert",),
+    ),
+    Feature(
         "balancing",
         commands=(
             CliCommand(

@@ -98,6 +98,7 @@ class Service:
 class MetricsContext:
     """What a feature needs to export Prometheus metrics."""
 
+    master: Master
     registry: CollectorRegistry
     state: Callable[[], State]
     is_leading: Callable[[], bool]

@@ -13,6 +13,7 @@ from collections.abc import AsyncGenerator, Sequence
 from contextlib import AsyncExitStack
 from typing import Self
 
+from coordinator.alerts import client as alerts
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.autoscaling import client as scaling
 from coordinator.client import admin
@@ -72,6 +73,7 @@ class AsyncClusterClient:
         self.tasks = tasks.AsyncTasksClient(self.task_router)
         self.queues = tasks.AsyncQueuesClient(self.task_router)
         self.pools = tasks.AsyncPoolsClient(self._masters, self.task_router)
+        self.alerts = alerts.AsyncAlertsClient(self._masters)
         self.cron = cron.AsyncCronClient(self._masters, self._workers)
 
     async def close(self) -> None:
@@ -201,6 +203,7 @@ class ClusterClient(Blocking[AsyncClusterClient]):
         self.join_tokens = enrolment.JoinTokensClient(client.join_tokens, self._loop)
         self.metrics = monitoring.MetricsClient(client.metrics, self._loop)
         self.scaling = scaling.ScalingClient(client.scaling, self._loop)
+        self.alerts = alerts.AlertsClient(client.alerts, self._loop)
         self.tokens = tokens.TokensClient(client.tokens, self._loop)
         self.state = StateClient(client.state, self._loop)
         self.quotas = quotas.QuotasClient(client.quotas, self._loop)

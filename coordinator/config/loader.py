@@ -111,6 +111,7 @@ def shared_digest(config: ClusterConfig) -> str:
     shared = dataclasses.replace(
         config,
         data_directory="",
+        alerts=config.alerts.without_secrets(),
         masters=tuple(MasterSettings(master.id, "", "", "") for master in config.masters),
         discovery=dataclasses.replace(config.discovery, consul=ConsulSettings()),
         security=dataclasses.replace(config.security, directory=""),

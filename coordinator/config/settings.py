@@ -8,6 +8,7 @@ import math
 from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
+from coordinator.alerts.settings import AlertSettings
 from coordinator.autoscaling.settings import ScalingSettings
 from coordinator.balancing.settings import HealthSettings
 from coordinator.config.addresses import check_address
@@ -319,6 +320,7 @@ class ClusterConfig:
     moves: MoveSettings = field(default_factory=MoveSettings)
     state: StateSettings = field(default_factory=StateSettings)
     cron: CronSettings = field(default_factory=CronSettings)
+    alerts: AlertSettings = field(default_factory=AlertSettings)
     tasks: TaskSettings = field(default_factory=TaskSettings)
     llm: LlmSettings = field(default_factory=LlmSettings)
     scaling: ScalingSettings = field(default_factory=ScalingSettings)

@@ -63,6 +63,7 @@ class LocalWorker:
         config = replace(
             cluster,
             data_directory="data",
+            alerts=cluster.alerts.without_secrets(),
             security=replace(cluster.security, directory=self.certificates.name),
             workers=tuple(workers[name] for name in sorted(workers)),
         )

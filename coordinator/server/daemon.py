@@ -112,7 +112,11 @@ class Master:
             on_fatal=self._on_fatal,
         )
         metrics = MetricsContext(
-            self._metrics.registry, lambda: self._raft.state, lambda: self._driver.is_running, self._raft.on_transition
+            self._master,
+            self._metrics.registry,
+            lambda: self._raft.state,
+            lambda: self._driver.is_running,
+            self._raft.on_transition,
         )
         for part in server_parts():
             part.register_metrics(metrics)

@@ -16,7 +16,7 @@ from coordinator.model import WallMs
 from worker_agent.cron.output import LaunchKey
 from worker_agent.process import exec_limited
 from worker_agent.process.child import describe_exit
-from worker_agent.process.environment import SECRET_VARIABLES
+from worker_agent.process.environment import is_secret
 from worker_agent.process.exec_limited import NOT_STARTED_STATUS
 
 IS_POSIX = os.name == "posix"
@@ -105,7 +105,7 @@ def build_environment(dispatch: session_pb2.LaunchDispatch, worker_id: str) -> d
 def _is_inherited(name: str, spec: types_pb2.CronJobSpec) -> bool:
     if spec.user:
         return name in SHARED_VARIABLES or name.startswith("LC_")
-    return name.upper() not in SECRET_VARIABLES
+    return not is_secret(name)
 
 
 def describe_failure(status: int, spec: types_pb2.CronJobSpec, output: bytes) -> str:

@@ -16,6 +16,11 @@ SECRET_VARIABLES = (
 """The agent's own secrets, which cron runs and task handlers never inherit."""
 
 
+def is_secret(name: str) -> bool:
+    """Return whether a variable is in `SECRET_VARIABLES` or configures an alert channel, which can have any name."""
+    return name.upper() in SECRET_VARIABLES or name.upper().startswith("CLUSTER__ALERTS__CHANNELS__")
+
+
 def without_secrets() -> dict[str, str]:
-    """Return this process's environment without `SECRET_VARIABLES`."""
-    return {name: value for name, value in os.environ.items() if name.upper() not in SECRET_VARIABLES}
+    """Return this process's environment without secrets."""
+    return {name: value for name, value in os.environ.items() if not is_secret(name)}

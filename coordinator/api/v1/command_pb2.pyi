@@ -8,6 +8,7 @@ may be added but never removed or renumbered.
 """
 
 from collections import abc as _abc
+from coordinator.api.v1 import alert_types_pb2 as _alert_types_pb2
 from coordinator.api.v1 import catalog_pb2 as _catalog_pb2
 from coordinator.api.v1 import enrolment_types_pb2 as _enrolment_types_pb2
 from coordinator.api.v1 import provisioning_types_pb2 as _provisioning_types_pb2
@@ -122,6 +123,12 @@ class Command(_message.Message):
     CREATE_TOKEN_FIELD_NUMBER: _builtins.int
     REVOKE_TOKEN_FIELD_NUMBER: _builtins.int
     SET_QUOTA_FIELD_NUMBER: _builtins.int
+    CHANGE_ALERT_RULES_FIELD_NUMBER: _builtins.int
+    UPDATE_ALERTS_FIELD_NUMBER: _builtins.int
+    QUEUE_NOTIFICATION_FIELD_NUMBER: _builtins.int
+    RECORD_DELIVERY_FIELD_NUMBER: _builtins.int
+    CREATE_SILENCE_FIELD_NUMBER: _builtins.int
+    DELETE_SILENCE_FIELD_NUMBER: _builtins.int
     REGISTER_APP_FIELD_NUMBER: _builtins.int
     SCALE_POOL_FIELD_NUMBER: _builtins.int
     SET_SCALING_PAUSED_FIELD_NUMBER: _builtins.int
@@ -327,6 +334,30 @@ class Command(_message.Message):
         """Changes a quota rule."""
 
     @_builtins.property
+    def change_alert_rules(self) -> _alert_types_pb2.ChangeAlertRules:
+        """Changes alert rules."""
+
+    @_builtins.property
+    def update_alerts(self) -> _alert_types_pb2.UpdateAlerts:
+        """Records alert state changes."""
+
+    @_builtins.property
+    def queue_notification(self) -> _alert_types_pb2.QueueNotification:
+        """Queues an alert notification."""
+
+    @_builtins.property
+    def record_delivery(self) -> _alert_types_pb2.RecordDelivery:
+        """Records the outcome of a notification."""
+
+    @_builtins.property
+    def create_silence(self) -> _alert_types_pb2.CreateSilence:
+        """Mutes alerts."""
+
+    @_builtins.property
+    def delete_silence(self) -> _alert_types_pb2.DeleteSilence:
+        """Ends a silence."""
+
+    @_builtins.property
     def register_app(self) -> _catalog_pb2.RegisterApp:
         """Records the tasks and pools that a worker offers."""
 
@@ -403,6 +434,12 @@ class Command(_message.Message):
         create_token: _token_types_pb2.CreateToken | None = ...,
         revoke_token: _token_types_pb2.RevokeToken | None = ...,
         set_quota: _quota_types_pb2.SetQuota | None = ...,
+        change_alert_rules: _alert_types_pb2.ChangeAlertRules | None = ...,
+        update_alerts: _alert_types_pb2.UpdateAlerts | None = ...,
+        queue_notification: _alert_types_pb2.QueueNotification | None = ...,
+        record_delivery: _alert_types_pb2.RecordDelivery | None = ...,
+        create_silence: _alert_types_pb2.CreateSilence | None = ...,
+        delete_silence: _alert_types_pb2.DeleteSilence | None = ...,
         register_app: _catalog_pb2.RegisterApp | None = ...,
         scale_pool: _scaling_types_pb2.ScalePool | None = ...,
         set_scaling_paused: _scaling_types_pb2.SetScalingPaused | None = ...,
@@ -410,11 +447,11 @@ class Command(_message.Message):
         admit_master: Global___AdmitMaster | None = ...,
         set_cluster_version: Global___SetClusterVersion | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["abort_move", b"abort_move", "activate_node", b"activate_node", "admit_master", b"admit_master", "apply_job", b"apply_job", "assign_jobs", b"assign_jobs", "assign_launch", b"assign_launch", "assign_shards", b"assign_shards", "barrier", b"barrier", "batch", b"batch", "bootstrap_cluster", b"bootstrap_cluster", "cancel_launch", b"cancel_launch", "change_settings", b"change_settings", "commit_launch", b"commit_launch", "create_join_token", b"create_join_token", "create_token", b"create_token", "cut_over", b"cut_over", "decline_launch", b"decline_launch", "delete_job", b"delete_job", "delete_pool_scale", b"delete_pool_scale", "drain_node", b"drain_node", "drop_replica", b"drop_replica", "enrol_node", b"enrol_node", "expire_node", b"expire_node", "finish_launch", b"finish_launch", "finish_restore", b"finish_restore", "finish_split_merge", b"finish_split_merge", "initialize_shards", b"initialize_shards", "leave_node", b"leave_node", "lose_launch", b"lose_launch", "merge_shards", b"merge_shards", "operation", b"operation", "promote_replica", b"promote_replica", "record_forks", b"record_forks", "record_no_launch", b"record_no_launch", "recover_shard", b"recover_shard", "register_app", b"register_app", "register_node", b"register_node", "release_shard", b"release_shard", "remove_node", b"remove_node", "remove_replica", b"remove_replica", "replace_instance", b"replace_instance", "revoke_join_token", b"revoke_join_token", "revoke_token", b"revoke_token", "scale_pool", b"scale_pool", "set_cluster_version", b"set_cluster_version", "set_job_paused", b"set_job_paused", "set_node_weight", b"set_node_weight", "set_quota", b"set_quota", "set_scaling_paused", b"set_scaling_paused", "split_shard", b"split_shard", "start_launch", b"start_launch", "start_move", b"start_move", "suspect_node", b"suspect_node", "undrain_node", b"undrain_node", "update_instances", b"update_instances"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["abort_move", b"abort_move", "activate_node", b"activate_node", "admit_master", b"admit_master", "apply_job", b"apply_job", "assign_jobs", b"assign_jobs", "assign_launch", b"assign_launch", "assign_shards", b"assign_shards", "barrier", b"barrier", "batch", b"batch", "bootstrap_cluster", b"bootstrap_cluster", "cancel_launch", b"cancel_launch", "change_alert_rules", b"change_alert_rules", "change_settings", b"change_settings", "commit_launch", b"commit_launch", "create_join_token", b"create_join_token", "create_silence", b"create_silence", "create_token", b"create_token", "cut_over", b"cut_over", "decline_launch", b"decline_launch", "delete_job", b"delete_job", "delete_pool_scale", b"delete_pool_scale", "delete_silence", b"delete_silence", "drain_node", b"drain_node", "drop_replica", b"drop_replica", "enrol_node", b"enrol_node", "expire_node", b"expire_node", "finish_launch", b"finish_launch", "finish_restore", b"finish_restore", "finish_split_merge", b"finish_split_merge", "initialize_shards", b"initialize_shards", "leave_node", b"leave_node", "lose_launch", b"lose_launch", "merge_shards", b"merge_shards", "operation", b"operation", "promote_replica", b"promote_replica", "queue_notification", b"queue_notification", "record_delivery", b"record_delivery", "record_forks", b"record_forks", "record_no_launch", b"record_no_launch", "recover_shard", b"recover_shard", "register_app", b"register_app", "register_node", b"register_node", "release_shard", b"release_shard", "remove_node", b"remove_node", "remove_replica", b"remove_replica", "replace_instance", b"replace_instance", "revoke_join_token", b"revoke_join_token", "revoke_token", b"revoke_token", "scale_pool", b"scale_pool", "set_cluster_version", b"set_cluster_version", "set_job_paused", b"set_job_paused", "set_node_weight", b"set_node_weight", "set_quota", b"set_quota", "set_scaling_paused", b"set_scaling_paused", "split_shard", b"split_shard", "start_launch", b"start_launch", "start_move", b"start_move", "suspect_node", b"suspect_node", "undrain_node", b"undrain_node", "update_alerts", b"update_alerts", "update_instances", b"update_instances"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_move", b"abort_move", "activate_node", b"activate_node", "admit_master", b"admit_master", "apply_job", b"apply_job", "assign_jobs", b"assign_jobs", "assign_launch", b"assign_launch", "assign_shards", b"assign_shards", "barrier", b"barrier", "batch", b"batch", "bootstrap_cluster", b"bootstrap_cluster", "cancel_launch", b"cancel_launch", "cause", b"cause", "change_settings", b"change_settings", "commit_launch", b"commit_launch", "create_join_token", b"create_join_token", "create_token", b"create_token", "cut_over", b"cut_over", "decline_launch", b"decline_launch", "delete_job", b"delete_job", "delete_pool_scale", b"delete_pool_scale", "drain_node", b"drain_node", "drop_replica", b"drop_replica", "enrol_node", b"enrol_node", "expire_node", b"expire_node", "finish_launch", b"finish_launch", "finish_restore", b"finish_restore", "finish_split_merge", b"finish_split_merge", "initialize_shards", b"initialize_shards", "leave_node", b"leave_node", "lose_launch", b"lose_launch", "merge_shards", b"merge_shards", "operation", b"operation", "promote_replica", b"promote_replica", "record_forks", b"record_forks", "record_no_launch", b"record_no_launch", "recover_shard", b"recover_shard", "register_app", b"register_app", "register_node", b"register_node", "release_shard", b"release_shard", "remove_node", b"remove_node", "remove_replica", b"remove_replica", "replace_instance", b"replace_instance", "request_id", b"request_id", "revoke_join_token", b"revoke_join_token", "revoke_token", b"revoke_token", "scale_pool", b"scale_pool", "set_cluster_version", b"set_cluster_version", "set_job_paused", b"set_job_paused", "set_node_weight", b"set_node_weight", "set_quota", b"set_quota", "set_scaling_paused", b"set_scaling_paused", "split_shard", b"split_shard", "start_launch", b"start_launch", "start_move", b"start_move", "suspect_node", b"suspect_node", "undrain_node", b"undrain_node", "update_instances", b"update_instances"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_move", b"abort_move", "activate_node", b"activate_node", "admit_master", b"admit_master", "apply_job", b"apply_job", "assign_jobs", b"assign_jobs", "assign_launch", b"assign_launch", "assign_shards", b"assign_shards", "barrier", b"barrier", "batch", b"batch", "bootstrap_cluster", b"bootstrap_cluster", "cancel_launch", b"cancel_launch", "cause", b"cause", "change_alert_rules", b"change_alert_rules", "change_settings", b"change_settings", "commit_launch", b"commit_launch", "create_join_token", b"create_join_token", "create_silence", b"create_silence", "create_token", b"create_token", "cut_over", b"cut_over", "decline_launch", b"decline_launch", "delete_job", b"delete_job", "delete_pool_scale", b"delete_pool_scale", "delete_silence", b"delete_silence", "drain_node", b"drain_node", "drop_replica", b"drop_replica", "enrol_node", b"enrol_node", "expire_node", b"expire_node", "finish_launch", b"finish_launch", "finish_restore", b"finish_restore", "finish_split_merge", b"finish_split_merge", "initialize_shards", b"initialize_shards", "leave_node", b"leave_node", "lose_launch", b"lose_launch", "merge_shards", b"merge_shards", "operation", b"operation", "promote_replica", b"promote_replica", "queue_notification", b"queue_notification", "record_delivery", b"record_delivery", "record_forks", b"record_forks", "record_no_launch", b"record_no_launch", "recover_shard", b"recover_shard", "register_app", b"register_app", "register_node", b"register_node", "release_shard", b"release_shard", "remove_node", b"remove_node", "remove_replica", b"remove_replica", "replace_instance", b"replace_instance", "request_id", b"request_id", "revoke_join_token", b"revoke_join_token", "revoke_token", b"revoke_token", "scale_pool", b"scale_pool", "set_cluster_version", b"set_cluster_version", "set_job_paused", b"set_job_paused", "set_node_weight", b"set_node_weight", "set_quota", b"set_quota", "set_scaling_paused", b"set_scaling_paused", "split_shard", b"split_shard", "start_launch", b"start_launch", "start_move", b"start_move", "suspect_node", b"suspect_node", "undrain_node", b"undrain_node", "update_alerts", b"update_alerts", "update_instances", b"update_instances"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["bootstrap_cluster", "change_settings", "barrier", "batch", "register_node", "activate_node", "suspect_node", "expire_node", "drain_node", "undrain_node", "set_node_weight", "leave_node", "remove_node", "assign_shards", "start_move", "promote_replica", "cut_over", "remove_replica", "abort_move", "split_shard", "merge_shards", "initialize_shards", "drop_replica", "release_shard", "finish_split_merge", "recover_shard", "record_forks", "finish_restore", "apply_job", "delete_job", "set_job_paused", "assign_jobs", "commit_launch", "record_no_launch", "start_launch", "finish_launch", "lose_launch", "assign_launch", "cancel_launch", "decline_launch", "create_join_token", "revoke_join_token", "enrol_node", "update_instances", "replace_instance", "create_token", "revoke_token", "set_quota", "register_app", "scale_pool", "set_scaling_paused", "delete_pool_scale", "admit_master", "set_cluster_version"]  # noqa: Y015
+    _WhichOneofReturnType_operation: _TypeAlias = _typing.Literal["bootstrap_cluster", "change_settings", "barrier", "batch", "register_node", "activate_node", "suspect_node", "expire_node", "drain_node", "undrain_node", "set_node_weight", "leave_node", "remove_node", "assign_shards", "start_move", "promote_replica", "cut_over", "remove_replica", "abort_move", "split_shard", "merge_shards", "initialize_shards", "drop_replica", "release_shard", "finish_split_merge", "recover_shard", "record_forks", "finish_restore", "apply_job", "delete_job", "set_job_paused", "assign_jobs", "commit_launch", "record_no_launch", "start_launch", "finish_launch", "lose_launch", "assign_launch", "cancel_launch", "decline_launch", "create_join_token", "revoke_join_token", "enrol_node", "update_instances", "replace_instance", "create_token", "revoke_token", "set_quota", "change_alert_rules", "update_alerts", "queue_notification", "record_delivery", "create_silence", "delete_silence", "register_app", "scale_pool", "set_scaling_paused", "delete_pool_scale", "admit_master", "set_cluster_version"]  # noqa: Y015
     _WhichOneofArgType_operation: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_operation) -> _WhichOneofReturnType_operation | None: ...
 

@@ -8,6 +8,7 @@ changes when their meaning does, and coordinator/machine/snapshot.py reads every
 """
 
 from collections import abc as _abc
+from coordinator.api.v1 import alert_types_pb2 as _alert_types_pb2
 from coordinator.api.v1 import catalog_pb2 as _catalog_pb2
 from coordinator.api.v1 import command_pb2 as _command_pb2
 from coordinator.api.v1 import enrolment_types_pb2 as _enrolment_types_pb2
@@ -135,6 +136,10 @@ class Snapshot(_message.Message):
     MANAGED_INSTANCES_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
     QUOTA_RULES_FIELD_NUMBER: _builtins.int
+    ALERT_RULES_FIELD_NUMBER: _builtins.int
+    ALERTS_FIELD_NUMBER: _builtins.int
+    ALERT_GROUPS_FIELD_NUMBER: _builtins.int
+    SILENCES_FIELD_NUMBER: _builtins.int
     format_version: _builtins.int
     """Snapshot format version, currently 1."""
     cluster_id: _builtins.str
@@ -235,6 +240,22 @@ class Snapshot(_message.Message):
     def quota_rules(self) -> _containers.RepeatedCompositeFieldContainer[_quota_types_pb2.QuotaRule]:
         """Quota rules, sorted by scope and name."""
 
+    @_builtins.property
+    def alert_rules(self) -> _containers.RepeatedCompositeFieldContainer[_alert_types_pb2.AlertRule]:
+        """Applied alert rules, sorted by name."""
+
+    @_builtins.property
+    def alerts(self) -> _containers.RepeatedCompositeFieldContainer[_alert_types_pb2.Alert]:
+        """Pending and firing alerts, sorted by rule and subject."""
+
+    @_builtins.property
+    def alert_groups(self) -> _containers.RepeatedCompositeFieldContainer[_alert_types_pb2.AlertGroup]:
+        """Notification state, sorted by channel and rule."""
+
+    @_builtins.property
+    def silences(self) -> _containers.RepeatedCompositeFieldContainer[_alert_types_pb2.Silence]:
+        """Silences, sorted by id."""
+
     def __init__(
         self,
         *,
@@ -267,10 +288,14 @@ class Snapshot(_message.Message):
         managed_instances: _abc.Iterable[_provisioning_types_pb2.ManagedInstance] | None = ...,
         tokens: _abc.Iterable[_token_types_pb2.Token] | None = ...,
         quota_rules: _abc.Iterable[_quota_types_pb2.QuotaRule] | None = ...,
+        alert_rules: _abc.Iterable[_alert_types_pb2.AlertRule] | None = ...,
+        alerts: _abc.Iterable[_alert_types_pb2.Alert] | None = ...,
+        alert_groups: _abc.Iterable[_alert_types_pb2.AlertGroup] | None = ...,
+        silences: _abc.Iterable[_alert_types_pb2.Silence] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app_instances", b"app_instances", "cluster_id", b"cluster_id", "cluster_version", b"cluster_version", "ended_moves", b"ended_moves", "enrolments", b"enrolments", "events", b"events", "format_version", b"format_version", "index", b"index", "jobs", b"jobs", "join_tokens", b"join_tokens", "launches", b"launches", "managed_instances", b"managed_instances", "managed_pools", b"managed_pools", "masters", b"masters", "moves", b"moves", "next_event_sequence", b"next_event_sequence", "next_move_id", b"next_move_id", "next_shard_id", b"next_shard_id", "nodes", b"nodes", "pipelines", b"pipelines", "pool_scales", b"pool_scales", "pools", b"pools", "quota_rules", b"quota_rules", "results", b"results", "settings", b"settings", "shards", b"shards", "task_definitions", b"task_definitions", "time_unix_ms", b"time_unix_ms", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alert_groups", b"alert_groups", "alert_rules", b"alert_rules", "alerts", b"alerts", "app_instances", b"app_instances", "cluster_id", b"cluster_id", "cluster_version", b"cluster_version", "ended_moves", b"ended_moves", "enrolments", b"enrolments", "events", b"events", "format_version", b"format_version", "index", b"index", "jobs", b"jobs", "join_tokens", b"join_tokens", "launches", b"launches", "managed_instances", b"managed_instances", "managed_pools", b"managed_pools", "masters", b"masters", "moves", b"moves", "next_event_sequence", b"next_event_sequence", "next_move_id", b"next_move_id", "next_shard_id", b"next_shard_id", "nodes", b"nodes", "pipelines", b"pipelines", "pool_scales", b"pool_scales", "pools", b"pools", "quota_rules", b"quota_rules", "results", b"results", "settings", b"settings", "shards", b"shards", "silences", b"silences", "task_definitions", b"task_definitions", "time_unix_ms", b"time_unix_ms", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

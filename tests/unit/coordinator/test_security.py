@@ -14,6 +14,7 @@ from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
 from coordinator.api.v1 import (
+    alert_pb2,
     catalog_pb2,
     cluster_pb2,
     cron_pb2,
@@ -188,6 +189,7 @@ def services() -> list[ServiceDescriptor]:
     modules = (
         *own,
         scaling_pb2,
+        alert_pb2,
         quota_pb2,
         metrics_pb2,
         catalog_pb2,
@@ -212,6 +214,7 @@ def test_the_whole_table() -> None:
     changes |= {"CreateJoinToken", "ListJoinTokens", "RevokeJoinToken", "ReplaceInstance"}
     changes |= {"ReleaseShard", "DiscardCopies", "RecoverShard", "ReadOutput", "SetQuota", "GetLatestFrames"}
     changes |= {"SetPoolSize", "SetScalingPaused"}
+    changes |= {"ChangeAlertRules", "CreateSilence", "DeleteSilence", "TestAlertChannels"}
     changes |= {"ChangeSettings", "AbortMove", "ApplyJobs", "DeleteJob", "SetJobPaused", "TransferLeadership", "Backup"}
     changes |= {"ReplaceMaster", "CancelLaunches", "FinishRestore", "CreateToken", "ListTokens", "RevokeToken"}
     for method in authorization.allowed_roles():

@@ -1,0 +1,1 @@
+"""Alert rules, their replicated state, and notifications. See README.md."""

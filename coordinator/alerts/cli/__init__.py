@@ -1,0 +1,1 @@
+"""The `clusterctl alerts` commands."""

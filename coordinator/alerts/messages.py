@@ -1,0 +1,54 @@
+"""The text of notifications."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
+
+from coordinator.api.v1.alert_types_pb2 import Alert, AlertRule, Notification, QueueNotification
+
+TEST_RULE = "(test)"
+"""No rule can have this name, so the next evaluation resolves a test alert."""
+RESOLVED = "resolved"
+LINES_MAX = 10
+
+
+def firing_message(
+    channel: str, rule: AlertRule, alerts: Sequence[Alert], ended: Mapping[str, str]
+) -> QueueNotification:
+    """Describe a rule's firing alerts, and the subjects that ended since the previous message."""
+    firing = [
+        f"{alert.subject}: {alert.values} at {datetime.fromtimestamp(alert.fired_unix_ms / 1_000, UTC):%F %T} UTC"
+        for alert in alerts
+    ]
+    lines = [rule.summary, f"Condition: {rule.condition}", *_shorten(firing), *_ended_lines(ended)]
+    notification = Notification(
+        channel=channel,
+        rule=rule.name,
+        severity=rule.severity,
+        title=f"{rule.severity.upper()}: {rule.name} ({len(alerts)} firing)",
+        body="\n".join(filter(None, lines)),
+    )
+    return QueueNotification(notification=notification, subjects=[alert.subject for alert in alerts])
+
+
+def resolved_message(channel: str, rule: str, ended: Mapping[str, str]) -> QueueNotification:
+    """Report that a rule's last alerts ended. `ended` has the reason by subject, where it is known."""
+    body = "\n".join(_ended_lines(ended))
+    notification = Notification(channel=channel, rule=rule, severity=RESOLVED, title=f"RESOLVED: {rule}", body=body)
+    return QueueNotification(notification=notification)
+
+
+def channel_test_message(channel: str, now_ms: int) -> QueueNotification:
+    """Build the message of `clusterctl alerts test`."""
+    body = f"This is a test of channel {channel}. No action is needed."
+    notification = Notification(channel=channel, rule=TEST_RULE, severity="info", title="Test alert", body=body)
+    return QueueNotification(notification=notification, subjects=["cluster"], at_unix_ms=now_ms)
+
+
+def _ended_lines(ended: Mapping[str, str]) -> list[str]:
+    return _shorten([f"{subject}: resolved" + (why and f" ({why})") for subject, why in sorted(ended.items())])
+
+
+def _shorten(lines: list[str]) -> list[str]:
+    return lines if len(lines) <= LINES_MAX else [*lines[:LINES_MAX], f"and {len(lines) - LINES_MAX} more"]

@@ -1,0 +1,244 @@
+"""Alert evaluation on the real state machine, in virtual time."""
+
+from __future__ import annotations
+
+from itertools import chain, islice
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from coordinator.alerts.evaluation import Evaluation, Observation
+from coordinator.alerts.machine import ALERTS, GROUPS, OUTBOX_MAX
+from coordinator.alerts.rules import BUILT_IN, validate_change
+from coordinator.alerts.settings import AlertSettings, ChannelSettings
+from coordinator.api.v1.alert_types_pb2 import AlertRule, ChangeAlertRules, Notification
+from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
+from coordinator.monitoring.expression import parse
+from tests.support.alert_cases import CASES, CONSTANTS, PAGE, Case
+from tests.support.machine_driver import START_MS, MachineDriver
+
+HIGH, CRITICAL = "high_cpu_usage", "critical_cpu_usage"
+WARNING, RESOLVED = f"WARNING: {HIGH} (1 firing)", f"RESOLVED: {HIGH}"
+
+
+class Fleet(MachineDriver):
+    """A leader whose metrics and clock the test controls."""
+
+    def __init__(self, **cpu_percent: float) -> None:
+        super().__init__()
+        self.bootstrap()
+        self.accept(set_cluster_version={"version": 2})
+        self.settings = AlertSettings(channels=tuple(ChannelSettings(name, "json://host") for name in PAGE))
+        self.now_ms: int = START_MS
+        self.values: dict[str, dict[str, float]] = {}
+        self.set_cpu(**cpu_percent)
+
+    def set_cpu(self, **percent: float) -> None:
+        self.values = {f"node/{node}": {"cpu_percent": value} for node, value in percent.items()}
+        self.advance(0)
+
+    def observe(self, rule: AlertRule) -> dict[str, Observation]:
+        return {
+            subject: Observation(holds)
+            for subject, values in self.values.items()
+            if subject.startswith(rule.scope) and (holds := parse(rule.condition).evaluate(values)) is not None
+        }
+
+    def advance(self, *steps_s: int, commands_max: int | None = None) -> None:
+        """Evaluate after each step, as a new leader that has only a snapshot."""
+        for step_s in steps_s:
+            self.now_ms += step_s * 1_000
+            self.state = decode_snapshot(encode_snapshot(self.state))
+            for command in islice(
+                chain(*Evaluation(self.state, self.settings, self.now_ms).run(self.observe)), commands_max
+            ):
+                self.accept(**{field.name: value for field, value in command.ListFields()})
+
+    def apply(self, *rules: AlertRule) -> None:
+        self.accept(change_alert_rules=validate_change(ChangeAlertRules(rules=rules), self.state, PAGE))
+        self.advance(0)
+
+    def silence(self, subject: str, duration_s: int) -> None:
+        silence = {"id": subject, "rule": "*cpu*", "subject": subject}
+        self.accept(create_silence={"silence": silence, "duration_s": duration_s, "at_unix_ms": self.now_ms})
+
+    def states(self, rule: str = HIGH) -> list[str]:
+        evaluation = Evaluation(self.state, self.settings, self.now_ms)
+        return [evaluation.status(alert)[0] for alert in ALERTS.sorted_rows(self.state) if alert.rule == rule]
+
+    def deliver(self, error: str = "") -> list[Notification]:
+        queued = [message for group in GROUPS.sorted_rows(self.state) for message in group.outbox]
+        for each in queued:
+            self.accept(
+                record_delivery={"channel": each.channel, "rule": each.rule, "index": each.index, "error": error}
+            )
+        return queued
+
+    def titles(self) -> list[str]:
+        return [message.title for message in self.deliver() if message.channel == "slack"]
+
+
+@pytest.fixture
+def notified() -> Fleet:
+    fleet = Fleet(w1=90)
+    fleet.advance(300, 10)
+    assert fleet.titles() == [WARNING]
+    return fleet
+
+
+@pytest.mark.parametrize("case", CASES, ids=lambda case: case.rule)
+def test_built_in_rule(case: Case) -> None:
+    """Each rule has its documented threshold, duration, severity and channels."""
+    fleet = Fleet()
+    fleet.values = {case.subject: {**CONSTANTS, case.metric: case.bad}}
+    if case.minutes:
+        fleet.advance(0, case.minutes * 60 - 1)
+        assert fleet.states(case.rule) == ["pending"]
+    fleet.advance(1)
+    assert fleet.states(case.rule) == ["firing"]
+    fleet.advance(10)
+    assert [(each.channel, each.severity) for each in fleet.deliver()] == [(to, case.severity) for to in case.channels]
+    fleet.values[case.subject][case.metric] = case.good
+    fleet.advance(1)
+    assert fleet.titles() == [f"RESOLVED: {case.rule}"]
+    assert not GROUPS.of(fleet.state)
+
+
+def test_reloading_unchanged_rules_keeps_timers(notified: Fleet) -> None:
+    """After a reload at minute four, a pending alert fires at minute five and a firing one stays firing."""
+    notified.set_cpu(w1=90, w2=90)
+    notified.advance(240)
+    notified.apply(*BUILT_IN.values())
+    notified.advance(59)
+    assert (notified.states(), notified.titles()) == (["firing", "pending"], [])
+    notified.advance(1)
+    assert notified.states() == ["firing", "firing"]
+
+
+def test_a_changed_condition_restarts_only_the_wait(notified: Fleet) -> None:
+    """Time under the old condition does not count, and a firing alert does not flap."""
+    notified.set_cpu(w1=90, w2=90)
+    notified.advance(240)
+    notified.apply(AlertRule(name=HIGH, condition="cpu_percent > 89", duration_s=300, channels=["slack"]))
+    notified.advance(299)
+    assert notified.states() == ["firing", "pending"]
+    assert [(each.channel, each.title) for each in notified.deliver()] == [("email", RESOLVED)]
+
+
+def test_an_interruption_restarts_the_wait() -> None:
+    """A pending alert that clears sends nothing."""
+    fleet = Fleet(w1=90)
+    fleet.advance(290)
+    fleet.set_cpu(w1=10)
+    fleet.set_cpu(w1=90)
+    fleet.advance(290)
+    assert (fleet.states(), fleet.titles()) == (["pending"], [])
+
+
+def test_a_resolved_message_outlasts_an_outage(notified: Fleet) -> None:
+    """An alert that clears while its channel is down is reported after recovery."""
+    notified.set_cpu(w1=10)
+    notified.deliver(error="connection refused")
+    notified.advance(30 * 86_400)
+    assert notified.titles() == [RESOLVED]
+
+
+def test_missing_data_holds_the_state_for_five_minutes(notified: Fleet) -> None:
+    """A gap neither fires nor resolves, and the alert of a removed worker ends with a reason."""
+    notified.set_cpu(w1=90, w2=90)
+    notified.values = {}
+    notified.advance(100, 299)
+    assert (notified.states(), notified.titles()) == (["firing", "pending"], [])
+    notified.advance(1)
+    assert notified.deliver()[0].body == "node/w1: resolved (no data for 5 minutes)"
+
+
+def test_grouping_and_reminders() -> None:
+    """Many workers share one short message, changes are rate limited, and a steady state writes nothing."""
+    fleet = Fleet(**{f"w{number}": 90 for number in range(450)})
+    fleet.advance(300, 9)
+    assert fleet.titles() == []
+    fleet.advance(1)
+    assert [each.body.splitlines()[-1] for each in fleet.deliver()] == ["and 440 more"] * 2
+    fleet.values["node/w0"]["cpu_percent"] = 10
+    fleet.advance(299)
+    assert fleet.titles() == []
+    fleet.advance(1)
+    assert fleet.titles() == [f"WARNING: {HIGH} (449 firing)"]
+    index = fleet.state.index
+    fleet.advance(14_399)
+    assert fleet.state.index == index
+    fleet.advance(1)
+    assert fleet.titles() == [f"WARNING: {HIGH} (449 firing)"]
+
+
+def test_inhibition_is_per_subject() -> None:
+    """A critical alert mutes only its own worker's warning, and only while it fires."""
+    fleet = Fleet(w1=99, w2=90)
+    fleet.advance(300, 10)
+    assert fleet.states() == ["inhibited", "firing"]
+    assert fleet.titles() == [f"CRITICAL: {CRITICAL} (1 firing)", WARNING]
+    fleet.set_cpu(w1=90, w2=90)
+    assert fleet.states() == ["firing", "firing"]
+
+
+def test_a_silence_expires() -> None:
+    """A silenced alert is sent when the silence ends. One that cleared meanwhile is never mentioned."""
+    fleet = Fleet(w1=90, w2=99)
+    fleet.silence("node/*", 600)
+    fleet.advance(300, 299)
+    fleet.set_cpu(w1=90, w2=10)
+    assert (fleet.states(), fleet.titles()) == (["silenced"], [])
+    fleet.advance(1)
+    assert fleet.titles() == [WARNING]
+
+
+def test_a_silenced_alert_still_resolves(notified: Fleet) -> None:
+    """A silence stops reminders but leaves no incident open."""
+    notified.silence("node/w1", 86_400)
+    notified.advance(20_000)
+    assert notified.titles() == []
+    notified.set_cpu(w1=10)
+    assert notified.titles() == [RESOLVED]
+
+
+def test_disabling_a_rule_resolves_it(notified: Fleet) -> None:
+    """The message says that the rule, not the problem, went away."""
+    notified.apply(AlertRule(name=HIGH, condition="cpu_percent > 85", disabled=True))
+    assert "deleted or disabled" in notified.deliver()[0].body
+
+
+def test_a_removed_channel_is_forgotten_after_a_day(notified: Fleet) -> None:
+    """One leader without the channel loses no message, but the outbox does not stay forever."""
+    notified.settings = AlertSettings()
+    notified.set_cpu(w1=10)
+    notified.advance(86_399)
+    assert GROUPS.of(notified.state)
+    notified.advance(1)
+    assert not GROUPS.of(notified.state)
+
+
+@settings(max_examples=25, deadline=None)
+@given(st.lists(st.tuples(st.sampled_from([10, 90, 99]), st.integers(0, 6), st.booleans()), max_size=12))
+def test_every_incident_is_closed(steps: list[tuple[int, int, bool]]) -> None:
+    """Wherever leaders stop and channels fail, each channel's last message about a cleared alert is resolved."""
+    fleet, delivered = Fleet(), []
+    for cpu_percent, commands_max, is_up in steps:
+        fleet.values = {"node/w1": {"cpu_percent": cpu_percent}}
+        fleet.advance(0, 300, 10, commands_max=commands_max)
+        delivered += fleet.deliver() if is_up else []
+    fleet.set_cpu(w1=10)
+    last = {(each.channel, each.rule): each.severity for each in delivered + fleet.deliver()}
+    assert set(last.values()) <= {"resolved"}
+    assert not GROUPS.of(fleet.state)
+
+
+def test_the_outbox_is_bounded() -> None:
+    """An alert that flaps while its channel is down keeps only its latest messages."""
+    fleet = Fleet()
+    for _ in range(OUTBOX_MAX):
+        fleet.set_cpu(w1=90)
+        fleet.advance(300, 10)
+        fleet.set_cpu(w1=10)
+    assert fleet.titles() == [WARNING, RESOLVED] * (OUTBOX_MAX // 2)
