@@ -5,6 +5,7 @@ The weights come from their publishers on Hugging Face. Functions raise InstallE
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -64,6 +65,10 @@ def speech_variables() -> dict[str, str]:
     whisper = _build("whisper", *convert, "--copy_files=tokenizer.json", "--output_dir")
     download = ["-m", "huggingface_hub.cli.hf", "download", "rhasspy/piper-voices", VOICE, f"{VOICE}.json"]
     piper = _build("piper", *download, "--local-dir")
+    # Piper varies its pronunciation at random, and tests must be repeatable.
+    config = json.loads((path := piper / f"{VOICE}.json").read_bytes())
+    config["inference"].update(noise_scale=0, noise_w=0)
+    path.write_text(json.dumps(config))
     return {"PYTHONPATH": str(packages), "WHISPER_MODEL": str(whisper), "PIPER_VOICE": str(piper / VOICE)}
 
 

@@ -25,7 +25,7 @@ import click
 
 from worker_agent import App, Context, PermanentError
 
-INSTRUCTIONS = {"role": "system", "content": "You are a voice assistant. Answer in one short sentence."}
+INSTRUCTIONS = {"role": "system", "content": "You are a helpful assistant. Answer briefly."}
 TELEPHONE_RATE_HZ = 8_000
 
 app = App()

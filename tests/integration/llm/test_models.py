@@ -49,10 +49,10 @@ def test_a_spoken_question_gets_a_spoken_answer(tmp_path: Path, monkeypatch: pyt
     for name, value in models.speech_variables().items():
         monkeypatch.setenv(name, value)
     question, answer = tmp_path / "question.wav", tmp_path / "answer.wav"
+    piper = [sys.executable, "-m", "piper", "-m", os.environ["PIPER_VOICE"], "-f", str(question)]
+    subprocess.run(piper, input=b"Tell me, what is the capital of France?", check=True)
     with app_cluster(tmp_path, "worker_agent.examples.voice:app", workers=1) as cluster:
         tasks = cluster.client().tasks
-        spoken = tasks.submit("speak", {"text": "What is the capital of France?"}).result(180)
-        question.write_bytes(base64.urlsafe_b64decode(spoken))
         run_example(cluster, "voice", "ann", question, answer)
         with wave.open(str(answer)) as file:
             assert (file.getnchannels(), file.getframerate()) == (1, 8_000)
