@@ -73,10 +73,12 @@ def speech_variables() -> dict[str, str]:
 
 
 @contextmanager
-def api_server(command: Sequence[str | Path], variables: Mapping[str, str] | None = None) -> Iterator[str]:
-    """Run an OpenAI-compatible server that takes `--port`, and yield its base URL once it responds."""
+def api_server(
+    command: Sequence[str | Path], variables: Mapping[str, str] | None = None, probe: str = "/v1/models"
+) -> Iterator[str]:
+    """Run an OpenAI-compatible server that takes `--port`, and yield its base URL once GET `probe` succeeds."""
     [port] = free_ports(1)
-    url = f"http://127.0.0.1:{port}/v1"
+    url = f"http://127.0.0.1:{port}"
     environment = {**os.environ, **(variables or {})}
     with (
         tempfile.TemporaryFile() as log,
@@ -88,14 +90,14 @@ def api_server(command: Sequence[str | Path], variables: Mapping[str, str] | Non
                 log.seek(0)
                 raise InstallError(f"{command[0]} exited with status {process.returncode}: {log.read()[-1000:]!r}")
             try:
-                urllib.request.urlopen(f"{url}/models", timeout=5).close()
+                urllib.request.urlopen(url + probe, timeout=5).close()
             except OSError:
                 return False
             return True
 
         try:
             wait_until(is_ready, START_TIMEOUT_S, f"{command[0]} responds")
-            yield url
+            yield f"{url}/v1"
         finally:
             process.kill()
 

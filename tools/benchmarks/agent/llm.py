@@ -1,13 +1,14 @@
 """Measure ctx.llm on a real cluster with two replicas.
 
 Added latency is relative to the bare `openai` library on an endpoint that replies at once. Ours includes the quota and
-the replicated checkpoint. The LiteLLM proxy runs as one process with no keys, budgets or database. The other
+the replicated checkpoint. The LiteLLM proxy runs as one process with a master key and no database. The other
 measurements use llama.cpp with a small model. The gains of caching and trimming depend on the workload, which each row
 states. Variants alternate, so that changes in the machine's load affect all alike.
 """
 
 from __future__ import annotations
 
+import secrets
 import sys
 import tempfile
 import time
@@ -49,16 +50,21 @@ def overhead(emit: Emit, rounds: int) -> None:
     """Compare ctx.llm with the LiteLLM proxy, and with itself on new connections."""
     litellm = environment_with("litellm", LITELLM).with_name("litellm")
     variables = {"OPENAI_API_KEY": "no-key", "LITELLM_LOCAL_MODEL_COST_MAP": "True", "LITELLM_LOG": "ERROR"}
+    key = variables["LITELLM_MASTER_KEY"] = f"sk-{secrets.token_hex(32)}"
     request = {"model": "openai/instant", "messages": [{"role": "user", "content": "Hello"}], "max_tokens": 16}
     with (
         api_server([sys.executable, "-m", "tools.benchmarks.agent.instant_model"]) as url,
-        api_server([litellm, "--host=127.0.0.1", "--model=openai/instant", f"--api_base={url}"], variables) as proxy,
+        api_server(
+            [litellm, "--host=127.0.0.1", "--model=openai/instant", f"--api_base={url}"],
+            variables,
+            "/health/liveliness",
+        ) as proxy,
         _cluster(url) as client,
     ):
         variants: dict[str, dict[str, Any]] = {
             OURS: {"request": request},
             "direct": {"request": request, "url": url},
-            "litellm": {"request": request, "url": proxy},
+            "litellm": {"request": request, "url": proxy, "key": key},
             "unpooled": {"request": request | {"disconnect": True}},
         }
         for callers in (1, 8):

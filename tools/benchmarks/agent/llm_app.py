@@ -14,18 +14,23 @@ app.pool("default", slots=16)
 
 
 @functools.cache
-def client(url: str) -> Any:
+def client(url: str, key: str) -> Any:
     """Return a pooled client."""
-    return openai.AsyncOpenAI(base_url=url, api_key="no-key", max_retries=0)
+    return openai.AsyncOpenAI(base_url=url, api_key=key, max_retries=0)
 
 
 @app.task
-async def chat(ctx: Context, request: dict[str, Any], url: str = "", count: int = 1) -> list[float]:
+async def chat(
+    ctx: Context, request: dict[str, Any], url: str = "", key: str = "no-key", count: int = 1
+) -> list[float]:
     """Return the milliseconds of `count` calls through ctx.llm, or through the bare library if `url` is given."""
     samples = []
     for _ in range(count):
         started_s = time.perf_counter()
-        await (client(url).post("/chat/completions", body=request, cast_to=object) if url else ctx.llm.chat(**request))
+        if url:
+            await client(url, key).post("/chat/completions", body=request, cast_to=object)
+        else:
+            await ctx.llm.chat(**request)
         samples.append(1000 * (time.perf_counter() - started_s))
     return samples
 
