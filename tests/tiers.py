@@ -20,6 +20,7 @@ EXTERNAL_FIXTURES = {
     "consul_binary",
     "postgres_binary",
     "faketime",
+    "kubernetes_api",
     "rabbitmq_binary",
     "redis_binary",
 }

@@ -71,8 +71,8 @@ def certs() -> None:
       clusterctl certs init
       clusterctl certs issue --role master --id m1        repeat for every master and worker
       clusterctl certs issue --role operator --id ann
-    Each machine then gets authority.crt and its own .crt and .key. Only masters that accept join tokens get
-    authority.key.
+    Each machine then gets authority.crt and its own .crt and .key. Only masters that accept
+    join tokens get authority.key.
     """
 
 

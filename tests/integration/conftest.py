@@ -10,6 +10,7 @@ import pytest
 from coordinator.dev.consul_agent import ConsulAgent
 from tests.support import brokers
 from tests.support.brokers import RABBITMQ, RabbitServer, RedisCluster, RedisServer
+from tests.support.kubernetes_api import KubernetesApi, run_kubernetes_api
 from tests.support.postgres import POSTGRES, PostgresServer, running_postgres
 from tests.support.programs import require_chromium, require_program
 from tools.benchmarks.redis_cluster import REDIS
@@ -79,3 +80,10 @@ def rabbitmq(rabbitmq_binary: Path, tmp_path_factory: pytest.TempPathFactory) ->
     """A shared RabbitMQ server. A test that kills it must restart it."""
     with brokers.running(RabbitServer(rabbitmq_binary, tmp_path_factory.mktemp("rabbitmq"))) as server:
         yield server
+
+
+@pytest.fixture(scope="module")
+def kubernetes_api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KubernetesApi]:
+    """Run a real Kubernetes API server."""
+    with run_kubernetes_api(tmp_path_factory.mktemp("kubernetes")) as api:
+        yield api

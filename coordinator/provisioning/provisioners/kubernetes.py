@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any
@@ -32,27 +33,27 @@ class KubernetesProvisioner:
         self._scope = scope
 
     def start(self, instance_id: str, environment: Mapping[str, str]) -> None:
-        with self._connect() as (api, namespace):
+        with self._connect() as call:
             template: Json = {"spec": {"containers": [{"name": "worker"}], "automountServiceAccountToken": False}}
             if name := self._scope.settings.pod_template:
-                template = _call(api.read_namespaced_pod_template, name, namespace)["template"]
-            pod = _call(api.create_namespaced_pod, namespace, self._build_pod(template, instance_id, environment))
+                template = call("GET", f"podtemplates/{name}")["template"]
+            pod = call("POST", "pods", self._build_pod(template, instance_id, environment))
             owner = {"apiVersion": "v1", "kind": "Pod", "name": instance_id, "uid": pod["metadata"]["uid"]}
             metadata = {"name": instance_id, "labels": self._scope.labels, "ownerReferences": [owner]}
             secret = {"metadata": metadata, "stringData": dict(environment), "immutable": True}
-            _call(api.create_namespaced_secret, namespace, secret)
+            call("POST", "secrets", secret)
 
     def stop(self, instance_id: str) -> None:
-        with self._connect(ignore=HTTPStatus.NOT_FOUND) as (api, namespace):
-            _call(api.delete_namespaced_pod, instance_id, namespace)
+        with self._connect(ignore=HTTPStatus.NOT_FOUND) as call:
+            call("DELETE", f"pods/{instance_id}")
 
     def list(self) -> Mapping[str, str]:
         selector = ",".join(f"{name}={value}" for name, value in self._scope.labels.items())
         found: dict[str, str] = {}
-        with self._connect() as (api, namespace):
+        with self._connect() as call:
             options = {"label_selector": selector, "limit": PAGE_PODS}
             while True:
-                page = _call(api.list_namespaced_pod, namespace, **options)
+                page = call("GET", "pods", **options)
                 found |= {pod["metadata"]["name"]: _exit_reason(pod) for pod in page["items"]}
                 if not page["metadata"].get("continue"):
                     return found
@@ -72,10 +73,10 @@ class KubernetesProvisioner:
         return {"metadata": metadata | {"name": name, "labels": labels}, "spec": spec}
 
     @contextmanager
-    def _connect(self, ignore: int = -1) -> Iterator[tuple[Any, str]]:
-        """Yield the core API and the namespace. Credentials are read each time, because Kubernetes rotates them."""
+    def _connect(self, ignore: int = -1) -> Iterator[Callable[..., Json]]:
+        """Yield `_call` for the namespace. Credentials are read each time, because Kubernetes rotates them."""
         with requires_extra("kubernetes", "the Kubernetes provisioner"):
-            from kubernetes import client, config
+            from kubernetes import client, config, dynamic
             from urllib3.exceptions import HTTPError
         settings, path = client.Configuration(), os.environ.get("KUBECONFIG")
         settings.retries = 0
@@ -87,7 +88,9 @@ class KubernetesProvisioner:
                 config.load_kube_config(path, client_configuration=settings, persist_config=False)
                 namespace = config.list_kube_config_contexts(path)[1]["context"].get("namespace", "default")
             with client.ApiClient(settings) as connection, connection.rest_client.pool_manager:
-                yield client.CoreV1Api(connection), self._scope.settings.namespace or namespace
+                # Importing the typed CoreV1Api would cost the master 80 MiB and over a second of CPU time.
+                api = dynamic.DynamicClient(connection, discoverer=lambda *_: None)
+                yield partial(_call, api, self._scope.settings.namespace or namespace)
         except config.ConfigException:
             raise ProvisionerError("no usable Kubernetes credentials; set KUBECONFIG or run in a pod") from None
         except client.ApiException as error:
@@ -97,9 +100,10 @@ class KubernetesProvisioner:
             raise ProvisionerError(f"cannot reach Kubernetes at {settings.host}; check the address and CA") from None
 
 
-def _call(method: Any, *arguments: object, **options: object) -> Json:
-    """Return a call's plain JSON. The client's model classes are slow and drop fields that they do not know."""
-    response = method(*arguments, **options, _preload_content=False, _request_timeout=int(CALL_TIMEOUT_S))
+def _call(api: Any, namespace: str, method: str, path: str, body: Json | None = None, **options: object) -> Json:
+    """Send a request for a core resource, and return the decoded response."""
+    path = f"/api/v1/namespaces/{namespace}/{path}"
+    response = api.request(method, path, body, serialize=False, _request_timeout=int(CALL_TIMEOUT_S), **options)
     return dict(json.loads(response.data))
 
 
