@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_STALE
+from coordinator.cron.launches.job_workers import serving_workers
 from coordinator.cron.machine.tables import JOBS, LaunchChanged
 from coordinator.cron.model import LaunchState
 from coordinator.machine.state import Transition
@@ -41,10 +42,10 @@ class MissedLaunches:
 
 
 async def publish_cron_metrics(master: Master) -> None:
-    """Keep `cron_missed` and `cron_unowned` current until cancelled."""
+    """Keep `cron_missed` and `cron_stalled` current until cancelled."""
     while True:
         state = await master.read(CONSISTENCY_STALE, None)
         jobs = () if state.settings.cron_paused else JOBS.of(state).values()
-        unowned = sum(not (job.owner or job.paused) for job in jobs)
-        master.shared(Monitor).publish(CLUSTER, cron_missed=master.shared(MissedLaunches).count(), cron_unowned=unowned)
+        stalled = sum(not (job.paused or serving_workers(state, job)) for job in jobs)
+        master.shared(Monitor).publish(CLUSTER, cron_missed=master.shared(MissedLaunches).count(), cron_stalled=stalled)
         await asyncio.sleep(master.config.monitoring.interval_s)

@@ -133,7 +133,7 @@ METRICS: dict[str, Metric] = {
         (),
         ("shards_unavailable", "", "sum", "Shards without a serving primary."),
         ("cron_missed", "", "sum", "Cron launches that were missed in the last ten minutes."),
-        ("cron_unowned", "", "sum", "Unpaused cron jobs that no worker can run."),
+        ("cron_stalled", "", "sum", "Unpaused cron jobs that no worker can run."),
     ),
 }
 

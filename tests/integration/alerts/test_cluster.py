@@ -104,7 +104,7 @@ def test_resolved_after_channel_and_leader_failure(cluster: LocalCluster, webhoo
     client, jobs = cluster.client(), cluster.config_path.with_name("jobs.yaml")
     jobs.write_text("{id: tick, schedule: '* * * * * *', command: ['true'], start_deadline_s: 0.5}")
     client.alerts.apply([AlertRule(name="outage", condition="shards_unavailable > 0", channels=["ops"])])
-    client.alerts.apply([AlertRule(name="stalled", condition="cron_unowned > 0", duration_s=3)])
+    client.alerts.apply([AlertRule(name="stalled", condition="cron_stalled > 0", duration_s=3)])
     cluster.kill("w1")
     assert run(["--config", str(cluster.config_path), "cron", "apply", str(jobs)]) == 0
     assert "shards_unavailable=2" in received(webhook, "WARNING: outage")
