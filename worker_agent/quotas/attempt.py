@@ -27,6 +27,7 @@ class AttemptQuotas:
         self._estimates: dict[str, float] = {}
         self._settled = asyncio.Event()
         self._waits = 0
+        self.tokens_charged = 0.0
 
     @property
     def is_allocated(self) -> bool:
@@ -36,6 +37,7 @@ class AttemptQuotas:
     def close(self) -> None:
         """Return the allocation. Charge open calls at their estimate, because the provider may have served them."""
         self._release()
+        self.tokens_charged += sum(self._estimates.values())
         while self._estimates:
             self._instance.settle(*self._estimates.popitem())
 
@@ -82,6 +84,7 @@ class AttemptQuotas:
         """Close one of the attempt's model calls."""
         if self._estimates.pop(reservation_id, None) is not None:
             self._instance.settle(reservation_id, tokens)
+            self.tokens_charged += tokens
             self._settled.set()
             self._settled.clear()
 

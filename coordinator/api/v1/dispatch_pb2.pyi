@@ -262,6 +262,7 @@ class AttemptResult(_message.Message):
     LOG_FIELD_NUMBER: _builtins.int
     RETRY_AFTER_S_FIELD_NUMBER: _builtins.int
     THROTTLE_FIELD_NUMBER: _builtins.int
+    TOKENS_FIELD_NUMBER: _builtins.int
     task_id: _builtins.str
     """The task."""
     attempt: _builtins.int
@@ -278,6 +279,8 @@ class AttemptResult(_message.Message):
     """If positive, replaces the backoff before the next attempt."""
     throttle: Global___ThrottleScope.ValueType
     """Set with RELEASED if the task was throttled: which other tasks should also wait for `retry_after_s`."""
+    tokens: _builtins.float
+    """Model tokens charged to the attempt."""
     def __init__(
         self,
         *,
@@ -289,10 +292,11 @@ class AttemptResult(_message.Message):
         log: _builtins.str = ...,
         retry_after_s: _builtins.float = ...,
         throttle: Global___ThrottleScope.ValueType = ...,
+        tokens: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "log", b"log", "outcome", b"outcome", "result", b"result", "retry_after_s", b"retry_after_s", "task_id", b"task_id", "throttle", b"throttle"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "error", b"error", "log", b"log", "outcome", b"outcome", "result", b"result", "retry_after_s", b"retry_after_s", "task_id", b"task_id", "throttle", b"throttle", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -261,6 +261,8 @@ class TaskAttempt(_message.Message):
     OUTCOME_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     LOG_FIELD_NUMBER: _builtins.int
+    STEPS_FIELD_NUMBER: _builtins.int
+    TOKENS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """The fencing token. Starts at 1 and is never reused, even by a replay."""
     instance_id: _builtins.str
@@ -277,6 +279,12 @@ class TaskAttempt(_message.Message):
     """One line, such as "ValueError: no such city"."""
     log: _builtins.str
     """The tail of the handler's log, including any traceback."""
+    tokens: _builtins.float
+    """Model tokens charged to it. Set when the worker reports its end."""
+    @_builtins.property
+    def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___CompletedStep]:
+        """The first 50 steps that it completed, in order."""
+
     def __init__(
         self,
         *,
@@ -288,14 +296,42 @@ class TaskAttempt(_message.Message):
         outcome: Global___AttemptOutcome.ValueType = ...,
         error: _builtins.str = ...,
         log: _builtins.str = ...,
+        steps: _abc.Iterable[Global___CompletedStep] | None = ...,
+        tokens: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "finished_unix_ms", b"finished_unix_ms", "incarnation", b"incarnation", "instance_id", b"instance_id", "log", b"log", "number", b"number", "outcome", b"outcome", "started_unix_ms", b"started_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "finished_unix_ms", b"finished_unix_ms", "incarnation", b"incarnation", "instance_id", b"instance_id", "log", b"log", "number", b"number", "outcome", b"outcome", "started_unix_ms", b"started_unix_ms", "steps", b"steps", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TaskAttempt: _TypeAlias = TaskAttempt  # noqa: Y015
+
+@_typing.final
+class CompletedStep(_message.Message):
+    """The completion of a `ctx.step`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    FINISHED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The first 100 characters of its name."""
+    finished_unix_ms: _builtins.int
+    """When the dispatcher received its result."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        finished_unix_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["finished_unix_ms", b"finished_unix_ms", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CompletedStep: _TypeAlias = CompletedStep  # noqa: Y015
 
 @_typing.final
 class TaskOutput(_message.Message):

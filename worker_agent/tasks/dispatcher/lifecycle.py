@@ -32,6 +32,8 @@ RETRIED_OUTCOMES = {
     task_pb2.ATTEMPT_OUTCOME_LOST,
     task_pb2.ATTEMPT_OUTCOME_CRASHED,
 }
+TIMELINE_STEPS_MAX = 50
+TIMELINE_NAME_CHARS_MAX = 100
 ATTEMPTS_KEPT = 10
 CANCEL_REASON = "a caller cancelled it"
 
@@ -78,12 +80,20 @@ def start_attempt(task: Task, instance_id: str, incarnation: str, now_ms: int) -
     )
 
 
+def save_step(task: Task, step: dispatch_pb2.StepCheckpoint, now_ms: int) -> None:
+    """Store a checkpoint, and add it to the running attempt's timeline unless it was sent before."""
+    timeline = task.attempts[-1].steps
+    if step.name not in task.steps and len(timeline) < TIMELINE_STEPS_MAX:
+        timeline.add(name=step.name[:TIMELINE_NAME_CHARS_MAX], finished_unix_ms=now_ms)
+    task.steps[step.name] = step.value
+
+
 def end_attempt(
     task: Task, result: dispatch_pb2.AttemptResult, now_ms: int, settings: TaskSettings, rng: random.Random
 ) -> None:
     """Record the end of the running attempt, and finish, forward or requeue the task."""
     attempt = task.attempts[-1]
-    attempt.finished_unix_ms, attempt.outcome = now_ms, result.outcome
+    attempt.finished_unix_ms, attempt.outcome, attempt.tokens = now_ms, result.outcome, result.tokens
     attempt.error, attempt.log = result.error[:ERROR_CHARS_MAX], result.log[-LOG_CHARS_MAX:]
     if result.outcome == task_pb2.ATTEMPT_OUTCOME_SUCCEEDED:
         task.result = result.result

@@ -226,7 +226,7 @@ class DispatchMachine:
             turn.frames[instance_id].heartbeat_s = frame.heartbeat_s
         for step in frame.steps:
             if entry := self._check_attempt(instance, step):
-                entry.task.steps[step.name] = step.value
+                lifecycle.save_step(entry.task, step, self._now_ms)
                 turn.changed[entry.id] = entry.task
                 turn.frames[instance_id].step_acks.add(task_id=entry.id, attempt=step.attempt, name=step.name)
         for output in frame.output:

@@ -156,4 +156,5 @@ def _summary(task: Task) -> Task:
         task.ClearField(name)
     for attempt in task.attempts:
         attempt.error = attempt.log = ""
+        attempt.ClearField("steps")
     return Task.FromString(task.SerializeToString())  # Clearing a field does not free its memory.

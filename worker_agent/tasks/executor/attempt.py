@@ -130,7 +130,7 @@ class Attempt:
         if result.throttle == dispatch_pb2.THROTTLE_SCOPE_POOL:
             self._services.pause_pool(self._stream, result.retry_after_s)
         result.task_id, result.attempt = self.key
-        result.log = self.log
+        result.log, result.tokens = self.log, self.quotas.tokens_charged
         self._result = result
         self._stream.send(result)
 
