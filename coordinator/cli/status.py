@@ -21,6 +21,7 @@ STALE = cluster_pb2.CONSISTENCY_STALE
 def status_text(response: cluster_pb2.GetStatusResponse, pools: Sequence[PoolSummary] = ()) -> str:
     """Format the status, with warnings first."""
     warnings = [paragraph(problem, "warning: ") for problem in response.problems]
+    warnings += [paragraph(line, "in progress: ") for line in response.progress]
     states = ", ".join(f"{count} {state}" for state, count in sorted(response.nodes_by_state.items()) if count)
     shards = f"{response.shards}, {response.settings.replicas} replicas each"
     if response.shards_short_of_replicas:

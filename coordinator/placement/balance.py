@@ -22,6 +22,7 @@ from collections.abc import Callable
 from itertools import chain
 
 from coordinator.model import MoveKind, MovePhase, Shard
+from coordinator.model.formatting import format_names
 from coordinator.placement.projection import FAIR, FULL, LOW, Projection
 from coordinator.placement.ring import Ring, shard_position
 
@@ -168,13 +169,24 @@ class _Balancer:
             if self._cooldown_count
             else ""
         )
-        why = cooldown or "every move would break a rule or another worker's bound"
         busy_workers = projection.busy_workers()
-        for name in sorted(projection.eligible):
-            load, band = projection.load[name], projection.bands[name]
-            if name in busy_workers or name in projection.constrained:
-                continue  # Current moves may enable further ones, so leave this to the next plan.
-            if load > band.high:
-                projection.refusals.add(f"{name} holds {load} copies, above its bound of {band.high}: {why}", name)
-            elif load < band.low:
-                projection.refusals.add(f"{name} holds {load} copies, below its bound of {band.low}: {why}", name)
+        # Current moves may enable further ones, so busy workers are left to the next plan.
+        unbalanced = [
+            name
+            for name in sorted(projection.eligible)
+            if name not in busy_workers
+            and name not in projection.constrained
+            and not projection.bands[name].low <= projection.load[name] <= projection.bands[name].high
+        ]
+        if not unbalanced:
+            return
+        if len(unbalanced) == 1:
+            load, band = projection.load[unbalanced[0]], projection.bands[unbalanced[0]]
+            bound = f"above its bound of {band.high}" if load > band.high else f"below its bound of {band.low}"
+            what = f"{unbalanced[0]} holds {load} copies, {bound}"
+        else:
+            what = f"{len(unbalanced)} workers ({format_names(unbalanced)}) are outside their load bounds"
+        if cooldown or busy_workers:
+            projection.refusals.defer(f"{what}: {cooldown or 'other moves must finish first'}")
+        else:
+            projection.refusals.add(f"{what}: every move would break a rule or another worker's bound")

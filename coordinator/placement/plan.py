@@ -66,6 +66,8 @@ class Plan:
     moves: tuple[PlannedMove, ...] = ()
     refusals: tuple[str, ...] = ()
     """One message for each needed change that is not possible now."""
+    deferred: tuple[str, ...] = ()
+    """The refusals that only wait for a later round of balancing, and need no action."""
     loads: tuple[LoadChange, ...] = ()
     """Sorted by worker."""
     peak_to_average_before: float = 0.0
@@ -95,6 +97,7 @@ class Refusals:
     def __init__(self) -> None:
         self._shards: dict[tuple[str, str, str], list[int]] = {}
         self._messages: list[tuple[str, str]] = []
+        self.deferred: tuple[str, ...] = ()
 
     def shard(self, shard_id: int, what: str, why: str, node_id: str = "") -> None:
         """Record a refusal for a shard and, optionally, a worker. `what` gives both verb forms: "needs|need a copy"."""
@@ -103,6 +106,11 @@ class Refusals:
     def add(self, text: str, node_id: str = "") -> None:
         """Record a refusal that is not specific to a shard."""
         self._messages.append((text, node_id))
+
+    def defer(self, text: str) -> None:
+        """Record a refusal that a later round of balancing is expected to resolve."""
+        self.add(text)
+        self.deferred += (text,)
 
     def about(self, node_id: str) -> tuple[str, ...]:
         """Return the messages that concern one worker."""

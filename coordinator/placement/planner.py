@@ -90,6 +90,7 @@ class Planner:
         plan = Plan(
             moves=moves,
             refusals=projection.refusals.messages(),
+            deferred=projection.refusals.deferred,
             loads=_loads(projection),
             peak_to_average_before=_peak(projection, projection.load_before),
             peak_to_average_after=_peak(projection, projection.load),

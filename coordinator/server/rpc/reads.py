@@ -22,6 +22,7 @@ from coordinator.machine.state import State
 from coordinator.model import Node, Shard, key_hash
 from coordinator.model.errors import CoordinatorError, InvalidRequest
 from coordinator.placement import ShardMap
+from coordinator.placement.plan import Plan
 from coordinator.raft.protocol.clocks import ClockStatus
 from coordinator.server.rpc.base import ClusterParts, not_found, planned_move_to_proto, progress_to_proto
 from coordinator.server.telemetry.status import StatusInputs, fill_status
@@ -65,8 +66,7 @@ class ClusterReads:
         metrics: dict[str, session_pb2.NodeMetrics] = {}
         if control is not None:
             shard_health, corrupt_copies = control.copies.health(list(state.shards.values())), control.corrupt_copies()
-            plan = control.plan()
-            refusals = (*control.problems(), *(plan.refusals if plan is not None else ()))
+            refusals = control.problems()
             connected = frozenset(node_id for node_id, live in control.sessions().items() if live.connected)
             reported = ((node_id, control.metrics(node_id)) for node_id in state.nodes)
             metrics = {node_id: sample for node_id, sample in reported if sample is not None}
@@ -85,6 +85,7 @@ class ClusterReads:
             discovery_refusal=view.refusal,
             connected=connected,
             refusals=refusals,
+            plan=(control.plan() if control is not None else None) or Plan(),
             shard_health=shard_health,
             corrupt_copies=corrupt_copies,
             metrics=metrics,

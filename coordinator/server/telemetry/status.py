@@ -1,4 +1,4 @@
-"""Compute the cluster status: counts, and one message per problem. No I/O.
+"""Compute the cluster status: counts, and one message per cause of trouble. No I/O.
 
 Each message names the affected object, the impact if it is not obvious, and the remedy. An operator should not need a
 second command to know where to look.
@@ -16,8 +16,10 @@ from coordinator.machine.state import State
 from coordinator.model import Node, NodeState, Shard, WallMs
 from coordinator.model.clock import format_offset
 from coordinator.model.formatting import NAMES_SHOWN, format_duration, format_names
+from coordinator.placement.plan import Plan
 from coordinator.raft.protocol.clocks import ADVICE
 from coordinator.security.certificates import RENEWAL_WINDOW
+from coordinator.server.telemetry.grouping import group_by_cause
 from coordinator.serving import server_parts
 
 
@@ -38,7 +40,9 @@ class StatusInputs:
     connected: frozenset[str] | None = None
     """Workers with an open session; None on a follower."""
     refusals: Sequence[str] = field(default_factory=tuple)
-    """Problems reported by the planner and the controllers."""
+    """Problems reported by the controllers."""
+    plan: Plan = field(default_factory=Plan)
+    """The leader's latest placement plan."""
     shard_health: Sequence[cluster_pb2.ShardHealth] = field(default_factory=tuple)
     """Availability and spare copies of the shards; empty when this master does not lead."""
     corrupt_copies: Sequence[CorruptCopy] = field(default_factory=tuple)
@@ -79,6 +83,14 @@ def fill_status(response: cluster_pb2.GetStatusResponse, state: State, inputs: S
     for part in server_parts():
         part.fill_status(response, state)
     response.problems.extend(problems(state, inputs))
+    response.progress.extend(_progress(state, inputs.plan))
+
+
+def _progress(state: State, plan: Plan) -> list[str]:
+    """Describe rebalancing in one line, unless there is none."""
+    parts = [f"moves: {len(state.moves)} running, {len(plan.moves)} planned"] if state.moves or plan.moves else []
+    parts += plan.deferred
+    return [f"rebalancing; {'; '.join(parts)}"] if parts else []
 
 
 def problems(state: State, inputs: StatusInputs) -> list[str]:
@@ -86,6 +98,7 @@ def problems(state: State, inputs: StatusInputs) -> list[str]:
     if not state.cluster_id:
         found = _master_problems(inputs.masters, is_bootstrapped=False)
         return [*found, "the cluster is not initialized yet; the first leader will bootstrap it"]
+    blocked = [refusal for refusal in inputs.plan.refusals if refusal not in inputs.plan.deferred]
     return [
         *_master_problems(inputs.masters, is_bootstrapped=True),
         *_config_problems(inputs.masters),
@@ -93,12 +106,12 @@ def problems(state: State, inputs: StatusInputs) -> list[str]:
         *_corruption_problems(inputs.corrupt_copies),
         *_restore_problems(state),
         *_shard_problems(state),
-        *_node_problems(state, inputs),
+        *group_by_cause(_node_problems(state, inputs), state.nodes),
         *(problem for part in server_parts() for problem in part.problems(state, inputs.now_ms)),
         *_version_problems(state, inputs.masters),
         *_discovery_problems(inputs),
         *_certificate_problems(state, inputs),
-        *inputs.refusals,
+        *group_by_cause([*inputs.refusals, *blocked], state.nodes),
         *_replica_problems(state, inputs),
         *_pauses(state),
     ]

@@ -155,8 +155,12 @@ def queues_table(queues: Sequence[QueueSummary]) -> str:
 
 
 def pool_problems(pools: Iterable[PoolSummary]) -> list[str]:
-    """Return one line per problem."""
-    return [f"pool {pool.name}: {problem}" for pool in pools for problem in pool.problems]
+    """Return one line per problem, naming the pools that have it."""
+    affected: dict[str, list[str]] = {}
+    for pool in pools:
+        for problem in pool.problems:
+            affected.setdefault(problem, []).append(pool.name)
+    return [f"{'pools' if len(group) > 1 else 'pool'} {names(group)}: {problem}" for problem, group in affected.items()]
 
 
 def pools_table(pools: Sequence[PoolSummary]) -> str:

@@ -269,7 +269,8 @@ def test_a_shard_that_moved_lately_stays() -> None:
     state = with_node(state, worker("w4"))
     plan = plan_of(state)
     assert plan.moves == ()
-    assert plan.refusals[-1] == "w4 holds 0 copies, below its bound of 4: 8 shards moved less than 60 s ago"
+    waiting = "4 workers (w1, w2, w3, w4) are outside their load bounds: 8 shards moved less than 60 s ago"
+    assert plan.refusals == plan.deferred == (waiting,)
     assert plan.wake_ms == NOW_MS + 50_000
     assert plan_of(state, NOW_MS + 50_000).moves
     assert plan_of(with_node(state, drained(state.nodes["w1"]))).moves

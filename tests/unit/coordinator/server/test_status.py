@@ -7,11 +7,13 @@ from dataclasses import replace
 from immutables import Map
 
 from coordinator.api.v1 import cluster_pb2, session_pb2
+from coordinator.config.settings import PlacementSettings
 from coordinator.control.shards.stats import CorruptCopy
 from coordinator.cron.machine.tables import JOBS
 from coordinator.cron.model import CronJob, CronJobSpec
 from coordinator.machine.state import State
 from coordinator.model import ClusterSettings, Node, NodeState, Shard, WallMs
+from coordinator.placement.planner import Planner
 from coordinator.server.telemetry.status import StatusInputs, fill_status, problems
 
 NOW = WallMs(1_700_000_060_000)
@@ -260,4 +262,35 @@ def test_quarantine_lost_copies_and_unformed_shards_are_said() -> None:
         "1 shard initializing: 2; w1, w2 are creating the stores",
         "shard 1 is in quarantine: every primary lost within 600 s was serving this shard: a, b, c; fix the "
         "cause, then run `clusterctl shards release 1`",
+    ]
+
+
+def test_growth_to_fifty_workers_is_one_line_of_progress() -> None:
+    """Workers that wait for their share, during moves or a cooldown, are not problems."""
+    base, width = whole_cluster(), HALF // 32
+    nodes = Map({f"w{number}": node(f"w{number}") for number in range(1, 51)})
+    for moved_ms in (WallMs(0), NOW):
+        shards = {
+            n: replace(base.shards[1], id=n, lo=(n - 1) * width, hi=n * width, moved_ms=moved_ms) for n in range(1, 65)
+        }
+        state = replace(base, nodes=nodes, shards=Map(shards))
+        response = cluster_pb2.GetStatusResponse()
+        fill_status(response, state, replace(ALL_WELL, plan=Planner(PlacementSettings()).plan(state, NOW)))
+        assert not response.problems
+        (line,) = response.progress
+        assert line.startswith("rebalancing")
+    assert "50 workers" in line
+
+
+def test_workers_with_the_same_problem_share_a_line() -> None:
+    """Durations and shard lists may differ within a group, but different causes stay apart."""
+    state = with_node(whole_cluster(), node("new", NodeState.JOINING))
+    for number in range(1, 9):
+        state = with_node(state, node(f"gpt-{number}", NodeState.DOWN, state_since_ms=NOW - number * 60_000))
+    refusals = ("shard 1 needs 1 more copy: waiting for gpt-1", "shards 2 and 3 need 1 more copy: waiting for gpt-2")
+    assert problems(state, replace(ALL_WELL, refusals=refusals)) == [
+        "8 workers (gpt-1, gpt-2, gpt-3, gpt-4, gpt-5 and 3 more) have this problem: worker gpt-1 has been down for "
+        "60 s; restart it, or run `clusterctl nodes remove gpt-1`",
+        "worker new has been awaiting admission for 60 s",
+        f"2 workers (gpt-1, gpt-2) have this problem: {refusals[0]}",
     ]
