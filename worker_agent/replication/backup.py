@@ -343,6 +343,7 @@ class Backup:
             if not core.may_be_unassigned:
                 core.prepare_epoch(self._next_epoch)
             self._write()
+            core.try_store(now, has_writes=bool(self._pending))
         self._acknowledge_handoff()
         self._update_freshness()
         self._compare_digests()

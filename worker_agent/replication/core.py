@@ -153,8 +153,9 @@ class Disk:
         elif isinstance(operation, MergeChunk | FinishCopy):
             self.digest = None
 
-    def read_failed(self) -> None:
+    def read_failed(self, position: StorePosition) -> None:
         """Drop the failed ReadLog at the head of the queue and reissue the operations after it."""
+        self.position = position  # A background flush may have trimmed the log.
         self._counts[ReadLog] -= 1
         self.operations.popleft()
         for operation in self.operations:

@@ -12,7 +12,9 @@ time uses a store, while its `Reader` runs concurrently on the event loop.
 from __future__ import annotations
 
 import enum
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Protocol
 
 from coordinator.api.v1 import replication_pb2
 from coordinator.model import NEVER_MS, Monotonic, WallMs
@@ -327,3 +329,16 @@ class ReplicaSettings:
     """Timeout for each handoff step: preparing, draining writes, and awaiting the successor's ack."""
     min_in_sync: int = 1
     """With fewer in-sync replicas the primary also needs its session lease: an eligible replica may replace it."""
+
+
+class Transport(Protocol):
+    """Ordered streams to other workers. transport.py implements them with gRPC."""
+
+    def follow(self, peers: Mapping[str, str]) -> None:
+        """Keep streams open to `peers`, given as addresses by ID."""
+
+    def open_peers(self) -> Sequence[str]:
+        """Return the peers with a connected outgoing stream."""
+
+    def send(self, node_id: str, message: replication_pb2.ShardMessage, *, is_response: bool) -> None:
+        """Send a request on the outgoing stream or a response on the incoming one. Drops it if disconnected."""

@@ -169,11 +169,11 @@ class Replica:
                 self._on_assigned(now, event)
             case PrepareEpoch(epoch):
                 core.prepare_epoch(epoch)
-            case Submit() if isinstance(role, Primary):
-                role.on_submit(now, event)
+            case Submit():
+                self.submit(now, event)
             case Barrier() if isinstance(role, Primary):
                 role.on_barrier(now, event)
-            case Submit() | Barrier():
+            case Barrier():
                 core.actions.append(Settle(event.token, error=self._not_primary()))
             case PeerConnected(node_id):
                 core.connected[node_id] = None
@@ -192,6 +192,13 @@ class Replica:
             case StoreFailed():
                 self._on_store_failed(now, event)
         return self.on_advance(now)
+
+    def submit(self, now: Monotonic, event: Submit) -> None:
+        """Handle a Submit without advancing, so that several share an append. Call `on_advance` afterwards."""
+        if isinstance(self._role, Primary):
+            self._role.on_submit(now, event)
+        else:
+            self._core.actions.append(Settle(event.token, error=self._not_primary()))
 
     def on_advance(self, now: Monotonic) -> ReplicaStep:
         """Advance to `now`, and return the actions and the next wake time."""
@@ -361,7 +368,7 @@ class Replica:
             return
         if isinstance(event.operation, ReadLog) and isinstance(event.error, KeyError | CorruptData):
             # The record was compacted or is corrupt. Reads use the rows, so they are unaffected.
-            core.disk.read_failed()
+            core.disk.read_failed(event.position)
             if isinstance(role, Primary):
                 role.streams.on_unreadable(
                     now, event.operation.node_id, is_corrupt=isinstance(event.error, CorruptData)

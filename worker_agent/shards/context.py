@@ -1,9 +1,8 @@
-"""Resources shared by all shards of a worker: thread pools, callbacks, statistics and the copy throttle."""
+"""Resources shared by all shards of a worker: the commit loop, callbacks, statistics and the copy throttle."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
 from coordinator.api.v1 import replication_pb2, session_pb2
@@ -13,6 +12,7 @@ from worker_agent.replication.interface import ReplicaSettings
 from worker_agent.shards.handoff_times import HandoffTimes
 from worker_agent.shards.integrity import ScrubStats
 from worker_agent.state.interface import Endpoint, HostedShard
+from worker_agent.storage.commit_loop import CommitLoop
 from worker_agent.storage.store import StoreSettings
 
 HEARTBEATS_PER_LEASE = 2
@@ -84,11 +84,7 @@ class ShardContext:
     """The dependencies that the host passes to each shard."""
 
     node_id: str
-    pool: ThreadPoolExecutor
-    openings_pool: ThreadPoolExecutor
-    """Opens, creates, splits and merges stores. Separate, so that writes do not queue behind hundreds of these."""
-    copies_pool: ThreadPoolExecutor
-    """A single thread for copy chunks (storage/queue.py)."""
+    commits: CommitLoop
     clock: Clock
     store_settings: StoreSettings
     replica_settings: ReplicaSettings

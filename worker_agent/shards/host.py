@@ -4,8 +4,8 @@
     peers (replication/transport.py) <--> replicas --> reports to the leader
     requests (state/core.py) --> locate, submit, barrier, reader
 
-Everything except the stores runs on the event loop. Store operations run in a thread pool, in order and one batch at a
-time per shard. When one fails, the rest of its batch and queue is dropped, and the replica decides what to retry.
+Everything except the stores runs on the event loop. Store operations run in order per shard, and share one
+commit loop. When one fails, the rest of its queue is dropped, and the replica decides what to retry.
 
 Ordering rules:
 1. Unassigned shards are closed before new ones are opened. Children are built from their parents' files one at a time,
@@ -25,7 +25,6 @@ import asyncio
 import logging
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from coordinator.api.v1 import replication_pb2, session_pb2
@@ -40,25 +39,24 @@ from worker_agent.replication.interface import (
     ReplicaRole,
     ReplicaSettings,
     ShardView,
+    Transport,
 )
-from worker_agent.replication.transport import Replication
 from worker_agent.shards.context import ShardContext
 from worker_agent.shards.handoff_times import HandoffTimes
 from worker_agent.shards.integrity import ScrubStats
+from worker_agent.shards.opening import OPEN_RETRY_S_MAX
 from worker_agent.shards.redirects import Redirects
 from worker_agent.shards.retained import RetainedCopies
 from worker_agent.shards.scrub import Scrub
 from worker_agent.shards.shard import Shard
 from worker_agent.shards.shutdown import ShutdownHandoff
 from worker_agent.state.interface import Elsewhere, Endpoint, HostedShard
-from worker_agent.storage.files import prepare_set_aside_directory, set_all_aside
-from worker_agent.storage.queue import make_copies_pool
+from worker_agent.storage.commit_loop import CommitLoop
+from worker_agent.storage.files import SUFFIX, prepare_set_aside_directory, set_all_aside, store_path
 from worker_agent.storage.store import StoreSettings
 
-STORE_THREADS = 8
 PROBES_MAX = 65_536
 """Maximum number of probes buffered for shards that are not open yet."""
-SUFFIX = ".sqlite"
 
 _log = logging.getLogger(__name__)
 
@@ -78,11 +76,13 @@ class Shards:
         on_serving: Callable[[HostedShard, bool], None] = lambda shard, is_serving: None,
         on_successor: Callable[[str], None] = lambda address: None,
         restored_cluster_id: str = "",
+        commits: CommitLoop | None = None,
     ) -> None:
         """Create a host with no shards.
 
         `on_successor` receives the address of each worker that may take over one of this worker's primaries.
         `restored_cluster_id` is set when this worker joins a restored cluster for the first time.
+        `commits` replaces the default commit loop of `directory` and its threads. The host closes it.
         """
         self._node_id = node_id
         self._clock = clock
@@ -106,19 +106,15 @@ class Shards:
         self._corrupt: set[int] = set()
         """Shards abandoned as corrupt. Their files must not be reused."""
         self._tasks: set[asyncio.Task[None]] = set()
-        self._pool = ThreadPoolExecutor(STORE_THREADS, thread_name_prefix="store")
-        self._openings_pool = ThreadPoolExecutor(STORE_THREADS, thread_name_prefix="openings")
-        self._copies_pool = make_copies_pool()
+        self.commits = commits or CommitLoop(directory)
         self._change: asyncio.Future[None] | None = None
         self._set_aside_directory = prepare_set_aside_directory(directory, restored_cluster_id)
         self._probes: dict[int, PeerMessage] = {}
         """The latest probe for each shard that is not open, to be answered when it opens."""
-        self._replication: Replication | None = None
+        self._replication: Transport | None = None
         self._context = ShardContext(
             node_id=node_id,
-            pool=self._pool,
-            openings_pool=self._openings_pool,
-            copies_pool=self._copies_pool,
+            commits=self.commits,
             clock=clock,
             store_settings=StoreSettings(
                 remembered_ms=round(settings.request_id_ttl_s * 1_000), log_records_kept=settings.log_records_kept
@@ -135,7 +131,7 @@ class Shards:
         )
         self._shutdown_handoff = ShutdownHandoff(self._context)
 
-    def attach(self, replication: Replication) -> None:
+    def attach(self, replication: Transport) -> None:
         """Set the transport used to reach other workers."""
         self._replication = replication
 
@@ -250,8 +246,18 @@ class Shards:
         """Delete or set aside retained copies in the background, as the leader has decided."""
         self._spawn(self._retained.apply(decisions), "delete or set aside retained copies")
 
+    async def _recover(self) -> None:
+        """Wait until the commit log is replayed. Until then, stores must not be inspected or moved."""
+        while True:
+            try:
+                return await self.commits.recover(self._context.store_settings)
+            except OSError as error:
+                _log.error("cannot replay the commit log, retrying in %g s: %s", OPEN_RETRY_S_MAX, error)
+                await asyncio.sleep(OPEN_RETRY_S_MAX)
+
     async def _sweep(self) -> None:
         """Set aside the stores that restored masters do not know, and remove temporary files left by a crash."""
+        await self._recover()
         names = await in_thread(lambda: {path.name for path in self._directory.glob(f"*{SUFFIX}*")})
         # A write-ahead log without its database may belong to a store that was being set aside.
         endings = (SUFFIX, f"{SUFFIX}-new", f"{SUFFIX}-old")
@@ -274,7 +280,7 @@ class Shards:
                 await self._retained.delete_redundant(path)
 
     def _path(self, shard_id: int) -> Path:
-        return self._directory / f"{shard_id}{SUFFIX}"
+        return store_path(self._directory, shard_id)
 
     # Peers
 
@@ -390,5 +396,4 @@ class Shards:
         shards, self._shards = list(self._shards.values()), {}
         await asyncio.gather(*(shard.close() for shard in shards), *self._closing.values(), return_exceptions=True)
         self._on_changed()
-        for pool in (self._openings_pool, self._copies_pool, self._pool):
-            await in_thread(pool.shutdown)
+        await self.commits.close()

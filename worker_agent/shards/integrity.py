@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeVar
@@ -117,13 +117,13 @@ class StoreIntegrity:
         """Forget all findings, because the store is being replaced."""
         self.corruption, self.is_abandoned, self._verification_error, self._verified_until_s = "", False, "", 0.0
 
-    async def call(self, function: Callable[[ShardStore], Result]) -> Result | None:
-        """Run `function` in the store's queue. Returns None if the store is unavailable or corrupt."""
+    async def _query(self, query: Callable[[StoreQueue], Awaitable[Result]]) -> Result | None:
+        """Run `query` on the store's queue. Returns None if the store is unavailable or corrupt."""
         queue = self._queue()
         if queue is None:
             return None
         try:
-            return await queue.call(function)
+            return await query(queue)
         except OSError as error:
             _log.warning("shard %d cannot be read now: %s", self._shard_id, error)
         except CorruptData as error:
@@ -133,7 +133,7 @@ class StoreIntegrity:
 
     async def stats(self) -> tuple[session_pb2.ShardStats | None, int | None]:
         """Return the shard's statistics and row count. For an unreadable store, report only its corruption."""
-        found = await self.call(lambda store: store.stats())
+        found = await self._query(StoreQueue.stats)
         if found is None:
             corruption = self.corruption
             return session_pb2.ShardStats(shard_id=self._shard_id, corruption=corruption) if corruption else None, None
@@ -190,7 +190,7 @@ class StoreIntegrity:
 
     async def rows(self) -> int:
         """Estimate the rows and log records to scrub, counting large ones as several; 0 without a store."""
-        found = await self.call(lambda store: store.stats())
+        found = await self._query(StoreQueue.stats)
         if found is None:
             return 0
         return max(1, found.rows + found.requests + found.log_records, found.bytes * SCRUB_ROWS // SCRUB_BYTES)
@@ -198,7 +198,7 @@ class StoreIntegrity:
     async def scrub(self, cursor: bytes) -> bytes:
         """Check one batch and return the next cursor, which is empty at the end."""
         self._found_this_round = self._found_this_round and bool(cursor)
-        checked = await self.call(lambda store: store.scrub_batch(cursor))
+        checked = await self._query(lambda queue: queue.call(lambda store: store.scrub_batch(cursor)))
         if checked is None:
             return b""
         next_cursor, size = checked

@@ -12,8 +12,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from pathlib import Path
@@ -120,8 +119,7 @@ class StoreOpener:
 
     async def run(
         self,
-        find: Callable[[], FoundStore | None],
-        pool: ThreadPoolExecutor,
+        find: Callable[[], Awaitable[FoundStore | None]],
         parent_locks: Sequence[asyncio.Lock],
         is_wanted: Callable[[], bool],
         has_data: Callable[[], bool],
@@ -136,7 +134,7 @@ class StoreOpener:
                 async with AsyncExitStack() as held:
                     for lock in parent_locks:
                         await held.enter_async_context(lock)
-                    found = await asyncio.get_running_loop().run_in_executor(pool, find)
+                    found = await find()
                 break
             except CorruptData:
                 self.problem = ""

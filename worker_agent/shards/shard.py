@@ -1,6 +1,6 @@
 """Drive one replica state machine with its store, timer and pending requests.
 
-Events and actions are processed synchronously on the event loop. Store operations run in batches in a thread pool and
+Events and actions are processed synchronously on the event loop. Store operations run through storage/queue.py and
 come back in order as StoreDone events. Only chunk reads may complete out of order, because they wait for the throttle.
 """
 
@@ -53,6 +53,7 @@ class Shard:
         self._is_lost = False
         """True while this replica is assigned as in sync but has no usable store."""
         self._recreate_task: asyncio.Task[None] | None = None
+        self._closing: asyncio.Task[None] | None = None
         self._promised_from = promised_from
         self._timer: asyncio.TimerHandle | None = None
         self._wake_at: Monotonic | None = None
@@ -86,9 +87,13 @@ class Shard:
         def find() -> FoundStore | None:
             return find_store(self._path, self.view, parents, context.store_settings, replace_existing=replace_existing)
 
+        async def recover_and_find() -> FoundStore | None:
+            await context.commits.recover(context.store_settings)
+            return await self._loop.run_in_executor(context.commits.pools.openings, find)
+
         try:
             found = await self._opener.run(
-                find, context.openings_pool, parent_locks, lambda: not self._is_closed, lambda: self.view.is_initialized
+                recover_and_find, parent_locks, lambda: not self._is_closed, lambda: self.view.is_initialized
             )
         except CorruptData as error:
             self._mark_lost(str(error))
@@ -100,7 +105,7 @@ class Shard:
         store = found.store
         if found.is_new:
             self._promised_from = NEVER_PROMISED
-        self._queue = StoreQueue(store, context.pool, context.copies_pool, self._on_store)
+        self._queue = StoreQueue(store, context.commits, self._on_store)
         if self._is_closed:
             await self._close_store()
             return
@@ -139,7 +144,10 @@ class Shard:
     async def _close_store(self, *, checkpoints: bool = True) -> None:
         queue, self._queue = self._queue, None
         if queue is not None:
-            await queue.close(checkpoints=checkpoints)
+            self._closing = asyncio.create_task(queue.close(checkpoints=checkpoints))
+        if self._closing is not None:
+            # An interrupted close would leave the store dependent on the commit log.
+            await asyncio.shield(self._closing)
 
     # Events
 
@@ -185,15 +193,19 @@ class Shard:
         if self._replica is not None:
             self._run_step(self._replica.on_event(self._context.clock.monotonic(), event))
 
+    def _on_timer(self) -> None:
+        self._timer = self._wake_at = None
+        self._advance()
+
     def _advance(self) -> None:
-        self._timer = None
         if self._replica is not None:
             self._run_step(self._replica.on_advance(self._context.clock.monotonic()))
 
     def _run_step(self, step: interface.ReplicaStep) -> None:
         for action in step.actions:
             self._perform(action)
-        if step.next_wake != self._wake_at or self._timer is None:
+        # An early wake-up is harmless, and cheaper than moving the timer at every step.
+        if step.next_wake is not None and (self._wake_at is None or step.next_wake < self._wake_at):
             self._set_timer(step.next_wake)
         if self._queue is not None:
             self._queue.start()
@@ -219,7 +231,7 @@ class Shard:
             self._timer = None
         if wake is not None:
             delay_s = max(0.0, wake - self._context.clock.monotonic())
-            self._timer = self._loop.call_later(delay_s, self._advance)
+            self._timer = self._loop.call_later(delay_s, self._on_timer)
 
     def _perform(self, action: interface.ReplicaAction) -> None:
         match action:
@@ -289,7 +301,7 @@ class Shard:
             self.integrity.verify(lambda: self._read_chunk(action, offset))
         elif not action.cursor and self.integrity.verification_error:
             # The first chunk would make the receiver replace an older copy, in which these rows may be intact.
-            self.feed(StoreFailed(action, CorruptData(self.integrity.verification_error), self._queue.store.position()))
+            self.feed(StoreFailed(action, CorruptData(self.integrity.verification_error), self._queue.buffer.position))
         elif delay_s:
             self._loop.call_later(delay_s, self._read_chunk, action, offset)
         else:
@@ -363,13 +375,13 @@ class Shard:
         await self._request(lambda token: interface.Barrier(token))
 
     def submit(self, payload: bytes) -> asyncio.Future[int]:
-        clock, newest_ms = self._context.clock, self._queue.store.newest_ms if self._queue is not None else 0
+        clock, newest_ms = self._context.clock, self._queue.buffer.newest_ms if self._queue is not None else 0
         time_ms = self._record_time.next_ms(clock.monotonic(), clock.wall_ms(), newest_ms)
         return self._request(lambda token: interface.Submit(token, payload, time_ms))
 
     def _request(self, make_event: Callable[[int], interface.ReplicaEvent]) -> asyncio.Future[int]:
         future: asyncio.Future[int] = self._loop.create_future()
-        if not self.is_serving:
+        if self._replica is None or not self._replica.is_serving:
             endpoint = self.primary
             future.set_exception(
                 NotPrimary(
@@ -383,7 +395,11 @@ class Shard:
             return future
         token = next(self._tokens)
         self._waiting[token] = future
-        self.feed(make_event(token))
+        if isinstance(event := make_event(token), interface.Submit):
+            self._replica.submit(self._context.clock.monotonic(), event)
+            self._context.commits.defer(self._advance)
+        else:
+            self.feed(event)
         return future
 
     def stale_age_s(self) -> float | None:
@@ -423,7 +439,7 @@ class Shard:
             or (age_s is not None and age_s < 2 * self._context.replica_settings.replica_lease_s)
         ):
             return None
-        copy = describe_store(queue.store)
+        copy = describe_store(queue.store, queue.buffer.position)
         copy.node_id, copy.path, copy.is_open = self._context.node_id, self._path.name, True
         return copy
 

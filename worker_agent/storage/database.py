@@ -23,14 +23,18 @@ StoreFull and changes nothing, so the call can be retried.
 from __future__ import annotations
 
 import errno
+import secrets
 import shutil
 import sqlite3
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, fields
+from functools import cache
+from itertools import chain
 from operator import attrgetter
 from pathlib import Path
+from typing import Any
 from zlib import crc32
 
 from google.protobuf.message import DecodeError
@@ -44,6 +48,11 @@ from worker_agent.storage.interface import LogRecord, StoreFull
 FORMAT_VERSION = 1
 FREE_BYTES_MIN = 1 << 20
 """A disk with less free space counts as full, and generic I/O errors on it are reported as StoreFull."""
+
+BATCH_SIZES = (64, 8, 1)
+"""Rows per statement. A few fixed sizes keep the prepared statements cached. Batching matters because each statement
+releases the GIL, which costs more than a row.
+"""
 
 SCHEMA = """
 CREATE TABLE meta(
@@ -136,20 +145,49 @@ def read_meta(connection: sqlite3.Connection, path: Path) -> Meta:
     return meta
 
 
-@contextmanager
-def translate_errors(path: Path) -> Iterator[None]:
+def execute_batched(connection: sqlite3.Connection, template: str, rows: Sequence[tuple[Any, ...]]) -> list[Any]:
+    """Run a statement with `rows` in place of the `{}` in `VALUES {}`, and return all result rows."""
+    results: list[Any] = []
+    first = 0
+    for count in BATCH_SIZES:
+        while len(rows) - first >= count:
+            parameters = tuple(chain.from_iterable(rows[first : first + count]))
+            results += connection.execute(_fill_template(template, len(rows[0]), count), parameters)
+            first += count
+    return results
+
+
+@cache
+def _fill_template(template: str, columns: int, count: int) -> str:
+    return template.format(", ".join([f"({', '.join('?' * columns)})"] * count))
+
+
+def renew_log_token(connection: sqlite3.Connection) -> int:
+    """Store and return a new log token (commit_log.py). It commits or rolls back with the current transaction."""
+    token = 1 + secrets.randbelow((1 << 31) - 1)
+    connection.execute(f"PRAGMA user_version={token}")
+    return token
+
+
+class translate_errors:
     """Translate SQLite and decoding errors to CorruptData, StoreFull or OSError. Programming errors pass through."""
-    try:
-        yield
-    except sqlite3.Error as error:
-        raise translate_sqlite_error(path, error) from error
-    except (struct.error, DecodeError, UnicodeDecodeError, TypeError) as error:
-        # A stored value has a type or shape that the store never writes.
-        raise corruption_error(path, f"a row cannot be read: {error}") from error
-    except OSError as error:
-        if error.errno in _NO_SPACE:
-            raise _store_full(path) from error
-        raise
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if error is None:
+            return
+        if isinstance(error, sqlite3.Error):
+            raise translate_sqlite_error(self._path, error) from error
+        if isinstance(error, struct.error | DecodeError | UnicodeDecodeError | TypeError):
+            # A stored value has a type or shape that the store never writes.
+            raise corruption_error(self._path, f"a row cannot be read: {error}") from error
+        if isinstance(error, OSError) and error.errno in _NO_SPACE:
+            raise _store_full(self._path) from error
 
 
 def translate_sqlite_error(path: Path, error: sqlite3.Error) -> Exception:
@@ -235,6 +273,7 @@ def make_database(new_path: Path, meta: Meta) -> sqlite3.Connection:
     )
     try:
         connection.executescript(f"PRAGMA synchronous=OFF; PRAGMA journal_mode=MEMORY; BEGIN; {SCHEMA} COMMIT")
+        renew_log_token(connection)
         write_meta(connection, meta)
     except BaseException:
         connection.close()
@@ -261,6 +300,11 @@ class Writer:
         """A generous estimate of the pages in the WAL, including any left by a crash."""
         self._failure: SyncFailed | None = None
         connection.executescript("PRAGMA synchronous=NORMAL")
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether an fsync has failed."""
+        return self._failure is not None
 
     @contextmanager
     def transaction(self, *, is_durable: bool, pages: int | None = None) -> Iterator[sqlite3.Connection]:

@@ -4,6 +4,7 @@
     7.sqlite-wal    SQLite's write-ahead log (WAL); part of the database
     7.sqlite-shm    SQLite's WAL index; disposable
     7.sqlite-mark   the high-water mark; locked while the store is open
+    7.sqlite-log    a link to a commit log with records that the database lacks (commit_loop.py); rare
     7.sqlite-new    a database under construction; disposable
     7.sqlite-again  a WAL copy under construction (reopen.py); disposable
 
@@ -18,22 +19,23 @@ first lower the mark and sync it. An unreadable mark is ignored.
 from __future__ import annotations
 
 import contextlib
+import errno
 import logging
 import os
 import struct
 from collections.abc import Iterable
-from dataclasses import dataclass
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
 from zlib import crc32
 
 from coordinator.model.errors import CorruptData, DefiniteError
-from coordinator.runtime.files import sync_directory
+from coordinator.runtime.files import sync_directory, write_durably
 from coordinator.runtime.lock import lock_file
 
 ADVICE = "the replica will be rebuilt from another copy"
 """Appended to corruption errors."""
 
+SUFFIX = ".sqlite"
 UNFINISHED = "unfinished"
 """Marker file that stays in a set-aside directory until all stores have been moved there."""
 
@@ -56,13 +58,40 @@ def corruption_error(path: Path, problem: str) -> CorruptData:
     return CorruptData(f"{path}: {problem}; {ADVICE}")
 
 
+def store_path(directory: Path, shard_id: int) -> Path:
+    """Return the path of a shard's database."""
+    return directory / f"{shard_id}{SUFFIX}"
+
+
+def write_at(file: BinaryIO, offset: int, content: bytes) -> None:
+    """Write to an unbuffered file, with one system call where possible. Raises OSError."""
+    if hasattr(os, "pwrite"):
+        written = os.pwrite(file.fileno(), content, offset)
+    else:
+        file.seek(offset)
+        written = file.write(content)
+    if written < len(content):
+        raise OSError(errno.ENOSPC, f"wrote only {written} of {len(content)} bytes")
+
+
+def link_commit_log(log_path: Path, path: Path) -> None:
+    """Durably attach a commit log to the closed store at `path`. A hard link works on a full disk. Raises OSError."""
+    link = sidecar_path(path, "log")
+    # An existing link means that the store has not been opened since, so no later log has records for it.
+    if log_path.exists() and not link.exists():
+        try:
+            os.link(log_path, link)
+        except OSError:
+            write_durably(link, log_path.read_bytes())
+    sync_directory(path.parent)
+
+
 def sidecar_path(path: Path, suffix: str) -> Path:
     """Return the path of one of a database's companion files, such as `wal`, `shm` or `mark`."""
     return path.with_name(f"{path.name}-{suffix}")
 
 
-@dataclass(frozen=True, slots=True)
-class Mark:
+class Mark(NamedTuple):
     """The high-water mark: a position that is known to have been durable."""
 
     last: int = 0
@@ -100,9 +129,8 @@ class MarkFile:
 
     def write(self, mark: Mark, *, sync: bool = False) -> None:
         """Overwrite the mark with one small write, which a process crash cannot tear."""
-        content = _CONTENT.pack(_MAGIC, mark.last, mark.last_epoch, mark.epoch_seen, mark.is_complete)
-        self._file.seek(0)
-        self._file.write(content + _CHECKSUM.pack(crc32(content)))
+        content = _CONTENT.pack(_MAGIC, *mark)
+        write_at(self._file, 0, content + _CHECKSUM.pack(crc32(content)))
         if sync:
             os.fsync(self._file.fileno())
 
@@ -119,7 +147,7 @@ def publish(new_path: Path, path: Path) -> None:
     finally:
         os.close(descriptor)
     # Remove the leftovers of an earlier store, or SQLite would replay its WAL into the new database.
-    for suffix in ("wal", "shm", "mark"):
+    for suffix in ("wal", "shm", "mark", "log"):
         sidecar_path(path, suffix).unlink(missing_ok=True)
     sync_directory(path.parent)
     os.replace(new_path, path)
@@ -133,7 +161,7 @@ def remove_files(path: Path) -> None:
     with contextlib.suppress(FileNotFoundError):
         os.replace(path, old_path)
         sync_directory(path.parent)
-    for suffix in ("wal", "shm", "again", "new", "new-journal", "new-wal", "new-shm", "old"):
+    for suffix in ("wal", "shm", "log", "again", "new", "new-journal", "new-wal", "new-shm", "old"):
         sidecar_path(path, suffix).unlink(missing_ok=True)
     sync_directory(path.parent)
 
@@ -190,6 +218,7 @@ def set_aside(path: Path, directory: Path) -> bool:
     try:
         if kept_path.exists():
             return False
+        link_commit_log(sidecar_path(path, "log"), kept_path)
         # A crash between the renames leaves the WAL behind. That is safe: a WAL is deleted only with its database.
         os.replace(path, kept_path)
         with contextlib.suppress(FileNotFoundError):

@@ -12,13 +12,14 @@ from pathlib import Path
 
 from coordinator.model import WallMs
 from worker_agent.storage.codec import record_crc
+from worker_agent.storage.database import execute_batched
 from worker_agent.storage.files import corruption_error
 from worker_agent.storage.interface import LogRecord
 
 SEQUENCE_MAX = (1 << 63) - 1
 
 _READ = "SELECT sequence, epoch, time_ms, payload, crc FROM log WHERE sequence BETWEEN ? AND ? ORDER BY sequence"
-_ADD = "INSERT INTO log(sequence, epoch, time_ms, payload, crc) VALUES (?, ?, ?, ?, ?)"
+_ADD = "INSERT INTO log(sequence, epoch, time_ms, payload, crc) VALUES {}"
 
 
 def log_bounds(connection: sqlite3.Connection, path: Path, applied: int) -> tuple[int, int, int]:
@@ -49,7 +50,8 @@ def log_records(
 
 def add_records(connection: sqlite3.Connection, records: Sequence[LogRecord]) -> None:
     """Insert records. The caller must ensure that they are consecutive."""
-    connection.executemany(
+    execute_batched(
+        connection,
         _ADD,
         [(record.sequence, record.epoch, record.time_ms, record.payload, record_crc(record)) for record in records],
     )

@@ -1,29 +1,24 @@
-"""Run one store's operations in a thread pool, in FIFO order and one batch at a time.
+"""Run one store's operations in FIFO order, one at a time.
 
-Operations queued while a batch runs form the next batch. Each success is reported as StoreDone. A failure drops all
-later operations, batched or queued, because they assumed that it would succeed. Chunk reads are the exception, since
-nothing depends on them.
+Small appends go to the worker's commit loop, and small applies to the store's buffer. Everything else runs directly on
+the store in a thread, after the buffer is flushed. That includes all writes during a copy and after a failure.
 
-Chunks are read concurrently with the batches, so writes never wait for them. A failed chunk read is retried in the main
-queue. All copy work on a worker shares one thread: the GIL changes hands at every row, so parallel readers mostly block
-each other and the event loop. That thread has a lower priority; otherwise, with few cores, event loops wait for a CPU
-twice as long as they run. It does not get the lowest priority, because it may be preempted while holding the GIL.
+Each success is reported as StoreDone. A failure drops all later operations, because they assumed that it would succeed.
+Chunk reads are the exception, since nothing depends on them. A failed flush is reported as a failed TryWrite.
 
-After a failed fsync the store rejects writes. The first rejection after REOPEN_DELAY_S reopens it between two batches
-(reopen.py). That operation is still reported as failed, with the reopened store's position.
+Chunks are read concurrently with other operations, so writes never wait for them. A failed chunk read is retried in the
+main queue.
+
+After a failed fsync the store rejects writes. The first rejection after REOPEN_DELAY_S reopens it (reopen.py).
+That operation is still reported as failed, with the reopened store's position.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import os
-import sys
-import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar, assert_never, cast
@@ -31,8 +26,11 @@ from typing import Any, TypeVar, assert_never, cast
 from coordinator.model.errors import CoordinatorError, CorruptData
 from worker_agent.replication import interface
 from worker_agent.replication.interface import StoreDone, StoreFailed
+from worker_agent.storage.buffer import WriteBuffer, is_small_batch
+from worker_agent.storage.commit_log import Entry
+from worker_agent.storage.commit_loop import CommitLoop
 from worker_agent.storage.database import SyncFailed
-from worker_agent.storage.interface import Reader
+from worker_agent.storage.interface import Reader, StoreFull, StoreStats
 from worker_agent.storage.reopen import copy_wal, reopen_store
 from worker_agent.storage.retention import preserve_store
 from worker_agent.storage.store import ShardStore
@@ -45,8 +43,8 @@ READ_BYTES_MAX = 1 << 20
 REOPEN_DELAY_S = 3.0
 """Minimum delay before reopening a store, after a failed fsync or a failed attempt to reopen."""
 
-COPIES_NICE = 10
-"""Niceness of the copy thread, relative to the worker."""
+FLUSH_RETRY_S = 3.0
+"""Minimum delay before a background flush after a failed one."""
 
 HUNG_WRITE_FACTOR = 3.0
 """A disk counts as hung once a single write takes this many times `lag_timeout_s`. A handoff costs more than a short
@@ -58,46 +56,41 @@ Result = TypeVar("Result")
 _log = logging.getLogger(__name__)
 
 
-def make_copies_pool() -> ThreadPoolExecutor:
-    """Create the worker's single low-priority thread for shard copies."""
-    return ThreadPoolExecutor(1, thread_name_prefix="copies", initializer=_lower_priority)
-
-
-def _lower_priority() -> None:
-    # On other systems, niceness applies to the whole process.
-    if sys.platform == "linux":
-        thread_id = threading.get_native_id()
-        with suppress(OSError):  # A sandbox may forbid this, and a failing initializer would break the pool.
-            os.setpriority(os.PRIO_PROCESS, thread_id, os.getpriority(os.PRIO_PROCESS, thread_id) + COPIES_NICE)
-
-
 @dataclass(frozen=True, slots=True)
 class _Call:
     """An arbitrary function queued to run on the store. `future` receives its result."""
 
     function: Callable[[ShardStore], object]
     future: asyncio.Future[Any]
+    flushes: bool
 
 
 class StoreQueue:
     """A store and its pending operations. Use only on the event loop, where `on_event` is also called."""
 
     def __init__(
-        self,
-        store: ShardStore,
-        pool: ThreadPoolExecutor,
-        copies_pool: ThreadPoolExecutor,
-        on_event: Callable[[StoreDone | StoreFailed], None],
+        self, store: ShardStore, commits: CommitLoop, on_event: Callable[[StoreDone | StoreFailed], None]
     ) -> None:
         self.store = store
-        self._pool = pool
-        self._copies_pool = copies_pool
+        self.buffer = WriteBuffer(store)
+        self._commits = commits
+        self._pool = commits.pools.stores
         self._on_event = on_event
         self._loop = asyncio.get_running_loop()
         self._queued: deque[interface.StoreOperation | _Call] = deque()
-        self._batch: asyncio.Future[list[StoreDone | StoreFailed | tuple[_Call, object]]] | None = None
+        self._running: asyncio.Future[Any] | None = None
+        """The flush or operation in progress."""
+        self._logging: interface.AppendRecords | None = None
+        """The append that is waiting for the commit loop."""
+        self._has_failed = False
+        """Set from a failed write until a direct append renews the log token, which invalidates what it left behind."""
+        self._is_copying = False
+        self._wants_flush = False
+        self._flush_retry_at = 0.0
+        self._stats: StoreStats | None = None
+        """The statistics of the database, until it changes."""
         self._chunk_reads: deque[interface.ReadChunk] = deque()
-        self._reading: asyncio.Future[list[StoreDone | StoreFailed | tuple[_Call, object]]] | None = None
+        self._reading: asyncio.Future[StoreDone] | None = None
         self._is_reading_dropped = False
         self._reopen_at: float | None = None
         """Earliest time to reopen. Set while the store rejects writes after a failed fsync."""
@@ -115,73 +108,198 @@ class StoreQueue:
 
     def reader(self) -> Reader | None:
         """Return the store's reader, or None while it is being reopened. Do not hold it across an `await`."""
-        return self.store.reader() if self._is_readable else None
+        return self.buffer.reader() if self._is_readable else None
 
     def put(self, operation: interface.StoreOperation) -> None:
         """Queue an operation. Call `start` to run it."""
-        if isinstance(operation, interface.ReadChunk):
+        # A chunk must include all rows applied so far, so it may have to wait for a flush.
+        if isinstance(operation, interface.ReadChunk) and not self.buffer.is_dirty:
             self._chunk_reads.append(operation)
         else:
             self._queued.append(operation)
 
-    async def call(self, function: Callable[[ShardStore], Result]) -> Result | None:
-        """Run `function(store)` in queue order and return its result, or None if it was dropped. Errors propagate."""
+    async def call(self, function: Callable[[ShardStore], Result], *, flushes: bool = True) -> Result | None:
+        """Run `function(store)` in queue order and return its result, or None if it was dropped. Errors propagate.
+
+        With `flushes`, the buffer is flushed first, unless the store is failing.
+        """
         if self._is_closed:
             return None
         future: asyncio.Future[Any] = self._loop.create_future()
-        self._queued.append(_Call(function, future))
+        self._queued.append(_Call(function, future, flushes))
         self.start()
         await asyncio.wait([future])
         return None if future.cancelled() else cast("Result", future.result())
 
+    async def stats(self) -> StoreStats | None:
+        """Return size statistics, or None if the query was dropped. An unchanged database is not queried again."""
+        # The median covers only flushed users, so flush if the buffer could move it noticeably.
+        is_skewed = abs(self.buffer.added_users) * 8 > self.store.user_count
+        if self._stats is None or is_skewed:
+            return await self.call(lambda store: self._query_stats(), flushes=is_skewed)
+        return self.buffer.add_to_stats(self._stats)
+
+    def _query_stats(self) -> StoreStats:
+        self._stats = self.store.stats()
+        return self.buffer.add_to_stats(self._stats)
+
     def start(self) -> None:
-        """Start the next batch and the next chunk read, each unless one is already running."""
+        """Run the queued operations, beginning in the commit loop's next turn."""
+        if self._chunk_reads or (self._running is None and (self._queued or self._wants_flush)):
+            self._commits.defer(self._advance)
+
+    def _advance(self) -> None:
         if self._is_closed or self._reopen_task is not None:
             return
         if self._reading is None and self._chunk_reads:
             chunk = self._chunk_reads.popleft()
-            self._reading = self._loop.run_in_executor(
-                self._copies_pool, _perform_batch, self.store, (chunk,), _perform
-            )
+            self._reading = self._loop.run_in_executor(self._commits.pools.copies, _perform, self.store, chunk)
             self._reading.add_done_callback(partial(self._on_chunk, chunk))
-        if self._batch is not None or not self._queued:
-            return
-        batch = tuple(self._queued)
-        self._queued.clear()
-        has_rows = any(isinstance(operation, interface.MergeChunk) for operation in batch)
-        pool = self._copies_pool if has_rows else self._pool
-        self._batch = self._loop.run_in_executor(pool, _perform_batch, self.store, batch, self._perform_timed)
-        self._batch.add_done_callback(partial(self._on_batch, batch))
+        while self._running is None and (self._queued or self._wants_flush):
+            if self._wants_flush:
+                self._flush()
+            elif not self._try_buffered(operation := self._queued.popleft()):
+                self._run_direct(operation)
 
-    def _perform_timed(self, store: ShardStore, operation: interface.StoreOperation) -> StoreDone:
-        """Run an operation in a pool thread. Time only small writes, since copies are slow even on a good disk."""
-        if isinstance(operation, interface.AppendRecords | interface.ApplyLog | interface.SeeEpoch):
-            self._writing_since = self._loop.time()
+    # Buffered operations
+
+    def _try_buffered(self, operation: interface.StoreOperation | _Call) -> bool:
+        """Start or complete an operation without a transaction. Returns False if it has to run on the store."""
+        if isinstance(operation, interface.AppendRecords):
+            return self._may_buffer and self._try_append(operation)
+        if isinstance(operation, interface.ApplyLog):
+            self._is_copying = operation.keeps_tombstones
+            return self._may_buffer and self._try_apply(operation)
+        if isinstance(operation, interface.ReadLog) and (records := self.buffer.records_from(operation.first)):
+            self._on_event(StoreDone(operation, self.buffer.position, records=tuple(records)))
+            return True
+        return False
+
+    @property
+    def _may_buffer(self) -> bool:
+        return not (self._has_failed or self._is_copying) and self.store.can_use_commit_log
+
+    def _try_append(self, operation: interface.AppendRecords) -> bool:
+        records, position = operation.records, self.buffer.position
+        if not records or records[0].sequence != position.last + 1 or not is_small_batch(records):
+            return False
+        if not self._commits.append(self, Entry(self.store.shard_id, self.store.log_token, position.applied, records)):
+            return False
+        self._logging, self._running, self._writing_since = operation, self._loop.create_future(), self._loop.time()
+        return True
+
+    def on_logged(self, error: BaseException | None) -> None:
+        """Complete the append that was given to the commit loop."""
+        operation, running = self._logging, self._running
+        assert operation is not None
+        assert running is not None
+        self._logging = self._running = self._writing_since = None
+        running.set_result(None)
+        if error is None:
+            self.buffer.append(operation.records)
+            self._wants_flush |= self.buffer.is_full
+            if not self._is_closed:
+                self._on_event(StoreDone(operation, self.buffer.position))
+        elif isinstance(error, StoreFull):
+            self._has_failed = True
+            self._queued.appendleft(operation)
+        else:
+            self._fail(operation, error)
+        self.start()
+
+    def _try_apply(self, operation: interface.ApplyLog) -> bool:
         try:
-            return _perform(store, operation)
+            digest = self.buffer.apply(operation.up_to)
+        except Exception:
+            return False  # The store repeats the attempt, and reports the error if it persists.
+        if digest is None:
+            return False
+        if self.buffer.is_dirty:
+            self._commits.pin(self)
+        self._on_event(StoreDone(operation, self.buffer.position, digest))
+        return True
+
+    # Flushes
+
+    def request_flush(self) -> bool:
+        """Flush the buffer before the next operation. Returns False if the store is closed or has just failed."""
+        if self._is_closed or self._reopen_task is not None or self._loop.time() < self._flush_retry_at:
+            return False
+        self._wants_flush = True
+        self.start()
+        return True
+
+    def _flush(self) -> None:
+        self._running = self._loop.run_in_executor(self._pool, self._timed, self.buffer.flush)
+        self._running.add_done_callback(self._on_flushed)
+
+    def _on_flushed(self, done: asyncio.Future[None]) -> None:
+        self._running, self._wants_flush, self._stats = None, False, None
+        if (error := done.exception()) is None:
+            self.buffer.clear()
+            self._commits.release(self)
+        else:
+            self._flush_retry_at = self._loop.time() + FLUSH_RETRY_S
+            self._fail(interface.TryWrite(), error)
+        self.start()
+
+    # Direct operations
+
+    def _run_direct(self, operation: interface.StoreOperation | _Call) -> None:
+        if self.buffer.is_dirty and self._needs_flush(operation):
+            self._queued.appendleft(operation)
+            self._flush()
+            return
+        work: Callable[[], object]
+        if isinstance(operation, _Call):
+            work = partial(operation.function, self.store)
+        else:
+            work, self._stats = partial(_perform, self.store, operation), None
+        # Time only small writes, since copies are slow even on a good disk.
+        if isinstance(operation, interface.AppendRecords | interface.ApplyLog | interface.SeeEpoch):
+            work = partial(self._timed, work)
+        pool = self._commits.pools.copies if isinstance(operation, interface.MergeChunk) else self._pool
+        self._running = self._loop.run_in_executor(pool, work)
+        self._running.add_done_callback(partial(self._on_direct, operation))
+
+    def _needs_flush(self, operation: interface.StoreOperation | _Call) -> bool:
+        if isinstance(operation, _Call):
+            return operation.flushes and not self._has_failed
+        return not isinstance(operation, interface.SeeEpoch | interface.ReadLog)
+
+    def _timed(self, write: Callable[[], Result]) -> Result:
+        self._writing_since = self._loop.time()
+        try:
+            return write()
         finally:
             self._writing_since = None
 
-    def _on_batch(
-        self,
-        batch: Sequence[interface.StoreOperation | _Call],
-        done: asyncio.Future[list[StoreDone | StoreFailed | tuple[_Call, object]]],
-    ) -> None:
-        events = done.result()
-        for event in events:
-            if _drops_others(event):
-                # Also drop what the earlier events of this batch queued. The replica forgets it on failure.
-                self._drop()
-                _cancel(batch[len(events) :])
-            if isinstance(event, tuple):
-                call, outcome = event
-                _resolve(call.future, outcome)
-            elif not self._is_closed and isinstance(event, StoreFailed) and self._should_reopen(event):
-                self._reopen_task = asyncio.create_task(self._reopen(event), name=f"reopen {self.store.path}")
-            elif not self._is_closed:
-                self._on_event(event)
-        self._batch = None
+    def _on_direct(self, operation: interface.StoreOperation | _Call, done: asyncio.Future[Any]) -> None:
+        self._running, error = None, done.exception()
+        self.buffer.refresh(self.store)
+        if isinstance(operation, _Call):
+            _resolve(operation.future, error or done.result())
+        elif error is not None:
+            self._fail(operation, error)
+        elif not self._is_closed:
+            self._has_failed &= not isinstance(operation, interface.AppendRecords)
+            self._on_event(replace(done.result(), position=self.buffer.position))
         self.start()
+
+    # Failures
+
+    def _fail(self, operation: interface.StoreOperation, error: BaseException) -> None:
+        assert isinstance(error, Exception)
+        self._has_failed |= not isinstance(operation, interface.ReadChunk | interface.ReadLog)
+        if not isinstance(operation, interface.ReadChunk):
+            self._drop()
+        if self._is_closed:
+            return
+        event = StoreFailed(operation, error, self.buffer.position)
+        if self._should_reopen(event):
+            self._reopen_task = asyncio.create_task(self._reopen(event), name=f"reopen {self.store.path}")
+        else:
+            self._on_event(event)
 
     def _should_reopen(self, event: StoreFailed) -> bool:
         if not isinstance(event.error, SyncFailed):
@@ -198,8 +316,10 @@ class StoreQueue:
             try:
                 await self._loop.run_in_executor(self._pool, copy_wal, self.store.path)
                 self._is_readable = False
-                self.store = await self._loop.run_in_executor(self._pool, reopen_store, self.store)
-                failed, self._reopen_at, self._is_readable = replace(failed, position=self.store.position()), None, True
+                logged = self.buffer.records_from(self.store.position().last + 1)
+                self.store = await self._loop.run_in_executor(self._pool, reopen_store, self.store, logged)
+                self.buffer.refresh(self.store)
+                failed, self._reopen_at, self._is_readable = replace(failed, position=self.buffer.position), None, True
                 break
             except Exception as error:
                 _log.warning("cannot reopen %s: %s", self.store.path, error)
@@ -216,17 +336,15 @@ class StoreQueue:
             self._on_event(failed)
             self.start()
 
-    def _on_chunk(
-        self, chunk: interface.ReadChunk, done: asyncio.Future[list[StoreDone | StoreFailed | tuple[_Call, object]]]
-    ) -> None:
+    def _on_chunk(self, chunk: interface.ReadChunk, done: asyncio.Future[StoreDone]) -> None:
         is_dropped, self._reading, self._is_reading_dropped = self._is_reading_dropped, None, False
-        [event] = done.result()
+        error = done.exception()
         if is_dropped:
             pass  # The requester has since seen a failure and no longer expects this result.
-        elif isinstance(event, StoreFailed):
+        elif error is not None:
             self._queued.append(chunk)
-        elif isinstance(event, StoreDone) and not self._is_closed:
-            self._on_event(event)
+        elif not self._is_closed:
+            self._on_event(done.result())
         self.start()
 
     def _drop(self) -> None:
@@ -236,12 +354,20 @@ class StoreQueue:
         self._is_reading_dropped = self._reading is not None
 
     async def close(self, *, checkpoints: bool = True) -> None:
-        """Drop queued operations, wait for running ones, and close the store."""
+        """Drop queued operations, wait for running ones, and flush and close the store."""
         self._is_closed = True
         self._drop()
-        if running := [task for task in (self._batch, self._reading, self._reopen_task) if task is not None]:
+        if running := [task for task in (self._running, self._reading, self._reopen_task) if task is not None]:
             await asyncio.wait(running)
-        await self._loop.run_in_executor(self._pool, partial(self.store.close, checkpoints=checkpoints))
+        try:
+            if self.buffer.is_dirty:
+                await self._loop.run_in_executor(self._pool, self.buffer.flush)
+            self._commits.release(self)
+        except Exception as error:
+            _log.warning("cannot flush %s; keeping the commit log with it: %s", self.store.path, error)
+            await self._commits.detach(self)
+        finally:
+            await self._loop.run_in_executor(self._pool, partial(self.store.close, checkpoints=checkpoints))
 
 
 def _cancel(dropped: Iterable[interface.StoreOperation | _Call]) -> None:
@@ -257,39 +383,6 @@ def _resolve(future: asyncio.Future[Any], outcome: object) -> None:
         future.set_exception(outcome)
     else:
         future.set_result(outcome)
-
-
-def _perform_batch(
-    store: ShardStore,
-    batch: Sequence[interface.StoreOperation | _Call],
-    perform: Callable[[ShardStore, interface.StoreOperation], StoreDone],
-) -> list[StoreDone | StoreFailed | tuple[_Call, object]]:
-    """Run operations in order in a pool thread, stopping at the first failure."""
-    events: list[StoreDone | StoreFailed | tuple[_Call, object]] = []
-    for operation in batch:
-        if isinstance(operation, _Call):
-            try:
-                events.append((operation, operation.function(store)))
-            except Exception as error:
-                events.append((operation, error))
-            continue
-        try:
-            events.append(perform(store, operation))
-        except Exception as error:
-            position = None
-            try:
-                position = store.position()
-            except Exception:
-                _log.exception("cannot read the store position")
-            events.append(StoreFailed(operation, error, position))
-            if _drops_others(events[-1]):
-                break
-    return events
-
-
-def _drops_others(event: object) -> bool:
-    """Return whether an event invalidates later operations. Any failure does, except that of a chunk read."""
-    return isinstance(event, StoreFailed) and not isinstance(event.operation, interface.ReadChunk)
 
 
 def _perform(store: ShardStore, operation: interface.StoreOperation) -> StoreDone:

@@ -7,12 +7,12 @@ before they are returned.
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 
 from worker_agent.storage.codec import from_stored, request_digest, row_digest, size_digest, to_stored, user_hash
-from worker_agent.storage.database import connect_reader, read_meta, translate_errors
+from worker_agent.storage.database import connect_reader, execute_batched, read_meta, translate_errors
 from worker_agent.storage.files import corruption_error
 from worker_agent.storage.interface import StateItem, UserSize
 
@@ -25,6 +25,12 @@ _SCAN = (
 _KEYS = "SELECT key FROM entries WHERE hash = ? AND user = ? AND length(value) IS NOT NULL ORDER BY key LIMIT ?"
 _SIZE = "SELECT keys, bytes, digest, proof FROM users WHERE hash = ? AND user = ?"
 _USERS = "SELECT user, keys, bytes, digest, proof FROM users WHERE (hash, user) > (?, ?) ORDER BY hash, user LIMIT ?"
+_DESCRIBE_ROWS = (
+    "WITH wanted(number, hash, user, key) AS (VALUES {})"
+    " SELECT number, length(value), entries.digest, keys, bytes, users.digest, proof FROM wanted"
+    " LEFT JOIN users ON users.hash = wanted.hash AND users.user = wanted.user"
+    " LEFT JOIN entries ON entries.hash = wanted.hash AND entries.user = wanted.user AND entries.key = wanted.key"
+)
 _REQUEST = "SELECT version, time_ms, digest FROM requests WHERE hash = ? AND user = ? AND request_id = ?"
 
 
@@ -85,17 +91,38 @@ class StoreReader:
                     items.append(StateItem(key, row[1], row[0]))
         return items
 
-    def scan(self, user: str, from_key: str, prefix: str, limit: int) -> list[StateItem]:
-        """Return up to `limit` items with the given prefix, starting at `from_key`, in UTF-8 byte order."""
+    def scan(self, user: str, from_key: str, prefix: str, limit: int, skipped: Collection[str] = ()) -> list[StateItem]:
+        """Return up to `limit` items with the given prefix, from `from_key` on in byte order, except `skipped` keys."""
         name, start = user.encode(), prefix.encode()
         items: list[StateItem] = []
         with translate_errors(self._path):
             # 0xff never occurs in UTF-8, so prefix + 0xff sorts after every key with that prefix.
-            where = (user_hash(name), name, max(start, from_key.encode()), start + b"\xff", limit)
-            for key, version, value, digest in self._connection.execute(_SCAN, where).fetchall():
-                self._check(name, key, version, value, digest)
-                items.append(StateItem(key.decode(), value, version))
+            where = (user_hash(name), name, max(start, from_key.encode()), start + b"\xff", limit + len(skipped))
+            with closing(self._connection.execute(_SCAN, where)) as rows:
+                for key, version, value, digest in rows:
+                    if len(items) == limit:
+                        break
+                    if not skipped or str(key, "utf-8") not in skipped:
+                        self._check(name, key, version, value, digest)
+                        items.append(StateItem(key.decode(), value, version))
         return items
+
+    def describe_rows(
+        self, wanted: Sequence[tuple[str, str]]
+    ) -> tuple[dict[str, tuple[int, int]], dict[tuple[str, str], tuple[int, int]]]:
+        """Look up `(user, key)` pairs. Returns `(keys, bytes)` by user and `(value length, digest)` by live row."""
+        keys = [
+            (number, user_hash(name := user.encode()), name, key.encode()) for number, (user, key) in enumerate(wanted)
+        ]
+        sizes, rows = {}, {}
+        with translate_errors(self._path):
+            for number, length, digest, *size in execute_batched(self._connection, _DESCRIBE_ROWS, keys):
+                if size[0] is not None:
+                    self._check_size(keys[number][2], *size)
+                    sizes[wanted[number][0]] = (size[0], size[1])
+                if length is not None:
+                    rows[wanted[number]] = (length, from_stored(digest))
+        return sizes, rows
 
     def _check(self, user: bytes, key: bytes, version: int, value: bytes | None, digest: int) -> None:
         if row_digest(user, key, version, value) != from_stored(digest):

@@ -10,11 +10,14 @@ from __future__ import annotations
 
 import os
 import shutil
+from collections.abc import Sequence
 from pathlib import Path
 
 from coordinator.runtime.files import PRIVATE_FILE_MODE, sync_directory
+from worker_agent.storage.commit_log import Entry
 from worker_agent.storage.database import translate_errors
 from worker_agent.storage.files import sidecar_path
+from worker_agent.storage.interface import LogRecord
 from worker_agent.storage.store import ShardStore
 
 
@@ -32,8 +35,10 @@ def copy_wal(path: Path) -> None:
         os.fsync(copy.fileno())
 
 
-def reopen_store(store: ShardStore) -> ShardStore:
+def reopen_store(store: ShardStore, logged: Sequence[LogRecord] = ()) -> ShardStore:
     """Reopen a store at its previous position, using the file from `copy_wal`.
+
+    `logged` holds the records after that position that are durable in the commit log. They are appended.
 
     `store` is unusable afterwards, even on failure. Raises the same errors as `open_store`; to retry, call `copy_wal`
     and then this function again.
@@ -43,12 +48,13 @@ def reopen_store(store: ShardStore) -> ShardStore:
         store.close()
         os.replace(sidecar_path(path, "again"), sidecar_path(path, "wal"))
         sync_directory(path.parent)
-    reopened = ShardStore(path, store.settings)
+    last = before.last + len(logged)
+    reopened = ShardStore(path, store.settings, [Entry(store.shard_id, store.log_token, 0, logged)])
     try:
         recovered = reopened.position()
-        if recovered.applied <= before.last < recovered.last:
+        if recovered.applied <= last < recovered.last:
             # Drop the records of the failed append. They were never acknowledged, and their sequences may be reused.
-            reopened.truncate(before.last)
+            reopened.truncate(last)
         if recovered.is_complete and recovered.applied < before.applied:
             reopened.apply(before.applied, keeps_tombstones=True)
     except BaseException:

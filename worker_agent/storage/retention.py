@@ -21,15 +21,15 @@ from coordinator.model.errors import CorruptData
 from coordinator.runtime.files import sync_directory
 from worker_agent.storage.database import connect_reader, translate_errors
 from worker_agent.storage.files import publish, set_aside, sidecar_path
+from worker_agent.storage.interface import StorePosition
 from worker_agent.storage.store import ShardStore, delete_store
 
 REPLACED = "replaced"
 SET_ASIDE = "set-aside"
 
 
-def describe_store(store: ShardStore) -> ShardCopy:
+def describe_store(store: ShardStore, position: StorePosition) -> ShardCopy:
     """Return an open store's shard, key range and log position. Does not block."""
-    position = store.position()
     return ShardCopy(
         shard_id=store.shard_id,
         lo=store.lo,
@@ -47,7 +47,7 @@ def inspect_store(path: Path) -> ShardCopy:
     except CorruptData:
         return ShardCopy(shard_id=int(path.stem))
     try:
-        return describe_store(store)
+        return describe_store(store, store.position())
     finally:
         store.close(checkpoints=False)
 

@@ -8,11 +8,9 @@ idempotent and can interleave in any order. This requires tombstones for as long
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from functools import cache
 from pathlib import Path
-from typing import Any
 
 from coordinator.api.v1 import replication_pb2
 from worker_agent.storage.codec import (
@@ -24,7 +22,7 @@ from worker_agent.storage.codec import (
     to_stored,
     user_hash,
 )
-from worker_agent.storage.database import Meta
+from worker_agent.storage.database import Meta, execute_batched
 from worker_agent.storage.files import corruption_error
 
 TOMBSTONES_DROPPED_MAX = 1_000
@@ -48,12 +46,8 @@ _SIZES_OF = (
     " SELECT users.hash, users.user, keys, bytes, digest, proof FROM wanted CROSS JOIN users"
     " ON users.hash = wanted.hash AND users.user = wanted.user"
 )
-LOOKUP_BATCH_SIZES = (64, 8, 1)
-"""Rows per lookup statement. A few fixed sizes keep the prepared statements cached. Batching matters because each
-statement releases the GIL, which costs more than the lookup.
-"""
 _PUT = (
-    "INSERT INTO entries(hash, user, key, version, value, digest) VALUES (?, ?, ?, ?, ?, ?)"
+    "INSERT INTO entries(hash, user, key, version, value, digest) VALUES {}"
     " ON CONFLICT(hash, user, key) DO UPDATE SET version = excluded.version, value = excluded.value,"
     " digest = excluded.digest"
 )
@@ -61,7 +55,7 @@ _REMOVE = "DELETE FROM entries WHERE hash = ? AND user = ? AND key = ?"
 _USERS_BETWEEN = "(hash, user) >= (?, ?) AND (hash, user) <= (?, ?)"
 _SIZES_BETWEEN = f"SELECT hash, user, keys, bytes, digest, proof FROM users WHERE {_USERS_BETWEEN}"
 _PUT_SIZE = (
-    "INSERT INTO users(hash, user, keys, bytes, digest, proof) VALUES (?, ?, ?, ?, ?, ?)"
+    "INSERT INTO users(hash, user, keys, bytes, digest, proof) VALUES {}"
     " ON CONFLICT(hash, user) DO UPDATE SET keys = excluded.keys, bytes = excluded.bytes,"
     " digest = excluded.digest, proof = excluded.proof"
 )
@@ -109,9 +103,7 @@ _ADD_SIZES = (
     " GROUP BY hash, user)) WHERE true ON CONFLICT(hash, user) DO NOTHING"
 )
 _REMOVE_SIZE = "DELETE FROM users WHERE hash = ? AND user = ?"
-_ADD_REQUEST = (
-    "INSERT OR IGNORE INTO requests(hash, user, request_id, version, time_ms, digest) VALUES (?, ?, ?, ?, ?, ?)"
-)
+_ADD_REQUEST = "INSERT OR IGNORE INTO requests(hash, user, request_id, version, time_ms, digest) VALUES {}"
 _UPDATE_REQUEST = (
     "UPDATE requests SET version = ?4, time_ms = ?5, digest = ?6"
     " WHERE hash = ?1 AND user = ?2 AND request_id = ?3 AND version < ?4"
@@ -121,12 +113,6 @@ _OLDEST_REQUESTS = (
 )
 _REMOVE_REQUEST = "DELETE FROM requests WHERE hash = ? AND user = ? AND request_id = ?"
 _TOMBSTONES = "SELECT hash, user, key FROM entries WHERE value IS NULL ORDER BY hash, user, key LIMIT ?"
-
-
-@cache
-def _statement(select: str, columns: int, count: int) -> str:
-    """Fill a query template with placeholders for `count` rows."""
-    return select.format(", ".join([f"({', '.join('?' * columns)})"] * count))
 
 
 def sum_users(
@@ -176,22 +162,16 @@ class Tables:
                 value = effect.value if effect.HasField("value") else None
                 latest[user, key] = (stored_hash, user, key, sequence, value)
         existing: dict[tuple[bytes, bytes], ExistingRow] = {}
-        for user, key, *found in self._look_up(_EXISTING_ROWS, [change[:3] for change in latest.values()]):
+        for user, key, *found in execute_batched(
+            self._connection, _EXISTING_ROWS, [change[:3] for change in latest.values()]
+        ):
             existing[user, key] = (found[0], found[1], found[2])
         users = list(dict.fromkeys(change[:2] for change in latest.values()))
         sizes = {
-            (stored_hash, user): self._size(user, *size) for stored_hash, user, *size in self._look_up(_SIZES_OF, users)
+            (stored_hash, user): self._size(user, *size)
+            for stored_hash, user, *size in execute_batched(self._connection, _SIZES_OF, users)
         }
         self._put(latest.values(), existing, sizes)
-
-    def _look_up(self, select: str, row_keys: Sequence[tuple[Any, ...]]) -> Iterator[Any]:
-        """Yield the rows that match the given primary keys, in any order."""
-        first = 0
-        for count in LOOKUP_BATCH_SIZES:
-            while len(row_keys) - first >= count:
-                parameters = [column for row_key in row_keys[first : first + count] for column in row_key]
-                yield from self._connection.execute(_statement(select, len(parameters) // count, count), parameters)
-                first += count
 
     def merge(self, bounds: tuple[RowKey, RowKey] | None) -> None:
         """Merge an attached chunk (chunks.py), given the keys of its first and last entry.
@@ -264,7 +244,9 @@ class Tables:
         ]  # fmt: skip
         if not rows:
             return
-        added = self._connection.executemany(_ADD_REQUEST, rows).rowcount
+        changes_before = self._connection.total_changes
+        execute_batched(self._connection, _ADD_REQUEST, rows)
+        added = self._connection.total_changes - changes_before
         if added < len(rows):
             self._connection.executemany(_UPDATE_REQUEST, rows)
         newest_ms = max(self.meta.newest_ms, max(row[4] for row in rows))
@@ -324,7 +306,7 @@ class Tables:
                 tombstones += 1
             puts.append((stored_hash, user, key, version, value, to_stored(digest)))
         self._connection.executemany(_REMOVE, removals)
-        self._connection.executemany(_PUT, puts)
+        execute_batched(self._connection, _PUT, puts)
         self._put_sizes(sizes, tombstones)
 
     def _size(self, user: bytes, keys: int, size_bytes: int, digest: int, checksum: int) -> UserTotals:
@@ -349,7 +331,7 @@ class Tables:
             elif size.keys_before:
                 removals.append((stored_hash, user))
         self._connection.executemany(_REMOVE_SIZE, removals)
-        self._connection.executemany(_PUT_SIZE, puts)
+        execute_batched(self._connection, _PUT_SIZE, puts)
         self.meta = replace(
             self.meta, users=users, rows=rows, bytes=total_bytes, digest=digest,
             tombstones=self.meta.tombstones + tombstones,

@@ -14,12 +14,15 @@ Ordering rules:
    completion flag and all rows.
 4. Truncating the log or restarting a copy first lowers the high-water mark (files.py), which detects lost records when
    the store is next opened.
+5. Every transaction that changes the end of the log renews the log token, which invalidates the store's entries in the
+   commit log (commit_log.py). Those entries must be written back first.
 
 Nothing reads a clock. Request ids expire by record time, so all replicas agree.
 """
 
 from __future__ import annotations
 
+import os
 import sqlite3
 from collections.abc import Sequence
 from contextlib import closing, suppress
@@ -27,8 +30,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from coordinator.api.v1 import replication_pb2
+from coordinator.runtime.files import sync_directory
 from worker_agent.storage.chunks import open_chunk, read_chunk
 from worker_agent.storage.codec import CURSOR_END, from_stored
+from worker_agent.storage.commit_log import Entry, read_entries, select_replay
 from worker_agent.storage.database import (
     FORMAT_VERSION,
     Meta,
@@ -40,6 +45,7 @@ from worker_agent.storage.database import (
     make_database,
     new_meta,
     read_meta,
+    renew_log_token,
     translate_errors,
     write_meta,
 )
@@ -127,8 +133,11 @@ class ShardStore:
     Use it from one thread at a time. One other thread may use its reader, and any thread may call `read_chunk`.
     """
 
-    def __init__(self, path: Path, settings: StoreSettings = DEFAULT_SETTINGS) -> None:
-        """Open an existing store of any shard. Raises FileNotFoundError, StoreInUse, CorruptData or OSError."""
+    def __init__(self, path: Path, settings: StoreSettings = DEFAULT_SETTINGS, logged: Sequence[Entry] = ()) -> None:
+        """Open an existing store of any shard, and replay its `logged` entries from the commit log.
+
+        Raises FileNotFoundError, StoreInUse, CorruptData, StoreFull or OSError.
+        """
         if not path.exists():
             raise FileNotFoundError(f"{path} does not exist")
         self.path = path
@@ -144,13 +153,13 @@ class ShardStore:
             raise
         try:
             with translate_errors(path):
-                self._load(connection)
+                self._load(connection, logged)
         except BaseException:
             self._writer.close()
             self._mark_file.close()
             raise
 
-    def _load(self, connection: sqlite3.Connection) -> None:
+    def _load(self, connection: sqlite3.Connection, logged: Sequence[Entry]) -> None:
         self._meta = read_meta(connection, self.path)
         self.shard_id = self._meta.shard_id
         self.lo, self.hi = from_stored(self._meta.lo), from_stored(self._meta.through) + 1
@@ -165,8 +174,27 @@ class ShardStore:
                 raise corruption_error(
                     self.path, f"log record {applied} has epoch {record.epoch}, not the applied epoch"
                 )
+        self.log_token: int = connection.execute("PRAGMA user_version").fetchone()[0]
+        """Identifies the current state of the log. It is 0 in an older store, until its first append."""
+        self._logged = (0, 0)
+        """Sequence and epoch of the last record that is durable only in the commit log."""
+        link = sidecar_path(self.path, "log")
+        if entries := [*logged, *read_entries(link).get(self.shard_id, ())]:
+            self._replay(entries)
         self._compare_with_mark(connection)
         self._set_mark()
+        if link.exists():
+            link.unlink()
+            sync_directory(self.path.parent)
+
+    def _replay(self, entries: Sequence[Entry]) -> None:
+        records, applied = select_replay(entries, self.log_token, self._last)
+        if records:
+            self._write(records, applied, keeps_tombstones=True)
+        else:
+            # The previous process may have written these entries back, but died before the sync.
+            with sidecar_path(self.path, "wal").open("ab") as wal:
+                os.fsync(wal.fileno())
 
     def _compare_with_mark(self, connection: sqlite3.Connection) -> None:
         mark = self._mark_file.read()
@@ -200,6 +228,16 @@ class ShardStore:
     def newest_ms(self) -> int:
         """Latest time of any applied record."""
         return self._meta.newest_ms
+
+    @property
+    def can_use_commit_log(self) -> bool:
+        """Whether writes may go through the commit log and a buffer."""
+        return self.log_token > 0 and bool(self._meta.is_complete) and not self._writer.has_failed
+
+    @property
+    def user_count(self) -> int:
+        """The number of users that have keys."""
+        return self._meta.users
 
     def digest(self) -> Digest:
         """Return the digest of the applied rows, without I/O."""
@@ -275,16 +313,44 @@ class ShardStore:
 
     def append(self, records: Sequence[LogRecord]) -> None:
         """Atomically append records after `last`, with one fsync. Raises ValueError for a gap or an overlap."""
-        if not records:
-            return
+        if records:
+            self._write(records, None)
+            self._set_mark()
+
+    def mark_logged(self, record: LogRecord) -> None:
+        """Raise the high-water mark to a record that is durable in the commit log."""
+        self._logged = (record.sequence, record.epoch)
+        self._set_mark()
+
+    def write_back(self, records: Sequence[LogRecord], up_to: int) -> None:
+        """Append those of the consecutive `records` that the log lacks and apply through `up_to`, atomically."""
+        self._write([record for record in records if record.sequence > self._last], up_to)
+
+    def _write(self, records: Sequence[LogRecord], up_to: int | None, *, keeps_tombstones: bool = False) -> None:
+        """Append records and optionally apply the log, in one transaction. It is durable if there are records."""
         for expected, record in enumerate(records, self._last + 1):
             if record.sequence != expected:
                 raise ValueError(f"{self.path}: record {record.sequence} cannot follow {expected - 1}")
-        with self._writer.transaction(is_durable=True) as connection:
-            add_records(connection, records)
-        self._last, self._last_epoch = records[-1].sequence, records[-1].epoch
-        self._set_mark()
-        self._writer.checkpoint_if_due(records)
+        meta, first, log_bytes, token = self._meta, self._first, self._log_bytes, self.log_token
+        applied: list[LogRecord] = []
+        with self._writer.transaction(is_durable=bool(records)) as connection:
+            if records:
+                add_records(connection, records)
+                token = renew_log_token(connection)
+            if up_to is not None:
+                applied += log_records(connection, self.path, meta.applied + 1, min(up_to, self._last))
+                applied += records[: max(0, up_to - self._last)]
+                if len(applied) != max(0, up_to - meta.applied):
+                    raise corruption_error(self.path, f"records are missing between {meta.applied} and {up_to}")
+                meta = self._apply_records(connection, applied, keeps_tombstones=keeps_tombstones)
+                first, log_bytes = trim(
+                    connection, first, meta.applied, log_bytes + sum(len(record.payload) for record in applied),
+                    records_kept=self.settings.log_records_kept, bytes_kept=self.settings.log_bytes_kept,
+                )  # fmt: skip
+        self._meta, self._first, self._log_bytes, self.log_token, self._median = meta, first, log_bytes, token, None
+        if records:
+            self._last, self._last_epoch, self._logged = records[-1].sequence, records[-1].epoch, (0, 0)
+        self._writer.checkpoint_if_due([*records, *applied])
 
     def truncate(self, last: int) -> None:
         """Delete the records after `last`. Raises ValueError if `last` is below `applied`."""
@@ -298,7 +364,8 @@ class ShardStore:
         self._lower_mark(Mark(last, last_epoch, self._meta.epoch_seen, bool(self._meta.is_complete)))
         with self._writer.transaction(is_durable=True) as connection:
             delete_after(connection, last)
-        self._last, self._last_epoch = last, last_epoch
+            token = renew_log_token(connection)
+        self._last, self._last_epoch, self.log_token = last, last_epoch, token
 
     # Table updates
 
@@ -309,38 +376,30 @@ class ShardStore:
         """
         if up_to > self._last:
             raise ValueError(f"{self.path}: record {up_to} cannot be applied, the last one is {self._last}")
-        meta = self._meta
-        if up_to <= meta.applied and (keeps_tombstones or not meta.tombstones):
-            return self.digest()
-        settings = self.settings
-        with self._writer.transaction(is_durable=False) as connection:
-            records = list(log_records(connection, self.path, meta.applied + 1, up_to))
-            if len(records) != max(0, up_to - meta.applied):
-                raise corruption_error(self.path, f"records are missing between {meta.applied} and {up_to}")
-            tables = Tables(connection, self.path, meta, keeps_tombstones=keeps_tombstones)
-            if records:
-                tables.meta = replace(
-                    meta, applied=up_to, applied_epoch=records[-1].epoch,
-                    newest_ms=max(meta.newest_ms, max(record.time_ms for record in records)),
-                )  # fmt: skip
-            effects = [(record, replication_pb2.Effects.FromString(record.payload)) for record in records]
-            tables.put_effects((record.sequence, effect) for record, effect in effects)
-            tables.put_requests(
-                (effect.user.encode(), effect.request_id.encode(), record.sequence, record.time_ms)
-                for record, effect in effects if effect.request_id
-            )  # fmt: skip
-            limit = REQUESTS_EXPIRED_MAX + len(records)
-            tables.expire_requests(settings.remembered_ms, settings.requests_kept, limit)
-            tables.drop_tombstones()
-            write_meta(connection, tables.meta)
-            log_bytes = self._log_bytes + sum(len(record.payload) for record in records)
-            first, log_bytes = trim(
-                connection, self._first, tables.meta.applied, log_bytes,
-                records_kept=settings.log_records_kept, bytes_kept=settings.log_bytes_kept,
-            )  # fmt: skip
-        self._meta, self._first, self._log_bytes, self._median = tables.meta, first, log_bytes, None
-        self._writer.checkpoint_if_due(records)
+        if up_to > self._meta.applied or (self._meta.tombstones and not keeps_tombstones):
+            self._write((), up_to, keeps_tombstones=keeps_tombstones)
         return self.digest()
+
+    def _apply_records(
+        self, connection: sqlite3.Connection, records: Sequence[LogRecord], *, keeps_tombstones: bool
+    ) -> Meta:
+        meta, settings = self._meta, self.settings
+        if records:
+            meta = replace(
+                meta, applied=records[-1].sequence, applied_epoch=records[-1].epoch,
+                newest_ms=max(meta.newest_ms, max(record.time_ms for record in records)),
+            )  # fmt: skip
+        tables = Tables(connection, self.path, meta, keeps_tombstones=keeps_tombstones)
+        effects = [(record, replication_pb2.Effects.FromString(record.payload)) for record in records]
+        tables.put_effects((record.sequence, effect) for record, effect in effects)
+        tables.put_requests(
+            (effect.user.encode(), effect.request_id.encode(), record.sequence, record.time_ms)
+            for record, effect in effects if effect.request_id
+        )  # fmt: skip
+        tables.expire_requests(settings.remembered_ms, settings.requests_kept, REQUESTS_EXPIRED_MAX + len(records))
+        tables.drop_tombstones()
+        write_meta(connection, tables.meta)
+        return tables.meta
 
     def begin_copy(self, start: int, start_epoch: int) -> None:
         """Delete all rows and records, mark the store incomplete, and set `applied` and `last` to `start`."""
@@ -353,7 +412,8 @@ class ShardStore:
             for table in ("entries", "users", "requests", "log"):
                 connection.execute(f"DELETE FROM {table}")
             write_meta(connection, meta)
-        self._meta, self._median, self._log_bytes = meta, None, 0
+            token = renew_log_token(connection)
+        self._meta, self._median, self._log_bytes, self.log_token = meta, None, 0, token
         self._first, self._last, self._last_epoch = start + 1, start, start_epoch
         self._set_mark()
 
@@ -399,9 +459,10 @@ class ShardStore:
 
     def _set_mark(self) -> None:
         meta = self._meta
+        last, last_epoch = max(self._logged, (self._last, self._last_epoch))
         # The mark is only a cross-check. A full disk may leave it stale, but must not fail the operation.
         with suppress(OSError):
-            self._mark_file.write(Mark(self._last, self._last_epoch, meta.epoch_seen, bool(meta.is_complete)))
+            self._mark_file.write(Mark(last, last_epoch, meta.epoch_seen, bool(meta.is_complete)))
 
     def _lower_mark(self, mark: Mark) -> None:
         with translate_errors(self.path):

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from coordinator.model import HASH_SPACE, ManualClock
 from coordinator.model.errors import CorruptData
+from tests.support.commit_loop import commit_loop
 from worker_agent.replication.interface import ReadChunk, SeeEpoch, StoreDone, StoreFailed
 from worker_agent.shards.integrity import ScrubStats
 from worker_agent.shards.scrub import EMPTY_WAIT_S_MAX, Scrub, batch_count
@@ -89,8 +89,8 @@ async def test_a_question_to_a_store_ends_in_any_case(tmp_path: Path) -> None:
     def corruption(store: ShardStore) -> int:
         raise CorruptData("it is damaged")
 
-    with ThreadPoolExecutor(1) as pool:
-        queue = StoreQueue(store, pool, pool, events.append)
+    async with commit_loop(tmp_path) as commits:
+        queue = StoreQueue(store, commits, events.append)
         assert await queue.call(lambda store: store.position().last) == 0
         with pytest.raises(CorruptData):
             await queue.call(corruption)
@@ -108,8 +108,8 @@ async def test_chunks_of_a_copy_are_read_beside_what_else_is_done(tmp_path: Path
     events: asyncio.Queue[StoreDone | StoreFailed] = asyncio.Queue()
     gate = threading.Event()
 
-    with ThreadPoolExecutor(1) as pool, ThreadPoolExecutor(1) as copies_pool:
-        queue = StoreQueue(store, pool, copies_pool, events.put_nowait)
+    async with commit_loop(tmp_path) as commits:
+        queue = StoreQueue(store, commits, events.put_nowait)
         held = asyncio.create_task(queue.call(lambda store: gate.wait(10)))
         await asyncio.sleep(0)  # It has its turn: the others stand behind it.
         chunk = ReadChunk("w2", b"")

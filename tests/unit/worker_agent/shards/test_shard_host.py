@@ -6,7 +6,6 @@ import asyncio
 import sqlite3
 import threading
 from collections.abc import AsyncIterator, Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -18,6 +17,7 @@ from coordinator.api.v1 import replication_pb2, session_pb2
 from coordinator.config.settings import StateSettings
 from coordinator.model import HASH_SPACE, Monotonic, SystemClock
 from coordinator.model.errors import CorruptData, OutcomeUnknown
+from tests.support.commit_loop import commit_loop
 from worker_agent.replication import core, follower
 from worker_agent.replication.interface import (
     PeerConnected,
@@ -38,6 +38,7 @@ from worker_agent.shards.opening import find_store
 from worker_agent.shards.shard import Shard
 from worker_agent.state.interface import Endpoint
 from worker_agent.storage import queue as store_queue
+from worker_agent.storage.commit_log import CommitLog
 from worker_agent.storage.database import SyncFailed
 from worker_agent.storage.interface import LogRecord
 from worker_agent.storage.queue import StoreQueue
@@ -85,9 +86,11 @@ class AssignmentTracker:
                 await self.next_change()
 
     async def put(self, key: str) -> None:
-        """A write."""
+        """Write a key and flush it, so that the test can corrupt it in the database."""
         effects = replication_pb2.Effects(user="ann", effects=[replication_pb2.Effect(key=key, value=b"value")])
         await self.shard.submit(effects.SerializeToString())
+        assert self.shard._queue is not None
+        await self.shard._queue.call(lambda store: None)
 
     def corruption(self) -> None:
         """Somebody changes the rows behind the store's back."""
@@ -115,12 +118,10 @@ class AssignmentTracker:
 @pytest.fixture
 async def hosting(tmp_path: Path) -> AsyncIterator[AssignmentTracker]:
     """A shard that has one replica, which serves it."""
-    with ThreadPoolExecutor(2) as pool:
+    async with commit_loop(tmp_path) as commits:
         context = ShardContext(
             node_id="w1",
-            pool=pool,
-            openings_pool=pool,
-            copies_pool=pool,
+            commits=commits,
             clock=SystemClock(),
             store_settings=StoreSettings(),
             replica_settings=ReplicaSettings(replica_lease_s=0.1, heartbeat_s=0.02),
@@ -185,11 +186,11 @@ async def test_a_last_copy_takes_writes_again_after_a_failed_sync(
             raise OSError(faults.pop(0))
         copy_wal(path)
 
-    def open_store(store: ShardStore) -> ShardStore:
+    def open_store(store: ShardStore, logged: Sequence[LogRecord]) -> ShardStore:
         if faults:
             store.close()
             raise OSError(faults.pop())
-        return reopen_store(store)
+        return reopen_store(store, logged)
 
     monkeypatch.setattr(store_queue, "copy_wal", write_log)
     monkeypatch.setattr(store_queue, "reopen_store", open_store)
@@ -224,8 +225,8 @@ async def test_what_follows_from_the_first_half_of_a_batch_is_dropped_with_the_s
             queue.put(SeeEpoch(2))
             queue.start()
 
-    with ThreadPoolExecutor(1) as pool:
-        queue = StoreQueue(create_store(tmp_path / "1.sqlite", 1, 0, HASH_SPACE), pool, pool, take)
+    async with commit_loop(tmp_path) as commits:
+        queue = StoreQueue(create_store(tmp_path / "1.sqlite", 1, 0, HASH_SPACE), commits, take)
         queue.put(SeeEpoch(1))
         queue.put(ReadLog("w2", 0))
         queue.start()
@@ -333,14 +334,14 @@ async def test_a_corrupted_record_costs_a_last_copy_nothing(
 async def test_a_disk_that_hangs_is_told(hosting: AssignmentTracker, monkeypatch: pytest.MonkeyPatch) -> None:
     """No write fails, and none ends: after a while the shard counts as one that takes none, until that write ends."""
     begun, goes_on = asyncio.Event(), threading.Event()
-    loop, append = asyncio.get_running_loop(), ShardStore.append
+    loop, write = asyncio.get_running_loop(), CommitLog.write
 
-    def hang(store: ShardStore, records: Sequence[LogRecord]) -> None:
+    def hang(log: CommitLog, offset: int, frame: bytes) -> None:
         loop.call_soon_threadsafe(begun.set)
         goes_on.wait(10)
-        append(store, records)
+        write(log, offset, frame)
 
-    monkeypatch.setattr(ShardStore, "append", hang)
+    monkeypatch.setattr(CommitLog, "write", hang)
     writing = asyncio.create_task(hosting.put("a"))
     await begun.wait()
     assert not hosting.shard.problem, "it may only be slow"
@@ -452,7 +453,7 @@ async def host(tmp_path: Path) -> AsyncIterator[tuple[Shards, Peers]]:
         ),
         Peers(),
     )  # fmt: skip
-    shards.attach(peers)  # type: ignore[arg-type]
+    shards.attach(peers)
     yield shards, peers
     await shards.close()
 

@@ -34,7 +34,7 @@ class Peers:
     def __init__(self) -> None:
         self.said: asyncio.Queue[replication_pb2.ShardMessage] = asyncio.Queue()
 
-    def follow(self, peers: dict[str, str]) -> None:
+    def follow(self, peers: object) -> None:
         """Nothing to do: nobody is there."""
 
     def open_peers(self) -> tuple[str, ...]:
@@ -58,7 +58,7 @@ def make(path: Path, restored_cluster_id: str = "", **settings: Any) -> tuple[Sh
         restored_cluster_id=restored_cluster_id,
     )
     peers = Peers()
-    shards.attach(peers)  # type: ignore[arg-type]
+    shards.attach(peers)
     return shards, peers
 
 

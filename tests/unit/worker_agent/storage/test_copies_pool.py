@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from worker_agent.storage.queue import COPIES_NICE, make_copies_pool
+from worker_agent.storage.pools import COPIES_NICE, make_copies_pool
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only on Linux has each thread a priority of its own")

@@ -70,15 +70,15 @@ def say(**what: int | str) -> None:
     os.write(2, b"@" + json.dumps(what).encode())
 
 
-def recorded(directory: Path, seed: int) -> list[Event]:
+def recorded(directory: Path, seed: int, module: str = __name__) -> list[Event]:
     """What the process did. Skips where strace is missing or may not trace."""
     strace, work = shutil.which("strace"), directory / "work"
     if strace is None:
         pytest.skip("needs strace")
     work.mkdir()
     trace = directory / "trace"
-    code = f"import pathlib, sys; from {__name__} import main; main(pathlib.Path(sys.argv[1]), {{}})"
-    command = [strace, "-f", "-o", str(trace), "-xx", "-s", "100000", "-e", f"trace={CALLS}",
+    code = f"import pathlib, sys; from {module} import main; main(pathlib.Path(sys.argv[1]), {{}})"
+    command = [strace, "-f", "-o", str(trace), "-xx", "-s", "300000", "-e", f"trace={CALLS}",
                sys.executable, "-c", code.format(seed), str(work / "s.db")]  # fmt: skip
     ran = subprocess.run(command, capture_output=True, check=False)
     if b"ptrace" in ran.stderr.lower():
