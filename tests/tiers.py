@@ -32,6 +32,8 @@ FULL_TIER = (
     "*::test_a_full_disk_refuses_writes_and_is_used_again",
     "*::test_a_real_disk_that_is_full",
     "*::test_leases_count_the_time_that_the_machine_slept",
+    "*::test_restart_on_a_full_disk",
+    "*/test_commit_power.py::*",
     "*/test_full_worker.py::*",
     "*/test_store_power.py::*",
     # Long fault injection on real processes. The simulations and `clusterctl dev --check` cover the default tier.

@@ -11,7 +11,7 @@ has a plan of its own, with the faults that matter to it and no others, so that 
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 
 import pytest
@@ -58,6 +58,23 @@ def test_the_seeds_reach_what_they_are_for() -> None:
 def test_seed(seed: int) -> None:
     """Shards with their clients through seconds of faults: right at every step, whole, equal and complete after."""
     reached(seed)
+
+
+def run_idle_seed(seed: int) -> int:
+    """Play a seed whose shards are mostly idle, and return the number of leases renewed per pair of workers."""
+    return run_seed(seed, replace(Plan.of_seed(seed), think_s=2.0)).checks.counts["leases renewed"]
+
+
+def test_idle_shards_stay_safe_under_faults() -> None:
+    """Lease exclusivity, stale-read ages and recovery also hold when faults hit idle shards."""
+    assert sum(map(run_idle_seed, range(20))) > 100
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(0)
+def test_idle_replica_campaign(capsys: pytest.CaptureFixture[str]) -> None:
+    """Play as many idle seeds as SIM_SEEDS says."""
+    play_campaign(run_idle_seed, 5_000, capsys)
 
 
 @pytest.mark.campaign

@@ -2,6 +2,8 @@
 
 - `put_ms`, `get_ms`: each call of one client after the other, and of 64 at once; values of 200 bytes.
 - `puts_per_s`, `gets_per_s`: the same, and with `call batch` 500 operations in one call (a pipeline there).
+- With `shards`: ours alone at 64 and 1,024 shards. `idle_cpu_percent` (of one core) and `cpu_ms_per_put` are summed
+  over the three workers; `memory_mib` is the largest worker's resident memory after the load.
 
 Ours is durable: acknowledged means synced on two workers' disks. `redis` acknowledges from the memory of one process;
 `redis-durable` syncs its log at every write and waits for the replica, which is the like of ours. Ours speaks mutual
@@ -15,10 +17,13 @@ import random
 import sys
 import tempfile
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
+import psutil
+
+from coordinator.config.settings import ClusterConfig
 from tools.benchmarks.redis_cluster import RedisSystem
 from tools.benchmarks.result import Emit, Params, emit_quantiles
 from tools.benchmarks.state_load import BATCH, Ledger, closed_loop, fill, value_of
@@ -33,15 +38,18 @@ class Size:
     numbers: int = 20_000
     load_s: float = 8.0
     warm_up_s: float = 1.0
+    shard_counts: tuple[int, ...] = (64, 1_024)
 
 
-QUICK = Size(numbers=2_000, load_s=1.5, warm_up_s=0.5)
+QUICK = Size(numbers=2_000, load_s=1.5, warm_up_s=0.5, shard_counts=(64,))
 CLIENTS = (1, 64)
 BATCH_CLIENTS = (1, 4)
+START_TIMEOUT_S = 180.0
 
 
 def run(emit: Emit, size: Size | None = None) -> None:
-    """Measures everything; about three minutes."""
+    """Measures everything; about five minutes."""
+    size = size or Size()
     makers: list[Callable[[Path], System]] = [OurSystem, RedisSystem, partial(RedisSystem, is_durable=True)]
     for make in makers:
         with tempfile.TemporaryDirectory(prefix="coordinator-bench-") as directory:
@@ -52,9 +60,54 @@ def run(emit: Emit, size: Size | None = None) -> None:
                 continue
             try:
                 system.start()
-                asyncio.run(_measure(emit, system, size or Size()))
+                asyncio.run(_measure(emit, system, size))
             finally:
                 system.close()
+    for shards in size.shard_counts:
+        measure_shard_count(emit, size, shards)
+
+
+def measure_shard_count(emit: Emit, size: Size, shards: int) -> None:
+    """Measure idle CPU, put throughput and memory in a new cluster with this many shards."""
+
+    def change(config: ClusterConfig) -> ClusterConfig:
+        return replace(config, placement=replace(config.placement, shards=shards))
+
+    with tempfile.TemporaryDirectory(prefix="coordinator-bench-") as directory:
+        system = OurSystem(Path(directory), change=change)
+        try:
+            system.cluster.start()
+            system.cluster.wait_ready(START_TIMEOUT_S)
+            asyncio.run(_measure_workers(emit, system, size, {"shards": shards}))
+        finally:
+            system.close()
+
+
+async def _measure_workers(emit: Emit, system: OurSystem, size: Size, params: Params) -> None:
+    workers = [psutil.Process(system.cluster.process(id).process_id) for id in system.cluster.worker_ids]
+    store, ledger, rng = system.store(), Ledger(), random.Random(0)
+
+    def cpu_s() -> float:
+        return sum(times.user + times.system for times in map(psutil.Process.cpu_times, workers))
+
+    async def put() -> int:
+        await store.put(rng.randrange(size.numbers), value_of(ledger.next()))
+        return 1
+
+    try:
+        await asyncio.sleep(size.load_s / 2)  # Let the first statistics reports and the scrub's survey finish.
+        before_s = cpu_s()
+        await asyncio.sleep(size.load_s)
+        emit(system.name, "idle_cpu_percent", 100 * (cpu_s() - before_s) / size.load_s, "%", params)
+        await fill(store, ledger, size.numbers)
+        before_s, puts_before = cpu_s(), ledger.counter
+        # Run longer than elsewhere, so that deferred flushes are included in the cost.
+        rate, _ = await closed_loop(put, max(CLIENTS), 4 * size.load_s, size.warm_up_s)
+        emit(system.name, "puts_per_s", rate, "1/s", {**params, "clients": max(CLIENTS)})
+        emit(system.name, "cpu_ms_per_put", 1_000 * (cpu_s() - before_s) / (ledger.counter - puts_before), "ms", params)
+        emit(system.name, "memory_mib", max(worker.memory_info().rss for worker in workers) / 2**20, "MiB", params)
+    finally:
+        await store.close()
 
 
 def run_quick(emit: Emit) -> None:

@@ -134,6 +134,21 @@ class Backup:
             case _:
                 pass
 
+    def renew_lease(self, now: Monotonic, node_id: str, epoch: int, last: int, heard_at: Monotonic) -> bool:
+        """Grant an idle primary's lease. Returns False if this replica needs a full heartbeat instead."""
+        core, disk = self._core, self._disk
+        if node_id != self._primary_id or epoch != core.epoch_seen or epoch == self._handoff_epoch:
+            return False
+        if not last == self._matched == disk.last == disk.position.applied == self._compared_until - 1:
+            return False
+        has_work = disk.operations or self._pending or self._probe_us is not None or core.block_reason
+        if has_work or self.is_different or core.is_unconfirmed or core.is_restarted or not core.is_epoch_durable:
+            return False
+        core.grant_lease(now, core.settings.replica_lease_s)
+        if self.fresh_at < heard_at <= now:
+            self.fresh_at = heard_at
+        return True
+
     def _follow(self, node_id: str) -> None:
         self._primary_id = node_id
         self._matched = 0

@@ -196,6 +196,8 @@ class Follower:
     lease_until: Monotonic = LONG_AGO
     sent_at: Monotonic = LONG_AGO
     sent_us: int = 0
+    sent_committed: int = -1
+    """The commit point in the latest Append."""
     probe_at: Monotonic = LONG_AGO
     waits_since: Monotonic | None = None
     """Since when it has been disconnected or has owed a response."""
@@ -266,13 +268,28 @@ class Follower:
 
     def record_ack(self, now: Monotonic, acknowledge: replication_pb2.Acknowledge) -> None:
         """Record the lease, clock reading and durable epoch from an ack."""
-        sent_at_us = acknowledge.sent_at_us
-        self.answered_us = max(self.answered_us, sent_at_us)
         self.epoch_on_disk = max(self.epoch_on_disk, acknowledge.epoch_on_disk)
-        if acknowledge.answered_at_us > self.heard_at_us:
-            self.heard_at_us, self.heard_at = acknowledge.answered_at_us, now
-        if acknowledge.lease_s > 0:
-            self.lease_until = Monotonic(max(self.lease_until, sent_at_us / 1e6 + acknowledge.lease_s))
+        self.record_lease(now, acknowledge.sent_at_us, acknowledge.answered_at_us, acknowledge.lease_s)
+
+    def record_lease(self, now: Monotonic, sent_at_us: int, answered_at_us: int, lease_s: float) -> None:
+        """Record the response to a message sent at `sent_at_us`, with its lease and clock reading."""
+        if sent_at_us > self.answered_us:
+            self.answered_us = sent_at_us
+        if answered_at_us > self.heard_at_us:
+            self.heard_at_us, self.heard_at = answered_at_us, now
+        if lease_s > 0 and (until := sent_at_us / 1e6 + lease_s) > self.lease_until:
+            self.lease_until = Monotonic(until)
+        if self.phase is Phase.STREAMING:
+            self.waits_since = None if sent_at_us >= self.sent_us else Monotonic(sent_at_us / 1e6)
+
+    def request_heartbeat(self) -> None:
+        """Make the next heartbeat due now."""
+        self.sent_at = LONG_AGO
+
+    def is_settled(self, last: int) -> bool:
+        """Return True if it has answered every message, and knows that the log through `last` is committed."""
+        is_healthy = self.phase is Phase.STREAMING and not self.is_different and self.behind_since is None
+        return is_healthy and self.sent_committed == last and self.waits_since is None
 
     def note_sent(self, now: Monotonic, now_us: int, records: Sequence[LogRecord]) -> None:
         """Record a sent Append."""

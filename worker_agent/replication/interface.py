@@ -330,6 +330,11 @@ class ReplicaSettings:
     min_in_sync: int = 1
     """With fewer in-sync replicas the primary also needs its session lease: an eligible replica may replace it."""
 
+    @property
+    def tick_s(self) -> float:
+        """Maximum interval between a primary's steps or lease renewals. A much longer gap indicates a local pause."""
+        return min(self.heartbeat_s, self.lag_timeout_s / 4)
+
 
 class Transport(Protocol):
     """Ordered streams to other workers. transport.py implements them with gRPC."""

@@ -120,6 +120,28 @@ class Primary:
         """Whether an ack needs no further processing, which is the common case."""
         return not (self._barriers or self.view.handoff_to) and self.streams.is_idle
 
+    def needs_only_leases(self, now: Monotonic) -> bool:
+        """Return True if nothing but lease renewals is due until the next event."""
+        core, last = self._core, self._tail.last
+        if self._disk.position.applied != last or self._disk.operations:
+            return False
+        if not all(each.is_settled(last) for each in self.streams.required):
+            return False
+        return self.is_idle and core.is_epoch_durable and not core.block_reason and self.streams.have_leases(now)
+
+    def begin_renewal(self, now: Monotonic, now_us: int) -> bool:
+        """Record that a lease renewal replaces this idle primary's heartbeats. Returns False if it must run instead."""
+        required = self.streams.required
+        for follower in required:
+            if follower.waits_since is not None:
+                return False
+        if not self.streams.have_leases(now):
+            return False
+        self.fresh_at = self._pumped_at = now
+        for follower in required:
+            follower.note_sent(now, now_us, ())
+        return True
+
     def may_read(self, now: Monotonic) -> bool:
         """Return True if the applied rows are safe for a linearizable read."""
         return self.is_serving and (self.streams.have_leases(now) or not self._core.protections.checks_lease)
@@ -392,7 +414,7 @@ class Primary:
     def next_wake(self, now: Monotonic) -> Monotonic:
         """Return the latest time at which `pump` must run again."""
         settings, streams = self._core.settings, self.streams
-        deadlines = [Monotonic(now + min(settings.heartbeat_s, settings.lag_timeout_s / 4))]
+        deadlines = [Monotonic(now + settings.tick_s)]
         is_sending = streams.epoch > 0 and self.state not in (State.WAITING, State.HANDED_OFF)
         for follower in streams.followers.values() if is_sending else ():
             if follower.phase is Phase.PROBING:

@@ -31,7 +31,7 @@ from coordinator.model import Monotonic
 from coordinator.model.errors import CoordinatorError, CorruptData, NotPrimary, OutcomeUnknown
 from worker_agent.replication.backup import Backup
 from worker_agent.replication.core import LONG_AGO, Core, Protections
-from worker_agent.replication.follower import CopyProgress
+from worker_agent.replication.follower import CopyProgress, Follower
 from worker_agent.replication.interface import (
     ApplyLog,
     Assigned,
@@ -158,6 +158,26 @@ class Replica:
         assert not (self._lost_reason and self._role), "a lost replica must have no role"
         if self._role:
             self._role.validate()
+
+    # Lease renewals (idle.py)
+
+    def idle_primary(self, now: Monotonic) -> Primary | None:
+        """Return the primary role if it needs only lease renewals and has no lag report to withdraw."""
+        role, report = self._role, self._reported
+        if isinstance(role, Primary) and role.needs_only_leases(now) and report and not report.lagging:
+            return role
+        return None
+
+    def renew_lease(self, now: Monotonic, node_id: str, epoch: int, last: int, heard_at: Monotonic) -> bool:
+        """Grant an idle primary's lease, or return False."""
+        return isinstance(self._role, Backup) and self._role.renew_lease(now, node_id, epoch, last, heard_at)
+
+    def follower(self, node_id: str, epoch: int) -> Follower | None:
+        """Return a follower's progress if this replica has been primary since `epoch`."""
+        role = self._role
+        if isinstance(role, Primary) and role.since_epoch <= epoch <= role.view.epoch:
+            return role.streams.followers.get(node_id)
+        return None
 
     # Events
 
@@ -327,8 +347,7 @@ class Replica:
             core.observe_epoch(message.refuse.epoch_seen)
             self._become_backup(now)
             return
-        follower = role.streams.followers.get(node_id)
-        if follower is not None and role.since_epoch <= message.epoch <= role.view.epoch:
+        if (follower := self.follower(node_id, message.epoch)) is not None:
             if missing := follower.ahead_reason(message, core.disk.last):
                 self._mark_lost(missing)
             else:

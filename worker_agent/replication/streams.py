@@ -101,7 +101,10 @@ class Streams:
         """Return True if all required followers' leases are valid. With none, the session lease is used instead."""
         if not self.required:
             return self._core.has_session_lease(now)
-        return all(follower.lease_until > now for follower in self.required) and not self._core.may_be_replaced(now)
+        for follower in self.required:
+            if follower.lease_until <= now:
+                return False
+        return not self._core.may_be_replaced(now)
 
     def holders(self) -> set[str]:
         """Return the required followers that are streaming and have no divergent log suffix."""
@@ -212,11 +215,9 @@ class Streams:
 
     def _on_acknowledge(self, now: Monotonic, follower: Follower, acknowledge: replication_pb2.Acknowledge) -> None:
         follower.record_ack(now, acknowledge)
-        sent_s = acknowledge.sent_at_us / 1e6
         if follower.phase is not Phase.STREAMING:
             return
         follower.has_acknowledged = True
-        follower.waits_since = None if acknowledge.sent_at_us >= follower.sent_us else Monotonic(sent_s)
         # It may acknowledge records that were in flight during the probe. Those will be sent again.
         follower.note_durable(now, min(acknowledge.durable_sequence, follower.next - 1))
         follower.applied = acknowledge.applied_sequence
@@ -360,6 +361,7 @@ class Streams:
         if self._message[0] != key:
             self._message = (key, self._append_message(now, follower, records))
         follower.note_sent(now, now_us, records)
+        follower.sent_committed = position.applied
         self.sent_until = max(self.sent_until, follower.next - 1)
         # Followers at the same position share one message, which must not be modified.
         self._core.send(follower.node_id, self._message[1], is_response=False)

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from coordinator.api.v1 import replication_pb2, session_pb2
 from coordinator.config.settings import ClusterConfig
 from coordinator.model import Clock, Monotonic
+from worker_agent.replication.idle import IdleShards
 from worker_agent.replication.interface import ReplicaSettings
 from worker_agent.shards.handoff_times import HandoffTimes
 from worker_agent.shards.integrity import ScrubStats
@@ -16,10 +17,7 @@ from worker_agent.storage.commit_loop import CommitLoop
 from worker_agent.storage.store import StoreSettings
 
 HEARTBEATS_PER_LEASE = 2
-"""With two renewals per lease, an ack can be half a lease late before reads have to wait.
-
-Heartbeats are the only cost of an idle shard, and most shards are idle most of the time.
-"""
+"""With two renewals per lease, an ack can be half a lease late before reads have to wait."""
 
 
 def replica_settings(config: ClusterConfig) -> ReplicaSettings:
@@ -98,6 +96,7 @@ class ShardContext:
     """Waits for the next change of any shard."""
     on_serving: Callable[[HostedShard, bool], None]
     """Called synchronously and in order when a shard starts or stops serving."""
+    idle: IdleShards
     copy_rate: CopyRate = field(default_factory=CopyRate)
     scrub_stats: ScrubStats = field(default_factory=ScrubStats)
     handoffs: HandoffTimes = field(default_factory=HandoffTimes)

@@ -31,6 +31,7 @@ from coordinator.api.v1 import replication_pb2, session_pb2
 from coordinator.config.settings import StateSettings
 from coordinator.model import Clock, Monotonic
 from coordinator.runtime.threads import in_thread
+from worker_agent.replication.idle import IdleShards
 from worker_agent.replication.interface import (
     PeerConnected,
     PeerLost,
@@ -41,6 +42,7 @@ from worker_agent.replication.interface import (
     ShardView,
     Transport,
 )
+from worker_agent.replication.replica import Replica
 from worker_agent.shards.context import ShardContext
 from worker_agent.shards.handoff_times import HandoffTimes
 from worker_agent.shards.integrity import ScrubStats
@@ -128,6 +130,7 @@ class Shards:
             on_changed=self._on_changed,
             changed=self.changed,
             on_serving=on_serving,
+            idle=IdleShards(replica_settings, self._find_replica, self._advance, self._send),
         )
         self._shutdown_handoff = ShutdownHandoff(self._context)
 
@@ -169,6 +172,7 @@ class Shards:
         self._lows = [shard.view.lo for shard in self._by_range]
         if self._sweeping is None:
             self._sweeping = self._spawn(self._sweep(), "sweep old stores")
+            self._spawn(self._renew_leases(), "renew leases")
             if self._settings.scrub_interval_s:
                 scrub = Scrub(
                     lambda: [shard.integrity for shard in self.shards],
@@ -286,6 +290,7 @@ class Shards:
 
     def on_connected(self, node_id: str) -> None:
         """Tell all shards about a new outgoing stream, since any shard's next assignment may include the peer."""
+        self._context.idle.on_connected(node_id)
         for shard in list(self._shards.values()):
             shard.feed(PeerConnected(node_id))
 
@@ -299,6 +304,8 @@ class Shards:
         shard = self._shards.get(message.shard_id)
         if shard is not None and shard.is_open:
             shard.feed(PeerMessage(node_id, message, is_response))
+        elif not message.shard_id:
+            self._context.idle.on_message(self._clock.monotonic(), node_id, message, is_response)
         elif not is_response:
             if message.WhichOneof("message") == "probe" and len(self._probes) < PROBES_MAX:
                 self._probes[message.shard_id] = PeerMessage(node_id, message, is_response)
@@ -309,6 +316,18 @@ class Shards:
             )
             answer = replication_pb2.ShardMessage(shard_id=message.shard_id, epoch=message.epoch, refuse=refusal)
             self._send(node_id, answer, True)
+
+    async def _renew_leases(self) -> None:
+        while True:
+            await asyncio.sleep(self._context.replica_settings.tick_s)
+            self._context.idle.renew(self._clock.monotonic())
+
+    def _find_replica(self, shard_id: int) -> Replica | None:
+        shard = self._shards.get(shard_id)
+        return None if shard is None else shard.replica
+
+    def _advance(self, shard_id: int) -> None:
+        self._shards[shard_id].advance()
 
     def _send(self, node_id: str, message: replication_pb2.ShardMessage, is_response: bool) -> None:
         if self._replication is not None:

@@ -74,6 +74,11 @@ class Shard:
         return self._replica is not None
 
     @property
+    def replica(self) -> Replica | None:
+        """The state machine, while the shard is open."""
+        return self._replica
+
+    @property
     def is_opening(self) -> bool:
         """True while the store is being opened or created."""
         return self._replica is None and not self._is_lost and not self._is_closed
@@ -195,17 +200,20 @@ class Shard:
 
     def _on_timer(self) -> None:
         self._timer = self._wake_at = None
-        self._advance()
+        self.advance()
 
-    def _advance(self) -> None:
+    def advance(self) -> None:
+        """Let the replica do whatever is due."""
         if self._replica is not None:
             self._run_step(self._replica.on_advance(self._context.clock.monotonic()))
 
     def _run_step(self, step: interface.ReplicaStep) -> None:
         for action in step.actions:
             self._perform(action)
-        # An early wake-up is harmless, and cheaper than moving the timer at every step.
-        if step.next_wake is not None and (self._wake_at is None or step.next_wake < self._wake_at):
+        if self._context.idle.update(self._context.clock.monotonic(), self.view.shard_id, self._replica):
+            self._set_timer(None)
+        elif step.next_wake is not None and (self._wake_at is None or step.next_wake < self._wake_at):
+            # An early wake-up is harmless, and cheaper than moving the timer at every step.
             self._set_timer(step.next_wake)
         if self._queue is not None:
             self._queue.start()
@@ -397,7 +405,7 @@ class Shard:
         self._waiting[token] = future
         if isinstance(event := make_event(token), interface.Submit):
             self._replica.submit(self._context.clock.monotonic(), event)
-            self._context.commits.defer(self._advance)
+            self._context.commits.defer(self.advance)
         else:
             self.feed(event)
         return future

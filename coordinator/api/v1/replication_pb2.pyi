@@ -107,8 +107,10 @@ class ShardMessage(_message.Message):
     HANDOFF_FIELD_NUMBER: _builtins.int
     HANDOFF_ACKNOWLEDGE_FIELD_NUMBER: _builtins.int
     REFUSE_FIELD_NUMBER: _builtins.int
+    RENEW_LEASES_FIELD_NUMBER: _builtins.int
+    LEASES_RENEWED_FIELD_NUMBER: _builtins.int
     shard_id: _builtins.int
-    """The shard."""
+    """The shard; 0 in lease renewals, which cover many shards."""
     epoch: _builtins.int
     """Epoch of the sender's assignment."""
     @_builtins.property
@@ -147,6 +149,14 @@ class ShardMessage(_message.Message):
     def refuse(self) -> Global___Refuse:
         """The receiver knows a higher epoch, or does not hold the shard."""
 
+    @_builtins.property
+    def renew_leases(self) -> Global___RenewLeases:
+        """Requests the leases of idle shards."""
+
+    @_builtins.property
+    def leases_renewed(self) -> Global___LeasesRenewed:
+        """Grants or refuses them."""
+
     def __init__(
         self,
         *,
@@ -161,12 +171,14 @@ class ShardMessage(_message.Message):
         handoff: Global___Handoff | None = ...,
         handoff_acknowledge: Global___HandoffAcknowledge | None = ...,
         refuse: Global___Refuse | None = ...,
+        renew_leases: Global___RenewLeases | None = ...,
+        leases_renewed: Global___LeasesRenewed | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acknowledge", b"acknowledge", "append", b"append", "copy_acknowledge", b"copy_acknowledge", "copy_chunk", b"copy_chunk", "handoff", b"handoff", "handoff_acknowledge", b"handoff_acknowledge", "message", b"message", "position", b"position", "probe", b"probe", "refuse", b"refuse"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acknowledge", b"acknowledge", "append", b"append", "copy_acknowledge", b"copy_acknowledge", "copy_chunk", b"copy_chunk", "handoff", b"handoff", "handoff_acknowledge", b"handoff_acknowledge", "leases_renewed", b"leases_renewed", "message", b"message", "position", b"position", "probe", b"probe", "refuse", b"refuse", "renew_leases", b"renew_leases"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledge", b"acknowledge", "append", b"append", "copy_acknowledge", b"copy_acknowledge", "copy_chunk", b"copy_chunk", "epoch", b"epoch", "handoff", b"handoff", "handoff_acknowledge", b"handoff_acknowledge", "message", b"message", "position", b"position", "probe", b"probe", "refuse", b"refuse", "shard_id", b"shard_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledge", b"acknowledge", "append", b"append", "copy_acknowledge", b"copy_acknowledge", "copy_chunk", b"copy_chunk", "epoch", b"epoch", "handoff", b"handoff", "handoff_acknowledge", b"handoff_acknowledge", "leases_renewed", b"leases_renewed", "message", b"message", "position", b"position", "probe", b"probe", "refuse", b"refuse", "renew_leases", b"renew_leases", "shard_id", b"shard_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["probe", "position", "append", "acknowledge", "copy_chunk", "copy_acknowledge", "handoff", "handoff_acknowledge", "refuse"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["probe", "position", "append", "acknowledge", "copy_chunk", "copy_acknowledge", "handoff", "handoff_acknowledge", "refuse", "renew_leases", "leases_renewed"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
@@ -415,6 +427,98 @@ class Acknowledge(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Acknowledge: _TypeAlias = Acknowledge  # noqa: Y015
+
+@_typing.final
+class RenewLeases(_message.Message):
+    """Replaces the heartbeats of all idle shards that two workers share. The lists are parallel."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_IDS_FIELD_NUMBER: _builtins.int
+    EPOCHS_FIELD_NUMBER: _builtins.int
+    LAST_SEQUENCES_FIELD_NUMBER: _builtins.int
+    SENT_AT_US_FIELD_NUMBER: _builtins.int
+    HEARD_AT_US_FIELD_NUMBER: _builtins.int
+    sent_at_us: _builtins.int
+    """Send time on the sender's monotonic clock, in microseconds. It is echoed and starts the leases."""
+    heard_at_us: _builtins.int
+    """The receiver's latest `answered_at_us`."""
+    @_builtins.property
+    def shard_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Shards whose primary holds valid leases and has committed its whole log."""
+
+    @_builtins.property
+    def epochs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The primary's epoch."""
+
+    @_builtins.property
+    def last_sequences(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The end of its log."""
+
+    def __init__(
+        self,
+        *,
+        shard_ids: _abc.Iterable[_builtins.int] | None = ...,
+        epochs: _abc.Iterable[_builtins.int] | None = ...,
+        last_sequences: _abc.Iterable[_builtins.int] | None = ...,
+        sent_at_us: _builtins.int = ...,
+        heard_at_us: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epochs", b"epochs", "heard_at_us", b"heard_at_us", "last_sequences", b"last_sequences", "sent_at_us", b"sent_at_us", "shard_ids", b"shard_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RenewLeases: _TypeAlias = RenewLeases  # noqa: Y015
+
+@_typing.final
+class LeasesRenewed(_message.Message):
+    """The response to RenewLeases."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SHARD_IDS_FIELD_NUMBER: _builtins.int
+    EPOCHS_FIELD_NUMBER: _builtins.int
+    REFUSED_SHARD_IDS_FIELD_NUMBER: _builtins.int
+    SENT_AT_US_FIELD_NUMBER: _builtins.int
+    ANSWERED_AT_US_FIELD_NUMBER: _builtins.int
+    LEASE_S_FIELD_NUMBER: _builtins.int
+    sent_at_us: _builtins.int
+    """`sent_at_us` of the request."""
+    answered_at_us: _builtins.int
+    """Send time on the sender's monotonic clock, in microseconds."""
+    lease_s: _builtins.float
+    """Lease duration from `sent_at_us`."""
+    @_builtins.property
+    def shard_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Shards whose lease is granted."""
+
+    @_builtins.property
+    def epochs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Their epochs, in the same order."""
+
+    @_builtins.property
+    def refused_shard_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Shards that need a heartbeat of their own."""
+
+    def __init__(
+        self,
+        *,
+        shard_ids: _abc.Iterable[_builtins.int] | None = ...,
+        epochs: _abc.Iterable[_builtins.int] | None = ...,
+        refused_shard_ids: _abc.Iterable[_builtins.int] | None = ...,
+        sent_at_us: _builtins.int = ...,
+        answered_at_us: _builtins.int = ...,
+        lease_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered_at_us", b"answered_at_us", "epochs", b"epochs", "lease_s", b"lease_s", "refused_shard_ids", b"refused_shard_ids", "sent_at_us", b"sent_at_us", "shard_ids", b"shard_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LeasesRenewed: _TypeAlias = LeasesRenewed  # noqa: Y015
 
 @_typing.final
 class CopyChunk(_message.Message):

@@ -19,6 +19,7 @@ from coordinator.model.errors import CoordinatorError, NotPrimary, OutcomeUnknow
 from tests.sim.replica.net import Stream
 from tests.sim.replica.store import ModelBacked, SimStore, payload_of
 from tests.support.replica_driver import perform
+from worker_agent.replication.idle import IdleShards
 from worker_agent.replication.interface import (
     ApplyLog,
     Assigned,
@@ -121,7 +122,11 @@ class Hosted:
     def _advance(self, wake_s: float) -> None:
         if self.is_alive and self._wake_s == wake_s:
             self._wake_s = float("inf")
-            self._take(self.machine.on_advance(self.worker.clock()))
+            self.advance()
+
+    def advance(self) -> None:
+        """Let the machine do whatever is due."""
+        self._take(self.machine.on_advance(self.worker.clock()))
 
     def _take(self, step: ReplicaStep) -> None:
         world = self.worker.world
@@ -140,7 +145,9 @@ class Hosted:
                 case _:
                     self.queue.append(action)
         self._work()
-        if step.next_wake is not None:
+        if self.worker.idle.update(self.worker.clock(), self.shard_id, self.machine):
+            self._wake_s = float("inf")
+        elif step.next_wake is not None:
             wake_s = self.worker.world_time(step.next_wake)
             if wake_s < self._wake_s or self._wake_s < world.now_s:
                 self._wake_s = wake_s
@@ -321,11 +328,23 @@ class Worker:
         self.is_up, self.is_paused = True, False
         self._backlog.clear()
         self.hosted, self.outgoing, self.generation = {}, {}, 0
+        self.idle = IdleShards(
+            self.world.plan.times,
+            lambda shard_id: self.hosted[shard_id].machine if shard_id in self.hosted else None,
+            lambda shard_id: self.hosted[shard_id].advance(),
+            lambda *message: self.send(SendToPeer(*message)),
+        )
         self._lease_until = float("-inf")
         for other in self.world.workers:
             if other != self.name:
                 self.world.net.dial(self.name, other)
         self._beat_on(self.life)
+        self._renew_leases(self.life)
+
+    def _renew_leases(self, life: int) -> None:
+        if self.life == life:
+            self.idle.renew(self.clock())
+            self.world.after(self.world.plan.times.tick_s, lambda: self.enqueue(lambda _: self._renew_leases(life)))
 
     def crash(self, *, is_silent: bool) -> None:
         """The process ends."""
@@ -358,6 +377,7 @@ class Worker:
         """A stream of its own is open."""
         if stream.is_open:
             self.outgoing[stream.other] = stream
+            self.idle.on_connected(stream.other)
             for hosted in list(self.hosted.values()):
                 hosted.feed(PeerConnected(stream.other))
 
@@ -382,6 +402,11 @@ class Worker:
         hosted = self.hosted.get(message.shard_id)
         if hosted is not None:
             hosted.feed(PeerMessage(sender, message, is_response))
+        elif not message.shard_id:
+            self.world.checks.counts["leases renewed"] += len(message.leases_renewed.shard_ids)
+            self.idle.on_message(self.clock(), sender, message, is_response)
+            for each in self.hosted.values():
+                self.world.checks.stepped(each)
         elif not is_response:
             refusal = replication_pb2.ShardMessage(shard_id=message.shard_id, epoch=message.epoch)
             refusal.refuse.reason = "not held here"

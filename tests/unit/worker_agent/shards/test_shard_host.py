@@ -19,6 +19,7 @@ from coordinator.model import HASH_SPACE, Monotonic, SystemClock
 from coordinator.model.errors import CorruptData, OutcomeUnknown
 from tests.support.commit_loop import commit_loop
 from worker_agent.replication import core, follower
+from worker_agent.replication.idle import IdleShards
 from worker_agent.replication.interface import (
     PeerConnected,
     PeerMessage,
@@ -133,6 +134,7 @@ async def hosting(tmp_path: Path) -> AsyncIterator[AssignmentTracker]:
             on_changed=lambda: made.changed.set(),
             changed=lambda: made.next_change(),
             on_serving=lambda shard, is_serving: made.serving.append(is_serving),
+            idle=IdleShards(ReplicaSettings(), lambda shard_id: None, lambda shard_id: None, lambda *message: None),
         )
         shard = Shard(ALONE, tmp_path / "1.sqlite", context, Monotonic(0.0))
         made = AssignmentTracker(tmp_path / "1.sqlite", shard, tally=context.scrub_stats)

@@ -51,7 +51,7 @@ def main(path: Path, seed: int) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs strace")
-@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.full), pytest.param(3, marks=pytest.mark.full)])
+@pytest.mark.parametrize("seed", [1, 2, 3])
 def test_commit_loop_survives_power_loss(tmp_path: Path, seed: int) -> None:
     """Acknowledged appends and truncations survive while the ring wraps, stores flush and the worker stops."""
     events = recorded(tmp_path, seed, __name__)
