@@ -89,6 +89,7 @@ class WriteBuffer:
 
     def append(self, records: Sequence[LogRecord]) -> None:
         """Add records that are durable in the commit log."""
+        self.store.mark_logged(records[-1])
         self._records += records
         self._record_bytes += sum([len(record.payload) for record in records])
         old, last = self.position, records[-1]
@@ -128,6 +129,7 @@ class WriteBuffer:
             old.epoch_seen, old.first, old.last, old.last_epoch, up_to, records[-1].epoch, is_complete=True
         )
         self._digest, self.is_dirty = Digest(up_to, add_digests(digest, 0), rows), True
+        self.store.mark_applied(up_to)
         self.reader().buffered_until = up_to
         return self._digest
 

@@ -15,6 +15,7 @@ stores behind their high-water marks (files.py), so exactly those stores are rep
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import struct
@@ -25,7 +26,6 @@ from typing import NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from coordinator.runtime.files import PRIVATE_FILE_MODE, read_if_exists, sync_directory
-from worker_agent.storage.files import write_at
 from worker_agent.storage.interface import LogRecord, StoreFull
 
 COMMIT_LOG_NAME = "commit.log"
@@ -107,7 +107,7 @@ class CommitLog:
     def __init__(self, path: Path) -> None:
         """Replace the file with an empty one. Raises StoreFull or OSError."""
         self._path = path
-        self._size = 0
+        self._size = self._offset = 0
         self._unchecked_bytes = 0
         path.unlink(missing_ok=True)  # Never truncate it: a store may have a hard link to it.
         self._check_free_space()
@@ -127,12 +127,19 @@ class CommitLog:
             self._check_free_space()
         if (missing := offset + len(frame) - self._size) > 0:
             try:
-                write_at(self._file, self._size, bytes(missing + GROWTH_BYTES))
+                self._write_at(self._size, bytes(missing + GROWTH_BYTES))
             except OSError as error:
                 raise StoreFull(f"cannot extend {self._path}: {error}") from error
             self._size += missing + GROWTH_BYTES
-        write_at(self._file, offset, frame)
+        self._write_at(offset, frame)
         getattr(os, "fdatasync", os.fsync)(self._file.fileno())
+
+    def _write_at(self, offset: int, content: bytes) -> None:
+        if offset != self._offset:  # Avoid the system call, which would give up the GIL once more.
+            self._file.seek(offset)
+        if (written := self._file.write(content)) < len(content):
+            raise OSError(errno.ENOSPC, f"wrote only {written} of {len(content)} bytes", str(self._path))
+        self._offset = offset + written
 
     def _check_free_space(self) -> None:
         self._unchecked_bytes = 0

@@ -171,9 +171,7 @@ class CommitLoop:
         for committer, _ in batch:
             self.pin(committer)
         self._head += len(frame)
-        self._writing = self._loop.run_in_executor(
-            self.pools.commits, _commit, self._file, start % self._log_bytes, frame, batch
-        )
+        self._writing = self._loop.run_in_executor(self.pools.commits, self._file.write, start % self._log_bytes, frame)
         self._writing.add_done_callback(partial(self._on_written, batch))
 
     def _on_written(self, batch: Sequence[tuple[Committer, Entry]], done: asyncio.Future[None]) -> None:
@@ -237,12 +235,6 @@ class CommitLoop:
                 self._file.close()
                 if not self._pins:
                     self._path.unlink()
-
-
-def _commit(file: CommitLog, offset: int, frame: bytes, batch: Sequence[tuple[Committer, Entry]]) -> None:
-    file.write(offset, frame)
-    for committer, entry in batch:
-        committer.store.mark_logged(entry.records[-1])
 
 
 def _replay(log_path: Path, entries: Sequence[Entry], settings: StoreSettings) -> None:

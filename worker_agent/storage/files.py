@@ -14,13 +14,16 @@ operation the mark records the last sequence, the highest epoch, and whether the
 without a sync, which takes about a microsecond. It may be stale after power loss, but it never overstates what was
 durable, so a store that is behind its mark is corrupt. Operations that remove records (truncating, restarting a copy)
 first lower the mark and sync it. An unreadable mark is ignored.
+
+The same file records how far the write buffer has applied the log. A killed process thus still knows which records were
+committed, which is how it recognizes a peer that was restored from an old disk image.
 """
 
 from __future__ import annotations
 
 import contextlib
-import errno
 import logging
+import mmap
 import os
 import struct
 from collections.abc import Iterable
@@ -40,7 +43,10 @@ UNFINISHED = "unfinished"
 """Marker file that stays in a set-aside directory until all stores have been moved there."""
 
 _CONTENT = struct.Struct("<4sQQQ?")
+_APPLIED = struct.Struct("<IQ")
 _CHECKSUM = struct.Struct("<I")
+_APPLIED_OFFSET = _CONTENT.size + _CHECKSUM.size
+_MARK_FILE_BYTES = _APPLIED_OFFSET + _APPLIED.size + _CHECKSUM.size
 _MAGIC = b"mrk1"
 
 
@@ -61,17 +67,6 @@ def corruption_error(path: Path, problem: str) -> CorruptData:
 def store_path(directory: Path, shard_id: int) -> Path:
     """Return the path of a shard's database."""
     return directory / f"{shard_id}{SUFFIX}"
-
-
-def write_at(file: BinaryIO, offset: int, content: bytes) -> None:
-    """Write to an unbuffered file, with one system call where possible. Raises OSError."""
-    if hasattr(os, "pwrite"):
-        written = os.pwrite(file.fileno(), content, offset)
-    else:
-        file.seek(offset)
-        written = file.write(content)
-    if written < len(content):
-        raise OSError(errno.ENOSPC, f"wrote only {written} of {len(content)} bytes")
 
 
 def link_commit_log(log_path: Path, path: Path) -> None:
@@ -105,6 +100,7 @@ class MarkFile:
 
     def __init__(self, path: Path) -> None:
         """Open and lock the mark of the database at `path`. Raises StoreInUse or OSError."""
+        self._mapping: mmap.mmap | None = None
         mark_path = sidecar_path(path, "mark")
         self._file: BinaryIO = os.fdopen(
             os.open(mark_path, os.O_RDWR | os.O_CREAT | getattr(os, "O_BINARY", 0), 0o600), "r+b", buffering=0
@@ -115,28 +111,61 @@ class MarkFile:
             self._file.close()
             raise StoreInUse(f"{path} is already open in this process or another; close it first") from None
 
+    @property
+    def is_mapped(self) -> bool:
+        """Whether the file can be written without a system call, as the event loop requires."""
+        return self._mapping is not None
+
+    def map(self) -> None:
+        """Map the file into memory, as SQLite does with its WAL index. Raises OSError."""
+        if self._mapping is None:
+            # Allocate the space now. A write to the mapping could not report a full disk.
+            while (missing := _MARK_FILE_BYTES - self._file.seek(0, os.SEEK_END)) > 0:
+                self._file.write(bytes(missing))
+            self._mapping = mmap.mmap(self._file.fileno(), _MARK_FILE_BYTES)
+
     def read(self) -> Mark:
         """Return the mark, or an empty one if the file is invalid."""
-        self._file.seek(0)
-        data = self._file.read(_CONTENT.size + _CHECKSUM.size)
-        if len(data) < _CONTENT.size + _CHECKSUM.size:
-            return Mark()
-        content = data[: _CONTENT.size]
-        magic, last, last_epoch, epoch_seen, is_complete = _CONTENT.unpack(content)
-        if magic != _MAGIC or data[_CONTENT.size :] != _CHECKSUM.pack(crc32(content)):
-            return Mark()
-        return Mark(last, last_epoch, epoch_seen, is_complete)
+        magic, *fields = _CONTENT.unpack(self._read(0, _CONTENT.size))
+        return Mark(*fields) if magic == _MAGIC else Mark()
 
     def write(self, mark: Mark, *, sync: bool = False) -> None:
         """Overwrite the mark with one small write, which a process crash cannot tear."""
-        content = _CONTENT.pack(_MAGIC, *mark)
-        write_at(self._file, 0, content + _CHECKSUM.pack(crc32(content)))
+        self._file.seek(0)
+        self._file.write(_with_checksum(_CONTENT.pack(_MAGIC, *mark)))
         if sync:
             os.fsync(self._file.fileno())
 
+    def write_mapped(self, mark: Mark) -> None:
+        """Overwrite the mark through the mapping."""
+        assert self._mapping is not None
+        self._mapping[:_APPLIED_OFFSET] = _with_checksum(_CONTENT.pack(_MAGIC, *mark))
+
+    def read_applied(self, log_token: int) -> int:
+        """Return the applied sequence recorded for this log token, or 0."""
+        token, applied = _APPLIED.unpack(self._read(_APPLIED_OFFSET, _APPLIED.size))
+        return applied if token == log_token else 0
+
+    def write_applied(self, log_token: int, applied: int) -> None:
+        """Record the write buffer's applied sequence, through the mapping."""
+        assert self._mapping is not None
+        self._mapping[_APPLIED_OFFSET:] = _with_checksum(_APPLIED.pack(log_token, applied))
+
+    def _read(self, offset: int, size: int) -> bytes:
+        """Return checksummed content, or zeros if it is invalid."""
+        self._file.seek(offset)
+        data = self._file.read(size + _CHECKSUM.size)
+        return data[:size] if data == _with_checksum(data[:size]) else bytes(size)
+
     def close(self) -> None:
         """Release the lock."""
+        if self._mapping is not None:
+            self._mapping.close()
         self._file.close()
+
+
+def _with_checksum(content: bytes) -> bytes:
+    return content + _CHECKSUM.pack(crc32(content))
 
 
 def publish(new_path: Path, path: Path) -> None:

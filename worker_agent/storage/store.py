@@ -179,8 +179,7 @@ class ShardStore:
         self._logged = (0, 0)
         """Sequence and epoch of the last record that is durable only in the commit log."""
         link = sidecar_path(self.path, "log")
-        if entries := [*logged, *read_entries(link).get(self.shard_id, ())]:
-            self._replay(entries)
+        self._replay([*logged, *read_entries(link).get(self.shard_id, ())])
         self._compare_with_mark(connection)
         self._set_mark()
         if link.exists():
@@ -189,9 +188,10 @@ class ShardStore:
 
     def _replay(self, entries: Sequence[Entry]) -> None:
         records, applied = select_replay(entries, self.log_token, self._last)
-        if records:
+        applied = max(applied, min(self._mark_file.read_applied(self.log_token), self._last + len(records)))
+        if records or applied > self._meta.applied:
             self._write(records, applied, keeps_tombstones=True)
-        else:
+        if entries and not records:
             # The previous process may have written these entries back, but died before the sync.
             with sidecar_path(self.path, "wal").open("ab") as wal:
                 os.fsync(wal.fileno())
@@ -232,7 +232,8 @@ class ShardStore:
     @property
     def can_use_commit_log(self) -> bool:
         """Whether writes may go through the commit log and a buffer."""
-        return self.log_token > 0 and bool(self._meta.is_complete) and not self._writer.has_failed
+        is_prepared = self.log_token > 0 and self._mark_file.is_mapped
+        return is_prepared and bool(self._meta.is_complete) and not self._writer.has_failed
 
     @property
     def user_count(self) -> int:
@@ -320,7 +321,11 @@ class ShardStore:
     def mark_logged(self, record: LogRecord) -> None:
         """Raise the high-water mark to a record that is durable in the commit log."""
         self._logged = (record.sequence, record.epoch)
-        self._set_mark()
+        self._mark_file.write_mapped(Mark(record.sequence, record.epoch, self._meta.epoch_seen, is_complete=True))
+
+    def mark_applied(self, applied: int) -> None:
+        """Record that the write buffer has applied the log through `applied`. This survives a process crash."""
+        self._mark_file.write_applied(self.log_token, applied)
 
     def write_back(self, records: Sequence[LogRecord], up_to: int) -> None:
         """Append those of the consecutive `records` that the log lacks and apply through `up_to`, atomically."""
@@ -463,6 +468,7 @@ class ShardStore:
         # The mark is only a cross-check. A full disk may leave it stale, but must not fail the operation.
         with suppress(OSError):
             self._mark_file.write(Mark(last, last_epoch, meta.epoch_seen, bool(meta.is_complete)))
+            self._mark_file.map()
 
     def _lower_mark(self, mark: Mark) -> None:
         with translate_errors(self.path):

@@ -112,6 +112,19 @@ async def test_buffered_store_matches_a_plain_store(tmp_path: Path, seed: int) -
                 assert read_everything(store.queue.buffer.reader()) == read_everything(plain.reader())
 
 
+@pytest.mark.parametrize("is_flushed", [False, True])
+async def test_applied_position_survives_a_process_crash(tmp_path: Path, is_flushed: bool) -> None:
+    """Exactly the records that were applied in memory are applied after a restart."""
+    async with queued_stores(tmp_path, 1) as [store]:
+        await store.append({"a": b"1"})
+        await store.append({"b": b"1"})
+        if is_flushed:
+            await store.flush()
+        await store.run(ApplyLog(1, keeps_tombstones=False))
+        async with queued_stores(crash_image(tmp_path), 1) as [restarted]:
+            assert restarted.queue.buffer.position == store.queue.buffer.position
+
+
 async def test_snapshot_keeps_buffered_rows(tmp_path: Path) -> None:
     """A snapshot sees earlier unflushed writes, and neither later writes nor their flush."""
     async with queued_stores(tmp_path, 1) as [store]:
