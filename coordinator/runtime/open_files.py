@@ -11,7 +11,7 @@ OPEN_FILES_MAX = 65_536
 def raise_open_file_limit() -> None:
     """Raise the soft limit to OPEN_FILES_MAX, or to the hard limit if that is lower.
 
-    The usual 1,024 is too low: a worker opens up to six files per shard, and a master one connection per client. Child
+    The usual 1,024 is too low: a worker opens up to seven files per shard, and a master one per client. Child
     processes inherit the new limit.
     """
     if sys.platform == "win32":
