@@ -34,8 +34,8 @@ from tools.dev.debian_package import PackageError
 
 Check = Callable[[str], Awaitable[bool]]
 
-CASES = (("leased", 1, 1), ("leased", 64, 50), ("leased", 64, 100_000), ("exact", 1, 1), ("exact", 64, 50))
-"""Kind, concurrent callers and users."""
+CASES = (("exact", 1, 1), ("exact", 64, 50), ("leased", 1, 1), ("leased", 64, 50), ("leased", 64, 100_000))
+"""Kind, concurrent callers and users. The last case leaves many slices to return, which would slow a later one."""
 AMPLE = 10**12
 BUDGET = 1_000
 
@@ -109,7 +109,6 @@ async def _measure_ours(emit: Emit, load_s: float, users: int) -> None:
         await quotas.set("user", limits={"requests_per_min": AMPLE, "tokens_per_min": AMPLE})
         for case in CASES:
             await _measure_rate(emit, OURS, checks[case[0]], load_s, *case)
-            await asyncio.sleep(1)  # Let the slices return.
         for kind, check in checks.items():
             await quotas.set("user", kind, limits={"requests_per_day": BUDGET})
             await _measure_overshoot(emit, OURS, check, kind)
