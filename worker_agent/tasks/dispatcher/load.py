@@ -62,7 +62,7 @@ class LoadMeter:
                 samples[Subject("stage", stage)].add(metrics.get(phase, "tasks_delayed"), count)
         for lane in () if is_throttled else table.ready.lanes.values():
             # More instances would not start these tasks any sooner, so they are not demand.
-            is_blocked, is_limited = machine.has_back_pressure(lane), machine.is_rate_limited(lane, now_s, now_ms)
+            is_blocked, is_limited = machine.has_back_pressure(lane), machine.is_rate_limited(lane, now_s)
             for sample in affected(lane.priority, lane.stage):
                 if is_blocked or is_limited:
                     sample.add("queue_depth", -lane.size)

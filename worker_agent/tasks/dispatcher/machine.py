@@ -505,10 +505,8 @@ class DispatchMachine:
         """Return whether a provider has recently throttled the pool, so that more instances would not help."""
         return self._pool_gate is not None and now_ms < self._pool_gate.ends_ms
 
-    def is_rate_limited(self, lane: Lane, now_s: float, now_ms: int) -> bool:
+    def is_rate_limited(self, lane: Lane, now_s: float) -> bool:
         """Return whether a lane waits for a rate limit instead of a slot."""
-        if self._pool_gate and now_ms < self._pool_gate.ends_ms:
-            return True
         # The limit lifts for a moment before each claim. A lane that waits for slots falls a whole burst behind it.
         margin_s = max(0.0, BACKGROUND_BURST_S / 2 - self._background_interval_s)
         return lane.priority == BACKGROUND and self._background_at_s > now_s - margin_s
