@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import operator
 from contextlib import suppress
 
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_STALE
@@ -12,6 +13,7 @@ from coordinator.api.v1.scaling_pb2 import DemandForecast
 from coordinator.api.v1.scaling_types_pb2 import DeletePoolScale
 from coordinator.autoscaling import prediction
 from coordinator.autoscaling.autoscaler import Autoscaler, Observation
+from coordinator.autoscaling.limits import Fleet
 from coordinator.autoscaling.machine import CLUSTER_VERSION, POOL_SCALES, require_scale
 from coordinator.autoscaling.model import Decision
 from coordinator.autoscaling.requests import commit_decision, describe_fleet
@@ -20,9 +22,10 @@ from coordinator.model.errors import CoordinatorError, Refused
 from coordinator.monitoring.monitor import Monitor
 from coordinator.monitoring.registry import Subject
 from coordinator.provisioning.driver import Reconciler, replace_instance
-from coordinator.provisioning.status import pool_status
+from coordinator.provisioning.machine import MANAGED_INSTANCES, MANAGED_POOLS
+from coordinator.provisioning.status import PoolStatus, pool_status
 from coordinator.serving import Master
-from coordinator.tasks.catalog import POOLS
+from coordinator.tasks.catalog import INSTANCES, POOLS
 
 INTERVAL_S = 1.0
 STARTUP_GRACE_S = 15.0
@@ -31,12 +34,30 @@ STARTUP_GRACE_S = 15.0
 _log = logging.getLogger(__name__)
 
 
+class _FleetCache:
+    """Keeps each pool's summary until membership changes, because building one scans every instance."""
+
+    def __init__(self) -> None:
+        self._sources: tuple[object, ...] = (None,)
+        self._pools: dict[str, tuple[PoolStatus, Fleet]] = {}
+
+    def get(self, state: State, pool: str) -> tuple[PoolStatus, Fleet]:
+        sources = (state.nodes, INSTANCES.of(state), MANAGED_INSTANCES.of(state), MANAGED_POOLS.of(state))
+        if not all(map(operator.is_, sources, self._sources)):
+            self._sources, self._pools = sources, {}
+        if pool not in self._pools:
+            status = pool_status(state, pool)
+            self._pools[pool] = status, describe_fleet(state, status)
+        return self._pools[pool]
+
+
 class ScalingLeader:
     """One per master. Get it with `master.shared(ScalingLeader)`."""
 
     def __init__(self, master: Master) -> None:
         self._master = master
         self._monitor = master.shared(Monitor)
+        self._fleets = _FleetCache()
         self.decisions: dict[str, Decision] = {}
         """The latest evaluation of each pool in this term."""
         self.forecasts: dict[str, DemandForecast] = {}
@@ -87,12 +108,13 @@ class ScalingLeader:
 
     async def _evaluate(self, pool: str, autoscaler: Autoscaler) -> None:
         state, subject, clock = await self._state(), Subject("pool", pool), self._master.clock
-        scale, status = POOL_SCALES.of(state).get(pool), pool_status(state, pool)
+        scale = POOL_SCALES.of(state).get(pool)
+        status, fleet = self._fleets.get(state, pool)
         seen = Observation(
             clock.monotonic(),
             clock.wall_ms(),
             self._monitor.values(subject),
-            describe_fleet(state, status),
+            fleet,
             prediction.trusted_slots(self.forecasts.get(pool)),
             lambda condition: self._monitor.evaluate(condition, subject),
         )
@@ -109,7 +131,8 @@ class ScalingLeader:
     async def _publish(self, pool: str) -> int:
         """Publish a pool's committed size as a metric, and return how many instances the provisioner must run."""
         state = await self._state()
-        desired, status = require_scale(state, pool).desired, pool_status(state, pool)
+        desired = require_scale(state, pool).desired
+        status, _ = self._fleets.get(state, pool)
         failures = status.failures if status.is_failing else 0
         self._monitor.publish(Subject("pool", pool), desired_instances=desired, start_failures=failures)
         return max(0, desired - len(status.unmanaged))

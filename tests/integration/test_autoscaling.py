@@ -144,6 +144,11 @@ def test_crashing_instances_cause_an_alert_and_no_climb(tmp_path: Path) -> None:
         (tmp_path / "crash").touch()
         pool.hold(1)
         pool.wait("starts back off", lambda now: now.start_failures >= 2 and now.decision.limit == "failed starts")
+
+        def firing() -> list[str]:
+            return [view.alert.rule for view in pool.client.alerts.list().alerts if view.alert.fired_unix_ms]
+
+        wait_until(lambda: "instance_starts_failing" in firing(), WAIT_S, "an alert fires")
         assert max(each.after for each in pool.history()) == 2
         pool.release()
 
