@@ -106,8 +106,9 @@ def test_resolved_after_channel_and_leader_failure(cluster: LocalCluster, webhoo
     client.alerts.apply([AlertRule(name="outage", condition="shards_unavailable > 0", channels=["ops"])])
     client.alerts.apply([AlertRule(name="stalled", condition="cron_stalled > 0", duration_s=3)])
     cluster.kill("w1")
-    assert run(["--config", str(cluster.config_path), "cron", "apply", str(jobs)]) == 0
     assert "shards_unavailable=2" in received(webhook, "WARNING: outage")
+    # Created any earlier, the job would be dispatched to the dead worker and its next runs skipped as overlaps.
+    assert run(["--config", str(cluster.config_path), "cron", "apply", str(jobs)]) == 0
 
     def states() -> dict[str, str]:
         return {view.alert.rule: view.state for view in client.alerts.list().alerts}
