@@ -140,6 +140,20 @@ FEATURES: tuple[Feature, ...] = (
         event_kinds=("scale",),
     ),
     Feature(
+        "bottlenecks",
+        machine="coordinator.bottlenecks.machine:PART",
+        server="coordinator.bottlenecks.server:PART",
+        roles="coordinator.bottlenecks.roles:ROLES",
+        commands=(
+            CliCommand(
+                "bottlenecks",
+                "coordinator.bottlenecks.cli.commands:bottlenecks",
+                "Show bottlenecks, their evidence and the actions taken.",
+            ),
+        ),
+        event_kinds=("bottleneck", "remediation"),
+    ),
+    Feature(
         "monitoring",
         server="coordinator.monitoring.server:PART",
         roles="coordinator.monitoring.roles:ROLES",

@@ -18,6 +18,7 @@ from coordinator.config.settings import ClusterConfig
 from coordinator.features import load_parts
 from coordinator.machine.state import State, Transition
 from coordinator.model import Clock, WallMs
+from coordinator.model.errors import NotLeader
 
 T = TypeVar("T")
 Call = aio.ServicerContext[Any, Any]
@@ -81,6 +82,13 @@ class Master(Protocol):
     ) -> list[command_pb2.Applied]:
         """Submit (command, request id) pairs in batches. Raises the first refusal after all have been applied."""
         ...
+
+
+def require_leader(master: Master) -> None:
+    """Raise NotLeader, which redirects the client, unless this master leads."""
+    if master.leader_id != master.self_id:
+        address = next((each.grpc_address for each in master.config.masters if each.id == master.leader_id), "")
+        raise NotLeader(f"{master.self_id} is not the leader", master.leader_id, address)
 
 
 @dataclass(frozen=True)

@@ -41,7 +41,8 @@ def require_scale(source: State | Draft, pool: str) -> PoolScale:
     return scale
 
 
-def _scale_pool(draft: Draft, command: scaling_types_pb2.ScalePool) -> None:
+def scale_pool(draft: Draft, command: scaling_types_pb2.ScalePool) -> None:
+    """Apply a decision. Raises Refused if the pool has left the expected revision."""
     # A new row starts at its first size, so that creating it starts no cooldown.
     scale = POOL_SCALES.of(draft).get(command.pool) or PoolScale(command.pool, command.decision.after)
     if command.HasField("expected_revision") and command.expected_revision != scale.revision:
@@ -66,7 +67,7 @@ def _delete(draft: Draft, command: scaling_types_pb2.DeletePoolScale) -> None:
 
 PART = MachinePart(
     handlers={
-        CLUSTER_VERSION: {"scale_pool": _scale_pool, "set_scaling_paused": _set_paused, "delete_pool_scale": _delete}
+        CLUSTER_VERSION: {"scale_pool": scale_pool, "set_scaling_paused": _set_paused, "delete_pool_scale": _delete}
     },
     tables=[POOL_SCALES],
 )

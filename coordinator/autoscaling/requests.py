@@ -1,10 +1,9 @@
-"""Commit size changes for the autoscaler, operators and remediations."""
+"""Plan and commit size changes for the autoscaler, operators and remediations."""
 
 from __future__ import annotations
 
 from statistics import fmean
 
-from coordinator.api.v1.cluster_pb2 import CONSISTENCY_LINEARIZABLE
 from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.scaling_types_pb2 import ScalePool
 from coordinator.autoscaling.limits import Bound, Fleet, limit_scale_out
@@ -37,24 +36,13 @@ async def commit_decision(master: Master, pool: str, revision: int, decision: De
     await master.submit(Command(cause=f"autoscaler/{pool}/{revision}", scale_pool=operation), "", None)
 
 
-async def request_scale_out(
-    master: Master, pool: str, *, reason: str, count: int = 1, dry_run: bool = False
-) -> Decision:
-    """Add up to `count` instances, subject to the same limits and cooldown as a threshold rule.
+def plan_scale_out(settings: PoolScalingSettings, state: State, now_ms: int, reason: str) -> Decision:
+    """Decide whether a remediation may add an instance, under the same limits and cooldown as a threshold rule.
 
-    Returns:
-        The decision. If `after` equals `before`, nothing was committed and `limit` says why.
-
-    Raises:
-        Refused: The pool is not autoscaled (NOT_FOUND), or another decision came first (STALE).
+    If `after` equals `before`, `limit` says why. Raises Refused if the pool has no desired size.
     """
-    settings = require_settings(master, pool)
-    state = await master.read(CONSISTENCY_LINEARIZABLE, None)
-    scale, fleet = require_scale(state, pool), describe_fleet(state, pool_status(state, pool))
-    now_ms, wanted = master.clock.wall_ms(), scale.desired + count
-    size, limit = limit_scale_out(settings, scale, fleet, now_ms, wanted, Bound(fleet.ready + count, Limit.STARTING))
+    scale, fleet = require_scale(state, settings.name), describe_fleet(state, pool_status(state, settings.name))
+    wanted = scale.desired + 1
+    size, limit = limit_scale_out(settings, scale, fleet, now_ms, wanted, Bound(fleet.ready + 1, Limit.STARTING))
     inputs = (("ready_instances", fleet.ready),)
-    decision = Decision(now_ms, scale.desired, size, wanted, Cause.REMEDIATION, reason, limit, inputs)
-    if size > scale.desired and not dry_run:
-        await commit_decision(master, pool, scale.revision, decision)
-    return decision
+    return Decision(now_ms, scale.desired, size, wanted, Cause.REMEDIATION, reason, limit, inputs)

@@ -12,9 +12,9 @@ from coordinator.autoscaling.machine import POOL_SCALES
 from coordinator.autoscaling.model import Cause, Decision, PoolScale
 from coordinator.autoscaling.requests import describe_fleet, require_settings
 from coordinator.machine.state import State
-from coordinator.model.errors import InvalidRequest, NotLeader, RefusalReason, Refused
+from coordinator.model.errors import InvalidRequest, RefusalReason, Refused
 from coordinator.provisioning.status import pool_status
-from coordinator.serving import Call, Master, ServerPart, Service
+from coordinator.serving import Call, Master, ServerPart, Service, require_leader
 
 
 class ScalingService(ScalingServiceServicer):
@@ -27,9 +27,7 @@ class ScalingService(ScalingServiceServicer):
         self, request: scaling_pb2.GetScalingStatusRequest, context: Call
     ) -> scaling_pb2.GetScalingStatusResponse:
         master = self._master
-        if master.leader_id != master.self_id:
-            address = next((each.grpc_address for each in master.config.masters if each.id == master.leader_id), "")
-            raise NotLeader(f"{master.self_id} is not the leader", master.leader_id, address)
+        require_leader(master)
         state = await master.read(CONSISTENCY_LINEARIZABLE, context)
         return scaling_pb2.GetScalingStatusResponse(
             pools=[self._status(state, scale) for scale in self._select(state, request.pool)]

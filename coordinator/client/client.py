@@ -16,6 +16,7 @@ from typing import Self
 from coordinator.alerts import client as alerts
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.autoscaling import client as scaling
+from coordinator.bottlenecks import client as bottlenecks
 from coordinator.client import admin
 from coordinator.client.blocking import Blocking, blocking, blocking_iterator
 from coordinator.client.errors import translate_rpc_errors
@@ -65,6 +66,7 @@ class AsyncClusterClient:
         self.instances = provisioning.AsyncInstancesClient(self._masters)
         self.join_tokens = enrolment.AsyncJoinTokensClient(self._masters)
         self.metrics = monitoring.AsyncMetricsClient(self._masters)
+        self.bottlenecks = bottlenecks.AsyncBottlenecksClient(self._masters)
         self.scaling = scaling.AsyncScalingClient(self._masters)
         self.tokens = tokens.AsyncTokensClient(self._masters)
         self.state = AsyncStateClient(self._state_calls, timeout_s)
@@ -202,6 +204,7 @@ class ClusterClient(Blocking[AsyncClusterClient]):
         self.instances = provisioning.InstancesClient(client.instances, self._loop)
         self.join_tokens = enrolment.JoinTokensClient(client.join_tokens, self._loop)
         self.metrics = monitoring.MetricsClient(client.metrics, self._loop)
+        self.bottlenecks = bottlenecks.BottlenecksClient(client.bottlenecks, self._loop)
         self.scaling = scaling.ScalingClient(client.scaling, self._loop)
         self.alerts = alerts.AlertsClient(client.alerts, self._loop)
         self.tokens = tokens.TokensClient(client.tokens, self._loop)

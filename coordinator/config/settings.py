@@ -11,6 +11,7 @@ from typing import Annotated, Literal
 from coordinator.alerts.settings import AlertSettings
 from coordinator.autoscaling.settings import ScalingSettings
 from coordinator.balancing.settings import HealthSettings
+from coordinator.bottlenecks.settings import BottleneckSettings
 from coordinator.config.addresses import check_address
 from coordinator.config.diagnostics import Report
 from coordinator.config.sdk import BrowserSettings, CacheSettings, LlmSettings
@@ -323,6 +324,7 @@ class ClusterConfig:
     alerts: AlertSettings = field(default_factory=AlertSettings)
     tasks: TaskSettings = field(default_factory=TaskSettings)
     llm: LlmSettings = field(default_factory=LlmSettings)
+    bottlenecks: BottleneckSettings = field(default_factory=BottleneckSettings)
     scaling: ScalingSettings = field(default_factory=ScalingSettings)
     cache: CacheSettings = field(default_factory=CacheSettings)
     browser: BrowserSettings = field(default_factory=BrowserSettings)

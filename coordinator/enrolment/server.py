@@ -24,7 +24,7 @@ from coordinator.security.certificates import key_hash, requested_key
 from coordinator.security.interceptor import caller_of
 from coordinator.serving import Call, Master, ServerPart, Service
 
-MASTER_SECTIONS = ("alerts", "scaling", "provisioner", "provisioners", "workers")
+MASTER_SECTIONS = ("alerts", "bottlenecks", "scaling", "provisioner", "provisioners", "workers")
 """Sections that workers do not receive. Some contain secrets."""
 
 _log = logging.getLogger(__name__)

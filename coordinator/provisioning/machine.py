@@ -80,7 +80,8 @@ def _delete_instance(draft: Draft, instance_id: str) -> None:
         nodes.remove_node(draft, RemoveNode(node_id=instance_id))
 
 
-def _replace_instance(draft: Draft, command: ReplaceInstance) -> None:
+def mark_for_replacement(draft: Draft, command: ReplaceInstance) -> None:
+    """Ask the reconciler to replace an instance. Raises Refused if it is not managed."""
     instance = MANAGED_INSTANCES.of(draft).get(command.id)
     if instance is None:
         advice = "see `clusterctl instances list`"
@@ -103,7 +104,7 @@ def _validate(state: State) -> None:
 
 
 PART = MachinePart(
-    handlers={2: {"update_instances": _update_instances, "replace_instance": _replace_instance}},
+    handlers={2: {"update_instances": _update_instances, "replace_instance": mark_for_replacement}},
     tables=(MANAGED_POOLS, MANAGED_INSTANCES),
     forget_workers=_forget_workers,
     validate=_validate,

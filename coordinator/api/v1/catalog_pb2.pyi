@@ -219,6 +219,8 @@ class AppInstance(_message.Message):
     IS_DRAINING_FIELD_NUMBER: _builtins.int
     IS_ALIVE_FIELD_NUMBER: _builtins.int
     WEIGHT_FIELD_NUMBER: _builtins.int
+    CACHE_SWITCHES_FIELD_NUMBER: _builtins.int
+    RESTART_UNIX_MS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The worker id."""
     incarnation: _builtins.str
@@ -235,9 +237,15 @@ class AppInstance(_message.Message):
     """Set by the masters: this incarnation has a session."""
     weight: _builtins.float
     """Set by the masters: the worker's weight."""
+    restart_unix_ms: _builtins.int
+    """Set by the masters: when they last asked this incarnation to replace its handler processes."""
     @_builtins.property
     def slots(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Slots by pool name."""
+
+    @_builtins.property
+    def cache_switches(self) -> Global___CacheSwitches:
+        """Set by the masters in response to a bottleneck."""
 
     def __init__(
         self,
@@ -251,14 +259,46 @@ class AppInstance(_message.Message):
         is_draining: _builtins.bool = ...,
         is_alive: _builtins.bool = ...,
         weight: _builtins.float = ...,
+        cache_switches: Global___CacheSwitches | None = ...,
+        restart_unix_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cache_switches", b"cache_switches"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "gateway_address", b"gateway_address", "gateway_tls", b"gateway_tls", "id", b"id", "incarnation", b"incarnation", "is_alive", b"is_alive", "is_draining", b"is_draining", "slots", b"slots", "weight", b"weight"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["app", b"app", "cache_switches", b"cache_switches", "gateway_address", b"gateway_address", "gateway_tls", b"gateway_tls", "id", b"id", "incarnation", b"incarnation", "is_alive", b"is_alive", "is_draining", b"is_draining", "restart_unix_ms", b"restart_unix_ms", "slots", b"slots", "weight", b"weight"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AppInstance: _TypeAlias = AppInstance  # noqa: Y015
+
+@_typing.final
+class CacheSwitches(_message.Message):
+    """Run-time changes to ctx.cache on one worker."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COMPRESS_FIELD_NUMBER: _builtins.int
+    WRITE_BEHIND_FIELD_NUMBER: _builtins.int
+    MORE_MEMORY_FIELD_NUMBER: _builtins.int
+    compress: _builtins.bool
+    """Compress the values sent to cache servers."""
+    write_behind: _builtins.bool
+    """Write to the lower tiers in the background."""
+    more_memory: _builtins.bool
+    """Enlarge the memory tier."""
+    def __init__(
+        self,
+        *,
+        compress: _builtins.bool = ...,
+        write_behind: _builtins.bool = ...,
+        more_memory: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compress", b"compress", "more_memory", b"more_memory", "write_behind", b"write_behind"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CacheSwitches: _TypeAlias = CacheSwitches  # noqa: Y015
 
 @_typing.final
 class Catalog(_message.Message):

@@ -9,6 +9,7 @@ changes when their meaning does, and coordinator/machine/snapshot.py reads every
 
 from collections import abc as _abc
 from coordinator.api.v1 import alert_types_pb2 as _alert_types_pb2
+from coordinator.api.v1 import bottleneck_types_pb2 as _bottleneck_types_pb2
 from coordinator.api.v1 import catalog_pb2 as _catalog_pb2
 from coordinator.api.v1 import command_pb2 as _command_pb2
 from coordinator.api.v1 import enrolment_types_pb2 as _enrolment_types_pb2
@@ -130,6 +131,8 @@ class Snapshot(_message.Message):
     APP_INSTANCES_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_FIELD_NUMBER: _builtins.int
     POOL_SCALES_FIELD_NUMBER: _builtins.int
+    BOTTLENECKS_FIELD_NUMBER: _builtins.int
+    REMEDIATIONS_FIELD_NUMBER: _builtins.int
     JOIN_TOKENS_FIELD_NUMBER: _builtins.int
     ENROLMENTS_FIELD_NUMBER: _builtins.int
     MANAGED_POOLS_FIELD_NUMBER: _builtins.int
@@ -217,6 +220,14 @@ class Snapshot(_message.Message):
         """Desired pool sizes, sorted by pool."""
 
     @_builtins.property
+    def bottlenecks(self) -> _containers.RepeatedCompositeFieldContainer[_bottleneck_types_pb2.ActiveBottleneck]:
+        """Sorted by signature and subject."""
+
+    @_builtins.property
+    def remediations(self) -> _containers.RepeatedCompositeFieldContainer[_bottleneck_types_pb2.Remediation]:
+        """Sorted by action and target."""
+
+    @_builtins.property
     def join_tokens(self) -> _containers.RepeatedCompositeFieldContainer[_enrolment_types_pb2.JoinTokenRecord]:
         """Sorted by id."""
 
@@ -282,6 +293,8 @@ class Snapshot(_message.Message):
         app_instances: _abc.Iterable[_catalog_pb2.AppInstance] | None = ...,
         cluster_version: _builtins.int = ...,
         pool_scales: _abc.Iterable[_scaling_types_pb2.PoolScale] | None = ...,
+        bottlenecks: _abc.Iterable[_bottleneck_types_pb2.ActiveBottleneck] | None = ...,
+        remediations: _abc.Iterable[_bottleneck_types_pb2.Remediation] | None = ...,
         join_tokens: _abc.Iterable[_enrolment_types_pb2.JoinTokenRecord] | None = ...,
         enrolments: _abc.Iterable[_enrolment_types_pb2.Enrolment] | None = ...,
         managed_pools: _abc.Iterable[_provisioning_types_pb2.ManagedPool] | None = ...,
@@ -295,7 +308,7 @@ class Snapshot(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alert_groups", b"alert_groups", "alert_rules", b"alert_rules", "alerts", b"alerts", "app_instances", b"app_instances", "cluster_id", b"cluster_id", "cluster_version", b"cluster_version", "ended_moves", b"ended_moves", "enrolments", b"enrolments", "events", b"events", "format_version", b"format_version", "index", b"index", "jobs", b"jobs", "join_tokens", b"join_tokens", "launches", b"launches", "managed_instances", b"managed_instances", "managed_pools", b"managed_pools", "masters", b"masters", "moves", b"moves", "next_event_sequence", b"next_event_sequence", "next_move_id", b"next_move_id", "next_shard_id", b"next_shard_id", "nodes", b"nodes", "pipelines", b"pipelines", "pool_scales", b"pool_scales", "pools", b"pools", "quota_rules", b"quota_rules", "results", b"results", "settings", b"settings", "shards", b"shards", "silences", b"silences", "task_definitions", b"task_definitions", "time_unix_ms", b"time_unix_ms", "tokens", b"tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alert_groups", b"alert_groups", "alert_rules", b"alert_rules", "alerts", b"alerts", "app_instances", b"app_instances", "bottlenecks", b"bottlenecks", "cluster_id", b"cluster_id", "cluster_version", b"cluster_version", "ended_moves", b"ended_moves", "enrolments", b"enrolments", "events", b"events", "format_version", b"format_version", "index", b"index", "jobs", b"jobs", "join_tokens", b"join_tokens", "launches", b"launches", "managed_instances", b"managed_instances", "managed_pools", b"managed_pools", "masters", b"masters", "moves", b"moves", "next_event_sequence", b"next_event_sequence", "next_move_id", b"next_move_id", "next_shard_id", b"next_shard_id", "nodes", b"nodes", "pipelines", b"pipelines", "pool_scales", b"pool_scales", "pools", b"pools", "quota_rules", b"quota_rules", "remediations", b"remediations", "results", b"results", "settings", b"settings", "shards", b"shards", "silences", b"silences", "task_definitions", b"task_definitions", "time_unix_ms", b"time_unix_ms", "tokens", b"tokens"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

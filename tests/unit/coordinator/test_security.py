@@ -15,6 +15,7 @@ from grpc_reflection.v1alpha import reflection_pb2
 
 from coordinator.api.v1 import (
     alert_pb2,
+    bottleneck_pb2,
     catalog_pb2,
     cluster_pb2,
     cron_pb2,
@@ -188,6 +189,7 @@ def services() -> list[ServiceDescriptor]:
     own = (cluster_pb2, cron_pb2, session_pb2, state_pb2, replication_pb2, launch_pb2, enrolment_pb2, provisioning_pb2)
     modules = (
         *own,
+        bottleneck_pb2,
         scaling_pb2,
         alert_pb2,
         quota_pb2,

@@ -24,6 +24,7 @@ from coordinator.model.errors import ConfigError, CoordinatorError
 from coordinator.runtime.backoff import Backoff
 from coordinator.tasks import model
 from worker_agent.quotas.instance import InstanceQuotas
+from worker_agent.sdk.cache.tuning import CacheTuning
 from worker_agent.sdk.resources import SdkSettings
 from worker_agent.tasks.executor.attempt import Services
 from worker_agent.tasks.executor.cache_versions import CacheVersions
@@ -35,6 +36,7 @@ from worker_agent.tasks.executor.supervisor import Supervisor
 from worker_agent.telemetry.recorded import RecordedMetrics
 
 POLL_S = 1.0
+CACHE_MEMORY_FACTOR = 4
 ACK_TIMEOUT_S = 1.0
 """How long shutdown waits for the dispatchers to take back interrupted tasks."""
 
@@ -185,9 +187,19 @@ class Executor:
             if instance is None:  # The masters removed this worker while it was away.
                 await self._register()
             elif instance != self._instance:
-                self._instance = instance
+                self._adopt(instance)
                 self._send_status()
             await asyncio.sleep(POLL_S)
+
+    def _adopt(self, instance: catalog_pb2.AppInstance) -> None:
+        """Store this instance's catalog entry, and apply the remediations in it."""
+        switches = instance.cache_switches
+        memory_factor = CACHE_MEMORY_FACTOR if switches.more_memory else 1
+        self.cache.tuning = CacheTuning(switches.compress, memory_factor, switches.write_behind)
+        if instance.restart_unix_ms > self._instance.restart_unix_ms:
+            _log.warning("restarting the handler processes to relieve memory pressure")
+            self._supervisor.restart()
+        self._instance = instance
 
     async def _register(self) -> None:
         backoff, ours = Backoff(0.05, 2.0), self._registration.instance
@@ -202,7 +214,8 @@ class Executor:
                     self._registration_problem = problem
                     _log.warning("%s; retrying", problem)
             await asyncio.sleep(backoff.next_s())
-        self._instance, self._registration_problem = instance, ""
+        self._adopt(instance)
+        self._registration_problem = ""
         _log.info("app %s registered: slots=%s", ours.app, dict(ours.slots))
 
     def _attach(self) -> None:

@@ -120,6 +120,12 @@ class Supervisor:
             self._isolated.append(process)
             return process
 
+    def restart(self) -> None:
+        """Replace the processes that take attempts. Each one exits when its running attempts have ended."""
+        for group in self._groups:
+            for process in self._usable(group):
+                process.retire()
+
     def trim(self) -> None:
         """Stop the isolated processes that are no longer needed."""
         for process in self._isolated:

@@ -2,25 +2,20 @@
 
 import math
 from dataclasses import replace
-from typing import cast
 
 import pytest
 
-from coordinator.api.v1.command_pb2 import Command, SetClusterVersion
+from coordinator.api.v1.command_pb2 import SetClusterVersion
 from coordinator.api.v1.scaling_types_pb2 import DeletePoolScale, ScalePool, SetScalingPaused
 from coordinator.autoscaling.machine import POOL_SCALES
 from coordinator.autoscaling.model import DECISIONS_KEPT, Decision
 from coordinator.autoscaling.prediction import Predictor, trusted_slots
-from coordinator.autoscaling.requests import request_scale_out
+from coordinator.autoscaling.requests import plan_scale_out
 from coordinator.autoscaling.settings import PoolScalingSettings, ScalingRule, ScalingSettings
 from coordinator.config.loader import parse, render
-from coordinator.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import make_config
 from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
-from coordinator.machine.state import State
-from coordinator.model.clock import ManualClock
 from coordinator.model.errors import ConfigError, Refused
-from coordinator.serving import Master
 from tests.support.machine_driver import MachineDriver
 
 
@@ -57,33 +52,21 @@ def test_history_is_bounded_and_survives_a_snapshot(driver: MachineDriver) -> No
     assert POOL_SCALES.of(decode_snapshot(encode_snapshot(driver.state))) == POOL_SCALES.of(driver.state)
 
 
-async def test_a_remediation_obeys_the_limits(driver: MachineDriver) -> None:
-    """A dry run commits nothing, and repeated requests do not add up."""
+def test_a_remediation_obeys_the_limits(driver: MachineDriver) -> None:
+    """Repeated requests do not add up."""
 
-    class SingleMaster:
-        config = ClusterConfig(scaling=ScalingSettings((PoolScalingSettings("gpt", instances_max=3),)))
-        clock = ManualClock()
+    def plan(after_s: int = 0, pool: str = "gpt", instances_max: int = 3) -> tuple[int, str]:
+        settings = PoolScalingSettings(pool, instances_max=instances_max)
+        decision = plan_scale_out(settings, driver.state, driver.time_ms + after_s * 1_000, "CPU")
+        return decision.after, decision.limit
 
-        async def read(self, *_: object) -> State:
-            return driver.state
-
-        async def submit(self, command: Command, *_: object) -> None:
-            driver.accept(scale_pool=command.scale_pool)
-
-    async def request(count: int, pool: str = "gpt", dry_run: bool = False) -> tuple[int, str]:
-        decision = await request_scale_out(
-            cast(Master, SingleMaster()), pool, reason="CPU", count=count, dry_run=dry_run
-        )
-        return POOL_SCALES.of(driver.state)[pool].desired, decision.limit
-
-    assert await request(1, dry_run=True) == (0, "")
-    assert await request(1) == (1, "")
-    assert await request(1) == (1, "scale-out cooldown")
-    SingleMaster.clock.advance(100)
-    assert await request(1) == (1, "instances not ready")
-    assert await request(9) == (3, "maximum")
+    assert plan() == (1, "")
+    driver.accept(scale_pool=resize(1))
+    assert plan() == (1, "scale-out cooldown")
+    assert plan(100) == (1, "instances not ready")
+    assert plan(100, instances_max=1) == (1, "maximum")
     with pytest.raises(Refused, match="not autoscaled"):
-        await request(1, "other")
+        plan(pool="other")
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,1 @@
+"""Detect bottlenecks and act on them. See README.md."""

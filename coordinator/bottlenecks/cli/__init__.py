@@ -1,0 +1,1 @@
+"""The bottlenecks command of clusterctl."""
