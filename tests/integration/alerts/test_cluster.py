@@ -102,12 +102,13 @@ def test_channel_test(cluster: LocalCluster, webhook: Webhook, capsys: pytest.Ca
 def test_resolved_after_channel_and_leader_failure(cluster: LocalCluster, webhook: Webhook) -> None:
     """A worker outage raises shard and cron alerts. The resolved message survives a failed channel and a failover."""
     client, jobs = cluster.client(), cluster.config_path.with_name("jobs.yaml")
-    jobs.write_text("{id: tick, schedule: '* * * * * *', command: ['true'], start_deadline_s: 0.5}")
+    jobs.write_text(
+        "{id: tick, schedule: '* * * * * *', command: ['true'], start_deadline_s: 0.5, catch_up: none, overlap: allow}"
+    )
     client.alerts.apply([AlertRule(name="outage", condition="shards_unavailable > 0", channels=["ops"])])
     client.alerts.apply([AlertRule(name="stalled", condition="cron_stalled > 0", duration_s=3)])
     cluster.kill("w1")
     assert "shards_unavailable=2" in received(webhook, "WARNING: outage")
-    # Created any earlier, the job would be dispatched to the dead worker and its next runs skipped as overlaps.
     assert run(["--config", str(cluster.config_path), "cron", "apply", str(jobs)]) == 0
 
     def states() -> dict[str, str]:
