@@ -180,6 +180,7 @@ FEATURES: tuple[Feature, ...] = (
         ),
         event_kinds=("quota",),
     ),
+    Feature("ui", commands=(CliCommand("ui", "coordinator.ui.command:ui", "Serve the web dashboard until Ctrl-C."),)),
     Feature(
         "edge",
         commands=(

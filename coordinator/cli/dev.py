@@ -29,11 +29,14 @@ from coordinator.dev import check, demo, quickstart
 from coordinator.dev.app import EXAMPLE_APP, Schemas, has_loop_task, inspect_app, submit_example
 from coordinator.dev.consul_agent import DEFAULT_PORTS, ConsulAgent
 from coordinator.dev.daemons import program
+from coordinator.dev.dashboard import running_dashboard
 from coordinator.dev.errors import LocalError
 from coordinator.dev.local_cluster import LocalCluster, WaitTimeout
 from coordinator.model.errors import CoordinatorError
+from coordinator.tokens.sign_in import sign_in_link
 
 REFRESH_S = 1.0
+DASHBOARD_PORT = 7100
 EVENTS_SHOWN = 8
 KEYS_MIN = 1_000
 """With fewer keys, sampling error alone could fail the balance check."""
@@ -80,7 +83,8 @@ def dev(
     """Run a cluster on this machine until Ctrl-C.
 
     The next start in the same directory resumes with the same data. Masters listen on ports 7101-7103 (gRPC),
-    7151-7153 (Raft) and 7201-7203 (HTTP); workers from 7301 (gRPC), 7401 (HTTP) and 7501 (gateway).
+    7151-7153 (Raft) and 7201-7203 (HTTP); workers from 7301 (gRPC), 7401 (HTTP) and 7501 (gateway). The dashboard uses
+    port 7100, or another if that is taken.
 
     Fifteen example cron jobs submit the app's task `loop(name: str)`. If it has none, they only print a line.
 
@@ -154,12 +158,16 @@ def _run_cluster(directory: Path, app: str | None, workers: int | None, use_cons
             cluster.start([*cluster.master_ids, *worker_ids])
             client = cluster.client(timeout_s=2.0)  # Short, so that the view reports an outage instead of freezing.
             quickstart.wait_serving(cluster, client, worker_ids)
-            click.echo(_summary(cluster, worker_ids, consul, app, tasks))
-            if is_demo:
-                for line in demo.run(client):
-                    click.echo(line)
-            else:
-                (_show_live if sys.stdout.isatty() else _show_events)(cluster, client)
+            with (
+                running_dashboard(cluster, DASHBOARD_PORT) as address,
+                sign_in_link(cluster.client().tokens, address) as link,
+            ):
+                click.echo(_summary(cluster, worker_ids, consul, app, tasks, link))
+                if is_demo:
+                    for line in demo.run(client):
+                        click.echo(line)
+                else:
+                    (_show_live if sys.stdout.isatty() else _show_events)(cluster, client)
         except KeyboardInterrupt:
             click.echo("\nstopping")
         finally:
@@ -168,7 +176,7 @@ def _run_cluster(directory: Path, app: str | None, workers: int | None, use_cons
 
 
 def _summary(
-    cluster: LocalCluster, worker_ids: Sequence[str], consul: ConsulAgent | None, app: str, tasks: Schemas
+    cluster: LocalCluster, worker_ids: Sequence[str], consul: ConsulAgent | None, app: str, tasks: Schemas, link: str
 ) -> str:
     instance = cluster.client().tasks.catalog().instances[worker_ids[0]]
     gateway = f"{'https' if instance.gateway_tls else 'http'}://{instance.gateway_address}/v1/tasks"
@@ -188,6 +196,7 @@ def _summary(
             ),
             *([f"  Consul      {consul.ui_url}"] if consul else []),
             f"  files       {cluster.directory} (cluster.toml, certificates, data, logs)",
+            f"\nOpen the dashboard (this link signs you in as an operator):\n  {link}",
             "\nTry next, in another terminal:",
             *(f"  {command} {example}" for example in (submit_example(tasks), *scaling, *EXAMPLES)),
             "\nCtrl-C stops everything.\n",

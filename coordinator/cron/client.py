@@ -90,11 +90,17 @@ class AsyncCronClient:
         latest: int = 0,
         missed: bool = False,
         since_unix_ms: int = 0,
+        omit_output: bool = False,
         consistency: Consistency = LINEARIZABLE,
     ) -> cron_pb2.ListLaunchesResponse:
         """List the `latest` launches (0 means 100), newest first. `missed` selects those that did not run."""
         request = cron_pb2.ListLaunchesRequest(
-            consistency=consistency, job_id=job_id, latest=latest, missed=missed, since_unix_ms=since_unix_ms
+            consistency=consistency,
+            job_id=job_id,
+            latest=latest,
+            missed=missed,
+            since_unix_ms=since_unix_ms,
+            omit_output=omit_output,
         )
         return await self._masters.call(lambda link: link.stub(CronServiceStub).ListLaunches, request)
 

@@ -206,7 +206,7 @@ class CronService(cron_pb2_grpc.CronServiceServicer):
             if len(response.launches) == (request.latest or LATEST_DEFAULT):
                 break
             if not request.missed or _did_not_run(launch):
-                if response.output_redacted:
+                if response.output_redacted or request.omit_output:
                     launch = replace(launch, output=b"")
                 outputs_bytes += len(launch.output)
                 is_full = outputs_bytes > OUTPUTS_BYTES_MAX

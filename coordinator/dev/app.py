@@ -49,7 +49,10 @@ def has_loop_task(tasks: Schemas) -> bool:
 def submit_example(tasks: Schemas) -> str:
     """Return clusterctl arguments that submit the first task, with placeholder values."""
     name, schema = next(iter(tasks.items()))
-    arguments = {
-        key: _SAMPLES.get(str(schema["properties"][key].get("type")), {}) for key in schema.get("required", ())
-    }
+    arguments = example_arguments(schema)
     return shlex.join(["tasks", "submit", name, "--user", "ann", "--args", json.dumps(arguments), "--wait"])
+
+
+def example_arguments(schema: Mapping[str, Any]) -> dict[str, object]:
+    """Return placeholder values for the required arguments of a task."""
+    return {key: _SAMPLES.get(str(schema["properties"][key].get("type")), {}) for key in schema.get("required", ())}

@@ -26,9 +26,10 @@ SETTINGS = PoolScalingSettings(POOL, instances_max=8, window_s=5, scale_out_cool
 
 
 def configure(config: ClusterConfig) -> ClusterConfig:
-    """Autoscale the example agent's pool with short cooldowns, unless it is configured already."""
+    """Autoscale the example agent's pool with short cooldowns and frequent metrics, unless it is configured already."""
     if config.scaling.pool(POOL):
         return config
+    config = replace(config, monitoring=replace(config.monitoring, interval_s=REPORT_INTERVAL_S))
     return replace(config, scaling=replace(config.scaling, pools=(*config.scaling.pools, SETTINGS)))
 
 

@@ -47,6 +47,11 @@ class CoordinatorError(Exception):
     GRPC_STATUS = "INTERNAL"
     DEFINITE = False
 
+    @property
+    def grpc_status(self) -> str:
+        """Name of the gRPC status for this error."""
+        return self.GRPC_STATUS
+
 
 class DefiniteError(CoordinatorError):
     """Nothing was changed."""

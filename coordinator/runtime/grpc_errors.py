@@ -19,7 +19,7 @@ import grpc
 from grpc import aio
 
 from coordinator.api.v1 import cluster_pb2
-from coordinator.model.errors import CoordinatorError, NotLeader, NotPrimary, Refused, VersionConflict
+from coordinator.model.errors import CoordinatorError, NotLeader, NotPrimary, VersionConflict
 from coordinator.runtime.grpc_handlers import Context, Continuation, HandlerCache, method_name
 from coordinator.runtime.grpc_requests import reject_malformed
 
@@ -34,7 +34,7 @@ Observer = Callable[[str, str, float], None]
 
 def error_status(error: CoordinatorError) -> grpc.StatusCode:
     """Return the gRPC status for an error."""
-    name = error.grpc_status if isinstance(error, Refused) else error.GRPC_STATUS
+    name = error.grpc_status
     return grpc.StatusCode[name]
 
 

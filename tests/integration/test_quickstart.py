@@ -32,6 +32,7 @@ from coordinator.dev.quickstart import (
     with_loop_tasks,
     with_workers,
 )
+from tests.support.dashboard import Visitor
 from tools.dev.bootstrap import clusterctl_arguments
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -139,6 +140,9 @@ def test_second_start_finds_its_state(prepared: Path, tmp_path: Path) -> None:
     try:
         assert re.search(r"gateway +http://127.0.0.1:[1-9]", first.wait_for("Ctrl-C stops everything"))
         assert "you said 'hi'" in first.submit_printed_task()
+        ((url, secret),) = re.findall(r"(http://\S+)/login#(\S+)", first.log.read_text())
+        assert "(operator)" in Visitor(url).sign_in(secret).get("/").text
+        assert secret not in (prepared / "logs" / "ui.log").read_text()
         first.run_loop("loop_14")
         assert "succeeded" in first.ctl("tasks", "list", "--name", "loop").stdout
         before = first.json("status")
@@ -150,6 +154,7 @@ def test_second_start_finds_its_state(prepared: Path, tmp_path: Path) -> None:
     try:
         said = second.wait_for("Ctrl-C stops everything")
         assert "resuming" in said
+        assert second.ctl("tokens", "list").stdout.count("dashboard-") == 1
         assert "my_agent:app (tasks: recall)" in said
         assert "you said 'hi'" in second.submit_printed_task()
         second.run_loop("loop_15")

@@ -488,6 +488,7 @@ class ListLaunchesRequest(_message.Message):
     LATEST_FIELD_NUMBER: _builtins.int
     MISSED_FIELD_NUMBER: _builtins.int
     SINCE_UNIX_MS_FIELD_NUMBER: _builtins.int
+    OMIT_OUTPUT_FIELD_NUMBER: _builtins.int
     consistency: _cluster_pb2.Consistency.ValueType
     """Read consistency."""
     job_id: _builtins.str
@@ -498,6 +499,8 @@ class ListLaunchesRequest(_message.Message):
     """List only launches that did not run: missed, skipped, or cancelled before their first attempt."""
     since_unix_ms: _builtins.int
     """Only launches scheduled at this time or later; 0 for all."""
+    omit_output: _builtins.bool
+    """Leave out the output of every launch."""
     def __init__(
         self,
         *,
@@ -506,10 +509,11 @@ class ListLaunchesRequest(_message.Message):
         latest: _builtins.int = ...,
         missed: _builtins.bool = ...,
         since_unix_ms: _builtins.int = ...,
+        omit_output: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "job_id", b"job_id", "latest", b"latest", "missed", b"missed", "since_unix_ms", b"since_unix_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "job_id", b"job_id", "latest", b"latest", "missed", b"missed", "omit_output", b"omit_output", "since_unix_ms", b"since_unix_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

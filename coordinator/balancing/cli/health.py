@@ -20,7 +20,8 @@ COLUMNS = (Column("NODE"), Column("STATUS"), *(Column(name.upper()) for name in 
 CHECK_LABELS = {"healthy": "ok", "starting": "pending", "degraded": "failed", "unhealthy": "failed"}
 
 
-def _report(view: cluster_pb2.NodeView) -> dict[str, Any]:
+def health_report(view: cluster_pb2.NodeView) -> dict[str, Any]:
+    """Return a worker's id, health status, checks by layer, and reasons."""
     metrics = view.metrics
     if not view.connected or view.node.suspect_since_unix_ms or not metrics.health:
         return {"id": view.node.id, "status": "unreachable", "checks": {}, "reasons": ["no recent heartbeat"]}
@@ -52,6 +53,6 @@ def health(session: Session, node: str | None) -> int:
         views = [get_node(client, node)]
     else:
         views = [view for view in client.nodes.list().nodes if view.node.state != types_pb2.NODE_STATE_LEFT]
-    reports: list[Any] = [_report(view) for view in views]
+    reports: list[Any] = [health_report(view) for view in views]
     session.show({"workers": reports}, lambda: table(COLUMNS, list(map(_row, reports))) if reports else "No workers.")
     return 0 if reports and all(report["status"] == "healthy" for report in reports) else 1

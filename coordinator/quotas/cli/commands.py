@@ -41,7 +41,7 @@ def show(session: Session, user: str, instance: str, rules: bool) -> None:
     """
     if rules:
         policy = session.client().quotas.policy()
-        rows = [[rule.scope, rule.name or "-", _settings(rule)] for rule in policy.rules]
+        rows = [[rule.scope, rule.name or "-", rule_settings(rule)] for rule in policy.rules]
         session.show(policy, lambda: table(RULE_COLUMNS, rows) if rows else "No rules. See `clusterctl quota set`.")
     else:
         response = session.client().quotas.usage(user, instance)
@@ -90,7 +90,7 @@ def set_quota(
         raise click.UsageError("nothing to change; give LIMIT=VALUE, --tier, --profile or --reset")
     quotas = session.client().quotas
     response = quotas.set(scope, name, limits=limits, tier=tier or "", profile=profile or "", reset=reset)
-    session.show(response, lambda: f"Quota of {_label(scope, name)} updated.")
+    session.show(response, lambda: f"Quota of {scope_label(scope, name)} updated.")
 
 
 @quota.command()
@@ -120,11 +120,13 @@ def _parse_limit(argument: str) -> tuple[str, float | None]:
         raise click.UsageError(f"invalid limit {argument!r}; use LIMIT=NUMBER or LIMIT=unlimited") from None
 
 
-def _label(scope: str, name: str) -> str:
+def scope_label(scope: str, name: str) -> str:
+    """Name the subject of a rule or an account, such as "user ann" or "each user"."""
     return f"{scope} {name}" if name else f"each {scope}" if scope in ("user", "instance", "task") else scope
 
 
-def _settings(rule: QuotaRule) -> str:
+def rule_settings(rule: QuotaRule) -> str:
+    """Format a rule as NAME=VALUE pairs."""
     settings = {"profile": rule.profile, "tier": rule.tier, **dict.fromkeys(rule.unlimited, "unlimited")}
     settings |= {name: f"{value:.15g}" for name, value in sorted(rule.limits.items())}
     return " ".join(f"{name}={value}" for name, value in settings.items() if value)
@@ -148,7 +150,7 @@ def _usage_rows(account: QuotaAccount) -> list[list[str]]:
     has_usage = bool(account.name) or account.scope == "cluster"
     return [
         [
-            _label(account.scope, account.name),
+            scope_label(account.scope, account.name),
             name,
             format_amount(account.usage.get(name, 0)) if has_usage and not name.endswith("_per_min") else "-",
             format_amount(account.limits[name]) if name in account.limits else "unlimited",

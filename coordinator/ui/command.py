@@ -1,0 +1,56 @@
+"""clusterctl ui: serve the web dashboard."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import sys
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+
+import click
+import psutil
+
+from coordinator.cli.session import Session, pass_session
+from coordinator.client import AsyncClusterClient
+from coordinator.config.addresses import is_loopback
+from coordinator.tokens.sign_in import sign_in_link
+from coordinator.ui.server import serve
+
+
+@click.command()
+@click.option("--listen", metavar="HOST:PORT", default="127.0.0.1:7100", show_default=True, help="Address to serve on.")
+@click.option("--allow-host", multiple=True, metavar="NAME", help="Accept this host name in URLs. May be repeated.")
+@click.option("--supervised", is_flag=True, hidden=True, help="Exit with the parent, and use any port if necessary.")
+@pass_session
+def ui(session: Session, listen: str, allow_host: tuple[str, ...], supervised: bool) -> None:
+    """Serve the web dashboard until Ctrl-C.
+
+    It needs an operator's certificate. Users sign in with a token from `clusterctl tokens create`, and get that token's
+    role. In a terminal, it also prints a link that signs you in as an operator.
+
+    \b
+    Examples:
+      clusterctl ui
+      clusterctl ui --allow-host fleet.example.com
+    """
+    parent = psutil.Process().parent() if supervised else None
+    session.client().tokens.sync()  # Fail now if this certificate cannot verify tokens.
+    signal.signal(signal.SIGTERM, lambda number, frame: signal.raise_signal(signal.SIGINT))
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    with suppress(KeyboardInterrupt):
+        asyncio.run(_run(session, listen, allow_host, parent))
+
+
+async def _run(session: Session, listen: str, hosts: Sequence[str], parent: psutil.Process | None) -> None:
+    cluster = AsyncClusterClient(session.masters()[0], timeout_s=session.timeout_s, credentials=session.credentials())
+    async with cluster, serve(cluster, listen, hosts, any_port=parent is not None) as address:
+        if not is_loopback(address):
+            click.echo("warning: the dashboard uses plain HTTP; put it behind a proxy that terminates TLS", err=True)
+        with ExitStack() as stack:
+            if sys.stdout.isatty():  # Anything else may be a log.
+                click.echo(f"Dashboard: {stack.enter_context(sign_in_link(session.client().tokens, address))}")
+            else:
+                click.echo(f"Dashboard: http://{address}/ (sign in with a token from `clusterctl tokens create`)")
+            while parent is None or parent.is_running():  # noqa: ASYNC110  # There is no portable event for this.
+                await asyncio.sleep(1)

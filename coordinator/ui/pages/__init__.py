@@ -1,0 +1,1 @@
+"""One module per section of the dashboard, with its pages and actions."""

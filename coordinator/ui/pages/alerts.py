@@ -1,0 +1,33 @@
+"""Alerts, silences and rules."""
+
+from __future__ import annotations
+
+from coordinator.ui.cache import SLOW_REFRESH_S
+from coordinator.ui.routing import Action, Context, Done, Page, View, gather
+
+
+async def _alerts(view: View) -> Context:
+    alerts = view.cluster.alerts
+    return await gather(alerts=view.read(alerts.list), rules=view.read(alerts.rules, interval_s=SLOW_REFRESH_S))
+
+
+async def _silence(view: View) -> Done:
+    await view.cluster.alerts.silence(
+        view.text("rule"),
+        subject=view.text("subject"),
+        duration_s=view.number("duration_s", float),
+        comment=f"set in the dashboard by {view.user.token.name}",
+    )
+    return Done(f"Silenced {view.text('rule')}.")
+
+
+async def _unsilence(view: View) -> Done:
+    await view.cluster.alerts.unsilence(view.text("id"))
+    return Done("Silence ended.")
+
+
+PAGES = [Page("/alerts", "AlertService/ListAlerts", "alerts.html", _alerts)]
+ACTIONS = [
+    Action("silence", "AlertService/CreateSilence", _silence),
+    Action("unsilence", "AlertService/DeleteSilence", _unsilence),
+]

@@ -1,0 +1,24 @@
+"""The event log."""
+
+from __future__ import annotations
+
+from coordinator.api.v1.types_pb2 import Event
+from coordinator.cli.events import KINDS
+from coordinator.client import AsyncClusterClient
+from coordinator.ui.routing import Context, Page, View
+
+EVENTS_READ = 500
+
+
+async def latest_events(cluster: AsyncClusterClient, kind: str) -> list[Event]:
+    """Return the latest events of one kind, or of all, newest first."""
+    return [event async for event in cluster.events(latest=EVENTS_READ, kind=kind)][::-1]
+
+
+async def _events(view: View) -> Context:
+    events, text = await view.read(latest_events, view.cluster, view.text("kind")), view.text("q").lower()
+    matching = events and [each for each in events if text in f"{each.subject} {each.message} {each.cause}".lower()]
+    return {"events": matching, "kinds": KINDS, "searched": EVENTS_READ}
+
+
+PAGES = [Page("/events", "ClusterService/StreamEvents", "events.html", _events)]

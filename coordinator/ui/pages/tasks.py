@@ -1,0 +1,84 @@
+"""Queues, pipelines and tasks."""
+
+from __future__ import annotations
+
+import json
+
+from coordinator.dev.app import example_arguments
+from coordinator.model.errors import InvalidArguments, RefusalReason, Refused
+from coordinator.tasks.model import find_definition, state_name
+from coordinator.tasks.summary import QueueSummary
+from coordinator.ui.routing import Action, Context, Done, Page, View, gather
+
+SUBMIT = "TaskService/SubmitTasks"
+TASKS_READ = 100
+
+
+async def _tasks(view: View) -> Context:
+    cluster, states = view.cluster, (view.text("state"),) if view.text("state") else ()
+    context = await gather(
+        queues=view.read(cluster.queues.list),
+        catalog=view.read(cluster.tasks.catalog),
+        stages=view.read(cluster.metrics.current, "stage"),
+        dead=view.read(cluster.queues.dead, limit=5),
+        tasks=view.read(
+            cluster.tasks.list, name=view.text("name"), user=view.text("user"), states=states, limit=TASKS_READ
+        ),
+    )
+    return context | {"used_queues": list(filter(_is_used, context["queues"] or ()))}
+
+
+def _is_used(queue: QueueSummary) -> bool:
+    counts = (queue.ready, queue.running, queue.delayed, queue.blocked, queue.dead)
+    return any(counts) or bool(queue.problem) or queue.sla_share is not None
+
+
+async def _task(view: View) -> Context:
+    return {"task": await view.read(view.cluster.task_router.get, view.text("id"))}
+
+
+async def _form(view: View) -> Context:
+    catalog = await view.read(view.cluster.tasks.catalog)
+    names = sorted([*catalog.tasks, *catalog.pipelines]) if catalog else []
+    context: Context = {"catalog": catalog, "names": names}
+    if catalog and names:
+        name = view.text("name") or names[0]
+        definition = find_definition(catalog, name)
+        schema = json.loads(definition.arguments_schema or "{}")
+        example = json.dumps(example_arguments(schema), indent=2)
+        context |= {"name": name, "definition": definition, "schema": schema, "example": example}
+    return context
+
+
+async def _submit(view: View) -> Done:
+    try:
+        arguments = json.loads(view.text("arguments") or "{}")
+    except (ValueError, RecursionError) as error:
+        raise InvalidArguments(f"the arguments are not valid JSON: {error}") from None
+    task = await view.cluster.tasks.submit(
+        view.text("name"), arguments, user=view.text("user"), priority=view.text("priority")
+    )
+    return Done("Task submitted.", f"/tasks/{task.id}")
+
+
+async def _cancel(view: View) -> Done:
+    task = await view.cluster.tasks.handle(view.text("id")).cancel()
+    return Done(f"Task {state_name(task.state)}." if task.finished_unix_ms else "Asked the task to stop.")
+
+
+async def _replay(view: View) -> Done:
+    if not await view.cluster.queues.replay([view.text("id")]):
+        raise Refused(RefusalReason.PRECONDITION, "the task is not a dead letter; it may have been replayed already")
+    return Done("Task queued again.")
+
+
+PAGES = [
+    Page("/tasks", "TaskService/ListTasks", "tasks.html", _tasks),
+    Page("/tasks/new", SUBMIT, "submit.html", _form),
+    Page("/tasks/{id}", "TaskService/GetTask", "task.html", _task),
+]
+ACTIONS = [
+    Action("submit", SUBMIT, _submit),
+    Action("cancel", "TaskService/CancelTask", _cancel),
+    Action("replay", "TaskService/ResolveDeadLetters", _replay),
+]

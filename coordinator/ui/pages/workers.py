@@ -1,0 +1,67 @@
+"""Workers, shards and moves."""
+
+from __future__ import annotations
+
+from coordinator.api.v1.types_pb2 import NODE_STATE_ACTIVE, NODE_STATE_LEFT
+from coordinator.balancing.cli.health import CHECK_LABELS, LAYERS, health_report
+from coordinator.cli.moves import copy_text
+from coordinator.client import AsyncClusterClient
+from coordinator.ui.cache import SLOW_REFRESH_S
+from coordinator.ui.ring import owner_paths
+from coordinator.ui.routing import Action, Context, Done, Page, View, gather
+
+DRAIN = "ClusterService/DrainNode"
+
+
+async def _ring(cluster: AsyncClusterClient) -> dict[str, str]:
+    return owner_paths((await cluster.shards.list()).shards)
+
+
+async def _workers(view: View) -> Context:
+    cluster = view.cluster
+    context = await gather(
+        nodes=view.read(cluster.nodes.list),
+        ring=view.read(_ring, cluster, interval_s=SLOW_REFRESH_S / 2),
+        moves=view.read(cluster.moves.list, include_ended=True, with_progress=True),
+    )
+    located = await view.read(cluster.shards.locate, (view.text("user"),)) if view.text("user") else None
+    nodes = [each for each in context["nodes"].nodes if each.node.state != NODE_STATE_LEFT] if context["nodes"] else []
+    health = {each.node.id: health_report(each) for each in nodes}
+    owners = [each for each in nodes if not each.node.is_stateless]
+    # Workers that need attention go on the first page.
+    nodes.sort(key=lambda each: health[each.node.id]["status"] == "healthy" and each.node.state == NODE_STATE_ACTIVE)
+    return context | {
+        "workers": nodes,
+        "owners": owners,
+        # Steps of the golden angle keep any number of hues apart.
+        "colors": {
+            each.node.id: f"oklch({58 + index % 2 * 20}% .14 {265 + 137.5 * index})"
+            for index, each in enumerate(owners)
+        },
+        "location": located and located.locations[0],
+        "health": health,
+        "layers": LAYERS,
+        "check_labels": CHECK_LABELS,
+        "copy_text": copy_text,
+    }
+
+
+async def _drain_plan(view: View) -> Context:
+    return {"plan": await view.read(view.cluster.nodes.drain, view.text("id"), dry_run=True, interval_s=SLOW_REFRESH_S)}
+
+
+async def _drain(view: View) -> Done:
+    await view.cluster.nodes.drain(view.text("id"))
+    return Done(f"Draining {view.text('id')}.", "/workers")
+
+
+async def _undrain(view: View) -> Done:
+    await view.cluster.nodes.undrain(view.text("id"))
+    return Done(f"Cancelled the drain of {view.text('id')}.")
+
+
+PAGES = [
+    Page("/workers", "ClusterService/ListNodes", "workers.html", _workers),
+    Page("/workers/{id}/drain", DRAIN, "drain.html", _drain_plan),
+]
+ACTIONS = [Action("drain", DRAIN, _drain), Action("undrain", "ClusterService/UndrainNode", _undrain)]

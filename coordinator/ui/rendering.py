@@ -1,0 +1,88 @@
+"""The template environment and its filters. Templates escape every value; none may use `safe`."""
+
+from __future__ import annotations
+
+import json
+import re
+from datetime import UTC, datetime
+
+import jinja2
+from google.protobuf.message import Message
+
+from coordinator.api.v1.task_pb2 import TaskOutput
+from coordinator.cli import formatting
+from coordinator.monitoring.cli.formatting import format_value
+from coordinator.tasks.model import CLASSES
+from coordinator.ui.charts import RANGES_S
+
+_WORDS_BY_TONE = {
+    "good": "ok, healthy, active, succeeded, done, leader, safe",
+    "busy": "running, starting, joining, draining, copying, handoff, removing, committed, forwarding, in progress",
+    "warn": "warning, degraded, suspect, pending, paused, missed, expired, aborted, candidate, learner",
+    "bad": "critical, emergency, unhealthy, unreachable, down, failed, timed out, lost, crashed, "
+    "rejected, firing, unsafe",
+}
+TONES = {word: tone for tone, words in _WORDS_BY_TONE.items() for word in words.split(", ")}
+SYMBOLS = {"good": "✓", "busy": "▸", "warn": "▲", "bad": "✕", "idle": "○"}
+"""Shown with each tone, so that colour is never the only signal."""
+
+_ADVICE = re.compile(r"[;:] (?=(?:add|check|fix|give|if|promote|restart|restore|resume|run|see|start|upgrade|use) )")
+_DEFAULT_STEPS = {
+    "unreachable": "check that its process is running and that its address can be reached",
+    "suspect": "check the worker's process and network; its shards fail over automatically",
+    "active workers are required": "start another worker",
+    "in-sync replicas": "wait for the repair, and follow it with `clusterctl moves list`",
+    "no quorum": "restart the unreachable masters",
+    "no owner": "start a worker with the job's required labels",
+    "alert channel": "check its URL, then run `clusterctl alerts test`",
+    "pool": "run `clusterctl pools list` and `clusterctl instances list`",
+    "shard": "run `clusterctl rebalance --dry-run` to see what is planned",
+    "": "run `clusterctl events` to see what changed",
+}
+
+
+def split_problem(problem: str) -> tuple[str, str]:
+    """Split a status message into the problem and its next step. If it names no step, choose one by keyword."""
+    what, *advice = _ADVICE.split(problem, maxsplit=1)
+    return what, advice[0] if advice else next(step for words, step in _DEFAULT_STEPS.items() if words in problem)
+
+
+def output_text(output: TaskOutput) -> str:
+    """Format emitted strings so that they join into running text, and any other value as a line of JSON."""
+    value = json.loads(output.value)
+    return value if isinstance(value, str) else f"{output.value}\n"
+
+
+def _enum_word(message: Message, field: str) -> str:
+    descriptor = message.DESCRIPTOR.fields_by_name[field].enum_type
+    return formatting.word(descriptor, getattr(message, field))
+
+
+def _utc(at_ms: float, pattern: str = "%b %d %H:%M:%S") -> str:
+    return datetime.fromtimestamp(at_ms / 1_000, UTC).strftime(pattern)
+
+
+def create_environment() -> jinja2.Environment:
+    """Create the environment for the templates of this package."""
+    environment = jinja2.Environment(
+        loader=jinja2.PackageLoader("coordinator.ui"),
+        autoescape=True,
+        undefined=jinja2.StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+    )
+    environment.globals.update(classes=CLASSES, int=int, ranges=RANGES_S, symbols=SYMBOLS)
+    environment.filters.update(
+        age=formatting.age,
+        ahead=formatting.ahead,
+        amount=lambda value: f"{value:,.0f}" if value >= 100 else f"{round(value, 2):g}",
+        duration=formatting.duration,
+        metric=format_value,
+        output_text=output_text,
+        percent=formatting.percent,
+        split_problem=split_problem,
+        tone=lambda word: TONES.get(word, "idle"),
+        utc=_utc,
+        word=_enum_word,
+    )
+    return environment

@@ -1,0 +1,87 @@
+"""Declare pages and actions, and give them access to the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, TypeVar
+
+from coordinator.client import AsyncClusterClient
+from coordinator.model.errors import InvalidRequest
+from coordinator.ui.cache import REFRESH_S, ReadCache, Reading
+from coordinator.ui.security import User
+
+T = TypeVar("T")
+Number = TypeVar("Number", int, float)
+Context = dict[str, Any]
+"""The variables of a template."""
+
+
+@dataclass(slots=True)
+class View:
+    """One authorized request."""
+
+    cluster: AsyncClusterClient
+    cache: ReadCache
+    user: User
+    parameters: Mapping[str, str]
+    """From the path, and from the query or the form."""
+    now_ms: int
+    failures: list[Reading] = field(default_factory=list)
+
+    def text(self, name: str) -> str:
+        """Return a parameter, or "" if it is missing."""
+        return self.parameters.get(name, "")
+
+    def number(self, name: str, kind: type[Number], default: str = "") -> Number:
+        """Return a parameter as a number that fits the API's 64-bit fields. Raises InvalidRequest."""
+        try:
+            if 0 <= (value := kind(self.text(name) or default)) < 2**63:
+                return value
+        except ValueError:
+            pass
+        raise InvalidRequest(f"invalid {name} {self.text(name)[:40]!r}; use a number of at least 0")
+
+    async def read(
+        self, fetch: Callable[..., Awaitable[T]], *arguments: Any, interval_s: float = REFRESH_S, **options: Any
+    ) -> T | None:
+        """Call `fetch` through the cache. On failure, return its last result or None, and put the error on the page.
+
+        The function and its arguments are the cache key, so do not pass a lambda.
+        """
+        key = (fetch, arguments, tuple(options.items()))
+        reading = await self.cache.read(key, lambda: fetch(*arguments, **options), interval_s)
+        if reading.error:
+            self.failures.append(reading)
+        value: T | None = reading.value
+        return value
+
+
+async def gather(**reads: Awaitable[Any]) -> Context:
+    """Run reads concurrently and return their results by name."""
+    return dict(zip(reads, await asyncio.gather(*reads.values()), strict=True))
+
+
+class Done(NamedTuple):
+    """The result of an action: a confirmation, and optionally the page to open next."""
+
+    message: str
+    location: str = ""
+
+
+class Page(NamedTuple):
+    """A GET route. `method` is the most restricted gRPC method whose data it shows, as "Service/Method"."""
+
+    path: str
+    method: str
+    template: str
+    load: Callable[[View], Awaitable[Context]]
+
+
+class Action(NamedTuple):
+    """A POST to /actions/NAME. `method` is the gRPC method that it calls."""
+
+    name: str
+    method: str
+    run: Callable[[View], Awaitable[Done]]

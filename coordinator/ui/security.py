@@ -1,0 +1,98 @@
+"""Browser sessions, and the checks that every request must pass.
+
+The dashboard calls the API with its own certificate, so it must enforce each user's role itself. Every route names the
+gRPC method that it stands for, and the session's token is checked against that method on every request.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Collection
+from dataclasses import dataclass, field
+
+from aiohttp import web
+from cachetools import TTLCache
+
+from coordinator.model.errors import Forbidden, Unauthenticated
+from coordinator.security.authorization import is_allowed
+from coordinator.security.certificates import Role
+from coordinator.tokens.model import Token
+from coordinator.tokens.verifier import TokenVerifier
+
+API = "/coordinator.api.v1."
+STATUS = "ClusterService/GetStatus"
+LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
+SESSION_TTL_S = 12 * 3_600
+SESSIONS_MAX = 10_000
+HEADERS = {
+    # Plotly needs inline styles. They cannot load anything from another origin.
+    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; "
+    "img-src 'self'; connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
+    "Cache-Control": "no-store",
+    "Referrer-Policy": "same-origin",
+    "X-Content-Type-Options": "nosniff",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class User:
+    """A signed-in browser."""
+
+    token: Token
+    authorization: str = field(repr=False)
+    csrf_token: str = field(repr=False)
+
+    def may(self, method: str) -> bool:
+        """Return whether the user's role may call "Service/Method"."""
+        return is_allowed(Role(self.token.role), API + method)
+
+
+def check_source(request: web.Request, hosts: Collection[str]) -> None:
+    """Raise HTTPForbidden for an unknown host name (DNS rebinding) or a POST from another origin."""
+    try:
+        is_known = request.url.host in hosts
+    except ValueError:
+        is_known = False
+    if not is_known:
+        raise web.HTTPForbidden(text="unknown host name; allow it with `clusterctl ui --allow-host NAME`")
+    if request.method == "POST" and request.headers.get("Origin", "").partition("://")[2] != request.host:
+        raise web.HTTPForbidden(text="the Origin and Host headers differ; a proxy must pass both unchanged")
+
+
+class Sessions:
+    """Sessions in memory. Browsers send a cookie to every port of a host, so it holds a random id and no token."""
+
+    def __init__(self, verifier: TokenVerifier) -> None:
+        self._verifier = verifier
+        self._users: TTLCache[str, User] = TTLCache(SESSIONS_MAX, SESSION_TTL_S)
+
+    async def sign_in(self, request: web.Request, response: web.Response, secret: str) -> None:
+        """Start a session and set its cookie. Raises Unauthenticated."""
+        authorization, session_id = f"Bearer {secret}", secrets.token_urlsafe(32)
+        try:
+            token = await self._verifier.authorize(authorization, API + STATUS)
+        except Unauthenticated:
+            raise Unauthenticated("the token is unknown, expired or revoked") from None
+        self.sign_out(request)
+        self._users[session_id] = User(token, authorization, secrets.token_urlsafe(32))
+        is_secure = request.headers["Origin"].startswith("https:")
+        response.set_cookie(_cookie_name(request), session_id, httponly=True, samesite="Lax", secure=is_secure)
+
+    def sign_out(self, request: web.Request) -> None:
+        """End the request's session, if it has one."""
+        self._users.pop(request.cookies.get(_cookie_name(request), ""), None)
+
+    async def authorize(self, request: web.Request, method: str) -> User:
+        """Return the user if they may call "Service/Method". Raises Unauthenticated or Forbidden."""
+        user = self._users.get(request.cookies.get(_cookie_name(request), ""))
+        if user is None:
+            raise Unauthenticated("the session has ended; sign in again")
+        sent = request.headers.get("X-CSRF-Token", "").encode(errors="replace")
+        if request.method == "POST" and not secrets.compare_digest(sent, user.csrf_token.encode()):
+            raise Forbidden("the CSRF token is missing or outdated; reload the page")
+        await self._verifier.authorize(user.authorization, API + method)
+        return user
+
+
+def _cookie_name(request: web.Request) -> str:
+    return f"fleet_session_{request.url.port}"

@@ -1,0 +1,185 @@
+"""The dashboard's HTTP server."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib.metadata
+import json
+import re
+from collections.abc import AsyncIterator, Sequence
+from contextlib import aclosing, asynccontextmanager, suppress
+from functools import partial
+from pathlib import Path
+from urllib.parse import parse_qsl, urlencode
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from coordinator.client import AsyncClusterClient
+from coordinator.model import SystemClock
+from coordinator.model.errors import CoordinatorError, Unauthenticated
+from coordinator.runtime.http import STOP_TIMEOUT_S, join_address, split_address
+from coordinator.tokens.verifier import TokenVerifier
+from coordinator.ui.cache import ReadCache, is_outage
+from coordinator.ui.pages import alerts, cron, events, overview, quotas, scaling, tasks, workers
+from coordinator.ui.rendering import create_environment, output_text
+from coordinator.ui.routing import Action, Done, Page, View
+from coordinator.ui.security import HEADERS, LOOPBACK_HOSTS, STATUS, Sessions, check_source
+
+SECTIONS = (overview, workers, tasks, cron, scaling, quotas, alerts, events)
+PAGES: list[Page] = [page for section in SECTIONS for page in section.PAGES]
+ACTIONS: list[Action] = [action for section in SECTIONS for action in getattr(section, "ACTIONS", ())]
+
+_HTTP_STATUS = {
+    "INVALID_ARGUMENT": 400,
+    "UNAUTHENTICATED": 401,
+    "PERMISSION_DENIED": 403,
+    "NOT_FOUND": 404,
+    "FAILED_PRECONDITION": 409,
+    "RESOURCE_EXHAUSTED": 429,
+}
+_LOCAL_PATH = re.compile(r"/([\w?]\S*)?")
+
+
+@asynccontextmanager
+async def serve(
+    cluster: AsyncClusterClient, address: str, hosts: Sequence[str] = (), *, any_port: bool = False
+) -> AsyncIterator[str]:
+    """Serve the dashboard and yield its host:port. With `any_port`, a free port replaces one that is taken.
+
+    Raises:
+        CoordinatorError: The address cannot be used.
+    """
+    host, port = split_address(address)
+    verifier, cache = TokenVerifier(cluster.tokens.sync, SystemClock()), ReadCache(SystemClock())
+    dashboard = _Dashboard(cluster, cache, Sessions(verifier), [host, *hosts, *LOOPBACK_HOSTS])
+    runner = web.AppRunner(
+        dashboard.application(), access_log=None, handler_cancellation=True, shutdown_timeout=STOP_TIMEOUT_S
+    )
+    await runner.setup()
+    verifying = asyncio.create_task(verifier.run())
+    try:
+        try:
+            await web.TCPSite(runner, host, port).start()
+        except OSError as error:
+            if not any_port:
+                raise CoordinatorError(f"cannot listen on {address}: {error.strerror}; change --listen") from None
+            await web.TCPSite(runner, host, 0).start()
+        yield join_address(host, runner.addresses[0][1])
+    finally:
+        await runner.cleanup()
+        verifying.cancel()
+        await asyncio.gather(verifying, cache.close(), return_exceptions=True)
+
+
+class _Dashboard:
+    def __init__(self, cluster: AsyncClusterClient, cache: ReadCache, sessions: Sessions, hosts: Sequence[str]) -> None:
+        self._cluster = cluster
+        self._cache = cache
+        self._sessions = sessions
+        self._hosts = {host.lower() for host in hosts}
+        self._plotly = importlib.metadata.distribution("plotly")
+        self._plotly_url = f"/vendor/plotly-{self._plotly.version}.js"
+        self._templates = create_environment()
+        self._templates.globals.update(plotly_url=self._plotly_url, actions={each.name: each for each in ACTIONS})
+
+    def application(self) -> web.Application:
+        application = web.Application(middlewares=[self._guard])
+        application.on_response_prepare.append(_add_headers)
+        application.add_routes(
+            [
+                web.static("/static", Path(__file__).with_name("static")),
+                web.get(self._plotly_url, self._send_plotly),
+                web.get("/login", self._show_login),
+                web.post("/login", self._sign_in),
+                web.post("/logout", self._sign_out),
+                web.get("/tasks/{id}/output", self._stream_output),
+                *(web.get(page.path, partial(self._show, page)) for page in PAGES),
+                *(web.post(f"/actions/{action.name}", partial(self._act, action)) for action in ACTIONS),
+            ]
+        )
+        return application
+
+    @web.middleware
+    async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        check_source(request, self._hosts)
+        try:
+            return await handler(request)
+        except web.HTTPNotFound:
+            code, message = 404, "there is no such page"
+        except CoordinatorError as error:
+            if isinstance(error, Unauthenticated) and request.method != "POST":
+                raise web.HTTPSeeOther(f"/login?{urlencode({'next': request.raw_path})}") from None
+            code, message = _HTTP_STATUS.get(error.grpc_status, 503), str(error)
+            if not error.DEFINITE:
+                message += "; it may have been applied, so check before you try again"
+        if request.method == "POST":
+            return web.Response(status=code, text=message)
+        return self._render("error.html", code, message=message)
+
+    def _render(self, template: str, code: int = 200, /, **context: object) -> web.Response:
+        body = self._templates.get_template(template).render(context).encode(errors="replace")
+        return web.Response(status=code, body=body, content_type="text/html", charset="utf-8")
+
+    async def _view(self, request: web.Request, method: str) -> View:
+        user = await self._sessions.authorize(request, method)
+        return View(self._cluster, self._cache, user, await _parameters(request), SystemClock().wall_ms())
+
+    async def _show(self, page: Page, request: web.Request) -> web.Response:
+        view = await self._view(request, page.method)
+        status, context = await asyncio.gather(view.read(self._cluster.status), page.load(view))
+        outages = [each for each in view.failures if each.error and is_outage(each.error)]
+        refusals = dict.fromkeys(str(each.error) for each in view.failures if each not in outages)
+        common = {"view": view, "path": request.path, "status": status, "outages": outages, "refusals": refusals}
+        return self._render(page.template, **(common | context))
+
+    async def _act(self, action: Action, request: web.Request) -> web.Response:
+        done = await action.run(await self._view(request, action.method))
+        self._cache.expire()
+        return web.json_response(done._asdict())
+
+    async def _stream_output(self, request: web.Request) -> web.StreamResponse:
+        """Send a task's output as server-sent events, from the start. After a failure the browser reconnects."""
+        authorize = partial(self._sessions.authorize, request, "TaskService/StreamTask")
+        await authorize()
+        response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"})
+        await response.prepare(request)
+        with suppress(CoordinatorError, ConnectionError):
+            async with aclosing(self._cluster.task_router.stream(request.match_info["id"])) as batches:
+                async for batch in batches:
+                    await authorize()
+                    for output in batch.output:
+                        event = {"run": f"{output.stage}.{output.attempt}", "text": output_text(output)}
+                        await response.write(f"data: {json.dumps(event)}\n\n".encode())
+            await response.write(b"event: end\ndata:\n\n")
+        return response
+
+    async def _show_login(self, request: web.Request) -> web.Response:
+        return self._render("login.html", next=request.query.get("next", "/"))
+
+    async def _sign_in(self, request: web.Request) -> web.Response:
+        form = await _parameters(request)
+        location = form["next"] if _LOCAL_PATH.fullmatch(form.get("next", "")) else "/"
+        response = web.json_response(Done("", location)._asdict())
+        await self._sessions.sign_in(request, response, form.get("token", ""))
+        return response
+
+    async def _sign_out(self, request: web.Request) -> web.Response:
+        await self._sessions.authorize(request, STATUS)
+        self._sessions.sign_out(request)
+        return web.json_response(Done("", "/login")._asdict())
+
+    async def _send_plotly(self, request: web.Request) -> web.FileResponse:
+        path = self._plotly.locate_file("plotly/package_data/plotly.min.js")
+        return web.FileResponse(str(path), headers={"Cache-Control": "max-age=31536000, immutable"})
+
+
+async def _parameters(request: web.Request) -> dict[str, str]:
+    if request.method == "POST":
+        return dict(parse_qsl((await request.read()).decode(errors="replace")))
+    return {**request.query, **request.match_info}
+
+
+async def _add_headers(request: web.Request, response: web.StreamResponse) -> None:
+    for name, value in HEADERS.items():
+        response.headers.setdefault(name, value)

@@ -1,0 +1,186 @@
+// Live updates, actions, charts and task output. The server renders all markup.
+const POLL_MS = 1000;
+const TIMEOUT_MS = 15000;
+const TOAST_MS = 6000;
+const $ = (selector) => document.querySelector(selector);
+const root = document.documentElement;
+const main = $("#main");
+
+// Live updates
+
+let isPaused = false;
+let latestRefresh = 0;
+
+/** Update a node in place, which preserves focus, selection, scrolling and what the user has typed. */
+function patch(node, wanted) {
+  if (node.isEqualNode(wanted)) return;
+  if (node.nodeName !== wanted.nodeName || !node.dataset || node.dataset.key !== wanted.dataset.key) {
+    return node.replaceWith(wanted);
+  }
+  if ("keep" in node.dataset && "keep" in wanted.dataset) return;
+  for (const name of node.getAttributeNames()) if (!wanted.hasAttribute(name)) node.removeAttribute(name);
+  for (const { name, value } of wanted.attributes) if (node.getAttribute(name) !== value) node.setAttribute(name, value);
+  const [old, fresh] = [[...node.childNodes], [...wanted.childNodes]];
+  fresh.forEach((child, index) => (old[index] ? patch(old[index], child) : node.append(child)));
+  old.slice(fresh.length).forEach((child) => child.remove());
+}
+
+async function refresh() {
+  const number = ++latestRefresh;
+  let fresh = null;
+  try {
+    const response = await fetch(location.href, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+    if (response.redirected || response.status === 403) return location.reload();
+    fresh = new DOMParser().parseFromString(await response.text(), "text/html").querySelector("#main");
+  } catch {
+    // The notice below reports it.
+  }
+  if (number !== latestRefresh) return;
+  $("#offline").hidden = Boolean(fresh);
+  if (fresh) patch(main, fresh);
+  else main.classList.add("stale");
+  updateWidgets();
+}
+
+async function poll() {
+  if (!document.hidden && !isPaused) await refresh();
+  setTimeout(poll, POLL_MS);
+}
+
+function updateWidgets() {
+  $("#live").dataset.state = isPaused ? "paused" : main.matches(".stale") ? "stale" : "live";
+  $("#live").textContent = { paused: "○ Paused", stale: "▲ Stale", live: "● Live" }[$("#live").dataset.state];
+  followOutput();
+  drawCharts();
+}
+
+// Charts
+
+const drawn = new WeakMap();
+let plotlyScript;
+
+function drawCharts() {
+  if (!$("[data-figure]")) return;
+  if (!window.Plotly) {
+    plotlyScript ??= document.head.appendChild(
+      Object.assign(document.createElement("script"), { src: $("meta[name=plotly]").content, onload: drawCharts }),
+    );
+    return;
+  }
+  const style = getComputedStyle(root);
+  const color = (name) => style.getPropertyValue(name);
+  for (const chart of document.querySelectorAll("[data-figure]")) {
+    const { firstElementChild: plot, clientWidth: width, clientHeight: height } = chart;
+    const version = root.dataset.theme + width + chart.dataset.figure;
+    if (drawn.get(plot) === version) continue;
+    drawn.set(plot, version);
+    const figure = JSON.parse(chart.dataset.figure, (key, value) => (key.endsWith("color") ? color(value) : value));
+    const layout = {
+      ...figure.layout,
+      width,
+      height,
+      dragmode: false,
+      uirevision: true,
+      paper_bgcolor: color("--card"),
+      plot_bgcolor: color("--card"),
+      font: { family: style.fontFamily, size: 12, color: color("--muted") },
+    };
+    Plotly.react(plot, figure.data, layout, { displayModeBar: false });
+  }
+}
+
+// Task output
+
+let followed, stream;
+
+function followOutput() {
+  // Browsers allow six connections per server, so hidden tabs must release theirs.
+  const element = document.hidden ? null : $("[data-stream]");
+  if (element === followed) return;
+  followed = element;
+  stream?.close();
+  if (!element) return;
+  let currentRun;
+  stream = new EventSource(element.dataset.stream);
+  stream.addEventListener("open", () => (currentRun = null));
+  stream.addEventListener("end", () => stream.close());
+  stream.addEventListener("message", (event) => {
+    const { run, text } = JSON.parse(event.data);
+    if (run !== currentRun) element.replaceChildren(); // A retry or a reconnection starts the output again.
+    currentRun = run;
+    element.append(text);
+  });
+}
+
+// Actions
+
+const submitting = new WeakSet();
+let toastTimer;
+
+/** Show a message. An error stays until it is dismissed. */
+function toast(text, isError = false) {
+  clearTimeout(toastTimer);
+  Object.assign($("#toast"), { textContent: isError ? `Error: ${text}` : text, className: isError ? "bad" : "good" });
+  if (text && !isError) toastTimer = setTimeout(() => toast(""), TOAST_MS);
+}
+
+async function submit(form) {
+  const response = await fetch(form.action, {
+    method: "POST",
+    headers: { "X-CSRF-Token": main?.dataset.csrf ?? "" },
+    body: new URLSearchParams(new FormData(form)),
+  });
+  if (!response.ok) return toast(await response.text(), true);
+  const done = await response.json();
+  if (done.location) {
+    sessionStorage.toast = done.message;
+    return location.assign(done.location);
+  }
+  toast(done.message);
+  await refresh();
+}
+
+function signInFromLink() {
+  if (!$("#login") || !location.hash.startsWith("#fleet_")) return;
+  $("#login").token.value = location.hash.slice(1);
+  history.replaceState(null, "", location.pathname + location.search);
+  $("#login").requestSubmit();
+}
+
+addEventListener("submit", (event) => {
+  const form = event.target;
+  if (form.method !== "post") return;
+  event.preventDefault();
+  if (submitting.has(form)) return;
+  submitting.add(form);
+  submit(form)
+    .catch(() => toast("the dashboard server did not respond; check the result before you try again", true))
+    .finally(() => submitting.delete(form));
+});
+addEventListener("click", (event) => {
+  if (event.target.matches("#toast")) toast("");
+  if (!event.target.matches("a[data-in-place]") || event.ctrlKey || event.metaKey || event.shiftKey) return;
+  event.preventDefault();
+  history.replaceState(null, "", event.target.href);
+  refresh();
+});
+addEventListener("keydown", (event) => event.key === "Escape" && toast(""));
+addEventListener("hashchange", signInFromLink);
+
+toast(sessionStorage.toast ?? "");
+delete sessionStorage.toast;
+signInFromLink();
+if (main) {
+  $("#theme").addEventListener("click", () => {
+    localStorage.theme = root.dataset.theme = root.dataset.theme === "dark" ? "light" : "dark";
+    drawCharts();
+  });
+  $("#live").addEventListener("click", () => {
+    isPaused = !isPaused;
+    updateWidgets();
+  });
+  addEventListener("resize", drawCharts);
+  addEventListener("visibilitychange", followOutput);
+  addEventListener("load", updateWidgets);
+  setTimeout(poll, POLL_MS);
+}

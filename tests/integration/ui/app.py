@@ -1,0 +1,33 @@
+"""Handlers that put their input everywhere that the dashboard shows."""
+
+import asyncio
+
+from worker_agent import App, Context
+
+app = App()
+
+
+@app.task()
+async def echo(ctx: Context, text: str, seconds: float = 0) -> str:
+    await ctx.emit(text)
+    await asyncio.sleep(seconds)
+    return text
+
+
+@app.task(attempts_max=1)
+async def fail_once(ctx: Context, text: str) -> str:
+    await ctx.step(text, str, text)
+    await (await ctx.quota.reserve(100)).settle(42)
+    await ctx.quota.reserve(8)
+    ctx.log.info("got %s", text)
+    if ctx.attempt == 1:
+        raise ValueError(text)
+    return text
+
+
+@app.task()
+async def shout(text: str) -> str:
+    return text.upper()
+
+
+app.pipeline("announce", echo, shout)

@@ -1,0 +1,29 @@
+"""A dashboard user without a browser."""
+
+from __future__ import annotations
+
+import re
+from typing import Self
+
+import requests
+
+
+class Visitor:
+    """Sends the cookie and headers that the dashboard's script would."""
+
+    def __init__(self, url: str) -> None:
+        self.url = url
+        self.headers = {"Origin": url, "Connection": "close"}
+
+    def sign_in(self, secret: str) -> Self:
+        response = self.post("/login", token=secret)
+        assert response.ok, response.text
+        self.headers["Cookie"] = response.headers["Set-Cookie"].partition(";")[0]
+        (self.headers["X-CSRF-Token"],) = re.findall(r'data-csrf="(.*?)"', self.get("/events").text)
+        return self
+
+    def get(self, path: str) -> requests.Response:
+        return requests.get(self.url + path, headers=self.headers, allow_redirects=False, timeout=30)
+
+    def post(self, path: str, **form: str) -> requests.Response:
+        return requests.post(self.url + path, form, headers=self.headers, timeout=30)

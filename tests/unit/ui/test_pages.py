@@ -1,0 +1,60 @@
+"""Charts, the ring, and pages without data."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from coordinator.api.v1.scaling_types_pb2 import ScalingDecision
+from coordinator.api.v1.types_pb2 import Shard
+from coordinator.client import AsyncClusterClient
+from coordinator.model import SystemClock
+from coordinator.tokens.model import Token
+from coordinator.ui.cache import ReadCache
+from coordinator.ui.charts import scaling_figure
+from coordinator.ui.rendering import create_environment, split_problem
+from coordinator.ui.ring import SEGMENTS, owner_paths
+from coordinator.ui.routing import View
+from coordinator.ui.security import User
+from coordinator.ui.server import ACTIONS, PAGES
+
+
+async def test_every_page_renders_without_a_cluster() -> None:
+    """A page that is first opened during an outage says so, and never claims health."""
+    user, templates = User(Token("ann", "operator", b"", 0, 0), "", ""), create_environment()
+    common: dict[str, Any] = {"status": None, "refusals": (), "plotly_url": "", "actions": {a.name: a for a in ACTIONS}}
+    async with AsyncClusterClient(["127.0.0.1:1"], timeout_s=0.01) as cluster:
+        cache = ReadCache(SystemClock())
+        for page in PAGES:
+            view = View(cluster, cache, user, {"id": "x", "job": "x", "time": "1"}, SystemClock().wall_ms())
+            context = common | await page.load(view)
+            text = templates.get_template(page.template).render(
+                context, view=view, path=page.path, outages=view.failures
+            )
+            assert "is unreachable" in text
+            assert "healthy" not in text
+        await cache.close()
+
+
+def test_scaling_figure() -> None:
+    """Missing samples leave a gap, a forecast is drawn where it applies, and a reason cannot inject a link."""
+    load = [(at_s * 1_000, 1.0) for at_s in (0, 10, 20, 30, 600)]
+    traces = scaling_figure(load, [(0, 5)], (), [ScalingDecision(reason="<a href='x'>")])["data"]
+    assert traces[0]["y"] == [1, 1, 1, 1, None, 1]
+    assert traces[1]["x"] == ["1970-01-01 00:15:00"]
+    assert "<a" not in traces[3]["hovertext"][0]
+
+
+@pytest.mark.parametrize(("shards", "arcs"), [(0, 0), (1, 2), (4, 4), (4_096, SEGMENTS)])
+def test_the_ring_has_a_bounded_number_of_arcs(shards: int, arcs: int) -> None:
+    """One shard is two half circles, and many are sampled."""
+    paths = owner_paths([Shard(lo=(index << 64) // shards, primary=f"w{index % 99}") for index in range(shards)])
+    assert "".join(paths.values()).count("A") == arcs
+
+
+def test_every_problem_has_a_next_step() -> None:
+    """The message's own advice wins over the default."""
+    assert split_problem("w1 is down; restart it") == ("w1 is down", "restart it")
+    assert split_problem("2 active workers are required, found 1")[1] == "start another worker"
+    assert "clusterctl events" in split_problem("something new")[1]
