@@ -35,7 +35,7 @@ def event_text(event: types_pb2.Event) -> str:
 
 @click.command(cls=Command)
 @click.option("--follow", "-f", is_flag=True, help="Print new events until interrupted.")
-@click.option("--kind", type=click.Choice(KINDS), help="Only events of this kind.")
+@click.option("--kind", type=click.Choice(KINDS), metavar="KIND", help=f"Only this kind: {', '.join(KINDS)}.")
 @click.option("--latest", "-n", type=click.IntRange(min=1), help="Number of events. Defaults to 50 without --from.")
 @click.option("--from", "from_sequence", type=click.IntRange(min=1), help="Start at this sequence number.")
 @pass_session
