@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from datetime import UTC, datetime
+from typing import Any
 
 import jinja2
 from google.protobuf.message import Message
@@ -54,7 +55,7 @@ def output_text(output: TaskOutput) -> str:
 
 
 def _enum_word(message: Message, field: str) -> str:
-    descriptor = message.DESCRIPTOR.fields_by_name[field].enum_type
+    descriptor: Any = message.DESCRIPTOR.fields_by_name[field].enum_type
     return formatting.word(descriptor, getattr(message, field))
 
 

@@ -39,7 +39,7 @@ def configure(config: ClusterConfig) -> ClusterConfig:
         bottlenecks=BottleneckSettings(for_s=0, disk_io=("cpu_cores > 0", "memory_bytes > 0")),
         cron=replace(config.cron, jobs=jobs),
         monitoring=replace(config.monitoring, interval_s=1),
-        scaling=replace(config.scaling, pools=(PoolScalingSettings("default", instances_max=3),)),
+        scaling=replace(config.scaling, pools=(PoolScalingSettings("default", instances_max=4),)),
     )
 
 
@@ -165,11 +165,11 @@ async def test_scaling(page: Page, client: ClusterClient) -> None:
     await click(page, "Scaling")
     await click(page, "Pause autoscaling")
     await expect(card(page, "Pool default")).to_contain_text("Resume autoscaling")
-    await page.get_by_label("Instances", exact=True).fill("2")
+    await page.get_by_label("Instances", exact=True).fill("4")
     await click(page, "Set size")
-    await expect(card(page, "Decisions").get_by_role("row").nth(1)).to_contain_text("2")
-    await expect(page.get_by_role("status")).to_contain_text("Set the size of default to 2")
-    assert client.scaling.status().pools[0].desired == 2
+    await expect(card(page, "Decisions")).to_contain_text("3 → 4")
+    assert client.scaling.status().pools[0].desired == 4
+    client.scaling.set_size("default", 3)
     await page.get_by_label("Concurrent users").fill("1000")
     await page.keyboard.press("Enter")
     await expect(row(page, "Capacity planner", "Planning model")).to_contain_text("2,400")
