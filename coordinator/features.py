@@ -182,6 +182,16 @@ FEATURES: tuple[Feature, ...] = (
     ),
     Feature("ui", commands=(CliCommand("ui", "coordinator.ui.command:ui", "Serve the web dashboard until Ctrl-C."),)),
     Feature(
+        "windows",
+        commands=(
+            CliCommand(
+                "service",
+                "coordinator.windows.cli.commands:service",
+                "Install and control Windows services on this machine.",
+            ),
+        ),
+    ),
+    Feature(
         "edge",
         commands=(
             CliCommand(

@@ -12,7 +12,9 @@ import pytest
 from hypothesis import settings
 
 from coordinator.dev import ports
-from tests.tiers import mark_full_tier
+from tests.tiers import mark_full_tier, mark_windows_tier
+
+collect_ignore = [] if os.name == "nt" else ["windows"]
 
 settings.register_profile("integration", derandomize=True)
 if os.environ.get("CI"):
@@ -28,5 +30,6 @@ if worker := os.environ.get("PYTEST_XDIST_WORKER"):
 
 @pytest.hookimpl(tryfirst=True)  # Before `-m` selects by marker.
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the tests of the full tier."""
+    """Mark the tests of the full and Windows tiers."""
     mark_full_tier(items)
+    mark_windows_tier(items)

@@ -6,6 +6,7 @@ the tests marked `full`, either with `@pytest.mark.full` or by the rules here. P
 
 from __future__ import annotations
 
+import os
 from collections import defaultdict
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
@@ -65,6 +66,18 @@ FULL_TIER = (
 )
 """Glob patterns for `path::function`. Find candidates with `tools/test --durations 30`."""
 
+WINDOWS_TIER = (
+    "tests/windows",
+    # Portable tests of code that renames, locks and deletes files.
+    "tests/unit/coordinator/raft/test_journal.py",
+    "tests/unit/coordinator/raft/test_snapshot.py",
+    "tests/unit/coordinator/test_backup_file.py",
+    "tests/unit/worker_agent/storage/test_commit_loop.py",
+    "tests/unit/worker_agent/storage/test_store.py",
+    "tests/unit/worker_agent/storage/test_store_copy.py",
+)
+"""What `tools/test -m windows` runs. Many other test modules cannot be imported on Windows."""
+
 
 def mark_full_tier(items: Iterable[pytest.Item]) -> None:
     """Add the `full` marker to each test that the rules exclude from the default tier."""
@@ -79,3 +92,10 @@ def mark_full_tier(items: Iterable[pytest.Item]) -> None:
             or any(fnmatchcase(name, pattern) for pattern in FULL_TIER)
         ):
             item.add_marker("full")
+
+
+def mark_windows_tier(items: Iterable[pytest.Item]) -> None:
+    """On Windows, add the `windows` marker to the tests of WINDOWS_TIER."""
+    for item in items:
+        if os.name == "nt" and item.nodeid.startswith(WINDOWS_TIER) and not item.get_closest_marker("full"):
+            item.add_marker("windows")

@@ -25,7 +25,7 @@ from coordinator import __version__
 from coordinator.config.loader import load, worker_settings
 from coordinator.config.settings import ClusterConfig, WorkerSettings
 from coordinator.model.errors import CoordinatorError
-from coordinator.runtime import logs
+from coordinator.runtime import logs, signals
 from coordinator.runtime.open_files import raise_open_file_limit
 from worker_agent.session.interface import End
 
@@ -155,7 +155,8 @@ async def _run_agent(config: ClusterConfig, settings: WorkerSettings, accept_clu
             os._exit(1)
         agent.request_stop(f"received {name}")
 
-    _watch_signals(on_signal)
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signals.add_handler(number, on_signal)
     end = await agent.run()
     _schedule_forced_exit(end)
     return end
@@ -172,16 +173,6 @@ def _schedule_forced_exit(end: End) -> None:
     timer = threading.Timer(EXIT_TIMEOUT_S, force_exit)
     timer.daemon = True
     timer.start()
-
-
-def _watch_signals(on_signal: Callable[[int], None]) -> None:
-    loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        try:
-            loop.add_signal_handler(number, on_signal, number)
-        except NotImplementedError:
-            # On Windows the handler can interrupt the main thread anywhere, so it only schedules a callback.
-            signal.signal(number, lambda got, _frame: loop.call_soon_threadsafe(on_signal, got) and None)
 
 
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:

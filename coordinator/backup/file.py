@@ -29,7 +29,7 @@ from coordinator.machine.backup import Backup, decode_backup
 from coordinator.model import HASH_SPACE, key_hash
 from coordinator.model.errors import CoordinatorError, CorruptData, InvalidRequest, OutcomeUnknown
 from coordinator.model.keys import SYSTEM_PREFIX
-from coordinator.runtime.files import sync_directory
+from coordinator.runtime.files import replace_file, sync_directory, touch_private
 
 _MAGIC = b"FCFULL"
 _PREFIX = _MAGIC + struct.pack(">H", 1)
@@ -160,12 +160,13 @@ def write_backup(path: Path, write: Callable[[BinaryIO], object], report: Report
     """
     temporary = path.with_name(f".{path.name}.{os.getpid()}.tmp")
     try:
-        with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+        touch_private(temporary)
+        with temporary.open("wb") as file:
             write(file)
             file.flush()
             os.fsync(file.fileno())
         backup = read_backup(temporary, report)
-        temporary.replace(path)
+        replace_file(temporary, path)
         sync_directory(path.parent)
     except OSError as error:
         raise CoordinatorError(f"{path} cannot be written: {error.strerror or error}") from None

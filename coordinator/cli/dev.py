@@ -183,6 +183,8 @@ def _summary(
     row = "  {0} {1.id:<4} gRPC {1.grpc_address}   health and metrics http://{1.http_address}/health, /metrics"
     scaling = ("scale status", "scale history") if cluster.config.scaling.pools else ()
     command = shlex.join([str(program("clusterctl")), "--config", str(cluster.config_path)])
+    if sys.platform == "win32":  # PowerShell needs this operator before a quoted program.
+        command = f"& {command}"
     return "\n".join(
         [
             f"\nThe cluster is running; {cluster.wait_leader()} is the leader.",

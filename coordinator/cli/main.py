@@ -132,6 +132,8 @@ def main() -> None:
     """Run `clusterctl`."""
     # clusterctl reports connection errors itself. gRPC reads this variable when it is imported.
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
+    if sys.platform == "win32":  # Redirected output would use the ANSI code page, which lacks most characters.
+        sys.stdout.reconfigure(encoding="utf-8")
     sys.exit(run())
 
 

@@ -6,6 +6,7 @@ import contextlib
 import os
 import shutil
 import subprocess
+import sys
 import sysconfig
 from collections.abc import Iterator
 from itertools import pairwise
@@ -14,6 +15,7 @@ from pathlib import Path
 import psutil
 
 from coordinator.dev.errors import LocalError
+from coordinator.runtime import signals
 
 STOP_TIMEOUT_S = 15.0
 """Time allowed for a graceful stop before the daemon is killed. A worker waits at most 5 s for its runs."""
@@ -86,7 +88,7 @@ class Daemon:
     def request_stop(self) -> None:
         """Send SIGTERM without waiting."""
         if self._process is not None and self._process.poll() is None:
-            self._process.terminate()
+            signals.send(self._process.pid)
 
     def wait(self, timeout_s: float = STOP_TIMEOUT_S) -> bool:
         """Wait for the daemon to exit. Kill it and return False if it times out."""
@@ -106,9 +108,11 @@ class Daemon:
 
     def kill(self) -> None:
         """Kill the daemon with SIGKILL and wait for it."""
-        if self._process is not None:
+        if self._process is not None and self._process.poll() is None:
             self._process.kill()
             self._process.wait()
+            if sys.platform == "win32":  # The status would be 1, like that of a fatal error.
+                self._process.returncode = -9
 
     def last_log_line(self) -> str:
         """Return the last line of the log."""

@@ -21,6 +21,7 @@ from coordinator.config.settings import ClusterConfig
 from coordinator.dev.daemons import STOP_TIMEOUT_S, program, running_with
 from coordinator.dev.errors import LocalError
 from coordinator.provisioning.provisioners.local import is_alive
+from coordinator.runtime import signals
 from coordinator.runtime.files import read_if_exists, write_durably
 from coordinator.security.certificates import Identity, Role, ca_files, issue, leaf_files
 from coordinator.security.provision import has_valid_certificate
@@ -117,7 +118,7 @@ class LocalWorker:
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 start_new_session=os.name != "nt",
-                creationflags=getattr(subprocess, "DETACHED_PROCESS", 0),
+                creationflags=getattr(subprocess, "CREATE_NO_WINDOW", 0),
             )
         process.returncode = 0  # Suppress Popen's warning about a child that is still running.
         return psutil.Process(process.pid)
@@ -136,7 +137,8 @@ def stop_process(process: psutil.Process) -> bool:
     """Stop a process gracefully. Kill it and return False if it times out. Raises LocalError if not permitted."""
     deadline_s = time.monotonic() + STOP_TIMEOUT_S
     try:
-        process.terminate()
+        if is_alive(process):
+            signals.send(process.pid)
         while is_alive(process):
             if time.monotonic() > deadline_s:
                 process.kill()
@@ -144,6 +146,6 @@ def stop_process(process: psutil.Process) -> bool:
             time.sleep(0.05)
     except psutil.NoSuchProcess:
         pass
-    except psutil.AccessDenied:
+    except (psutil.AccessDenied, PermissionError):
         raise LocalError(f"not permitted to stop process {process.pid}; run this as the user who started it") from None
     return True

@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 from coordinator.model.errors import CoordinatorError
-from coordinator.runtime.files import write_and_sync
+from coordinator.runtime.files import replace_file, write_and_sync
 
 RELOAD_TIMEOUT_S = 60.0
 
@@ -33,9 +33,10 @@ class ConfigFile:
         self._loaded = None
         # The leading dot hides it from `include conf.d/*`.
         temporary = self._path.with_name(f".{self._path.name}.new")
+        temporary.touch()  # On Windows, this keeps the directory's ACL.
         write_and_sync(temporary, text.encode())
         temporary.chmod(0o644)  # It holds no secrets, and the proxy may run as another user.
-        temporary.replace(self._path)
+        replace_file(temporary, self._path)
         if self._reload_command:
             self._reload()
         self._loaded = text

@@ -6,6 +6,7 @@ system suspend; otherwise a lease would still look valid after a resume, long af
 
 from __future__ import annotations
 
+import sys
 import time
 from typing import NewType, Protocol
 
@@ -27,11 +28,14 @@ def format_offset(offset_s: float) -> str:
 
 _CLOCK_BOOTTIME: int | None = getattr(time, "CLOCK_BOOTTIME", None)
 """The Linux monotonic clock that keeps running during suspend; None on other platforms."""
+_fallback_s = time.perf_counter if sys.platform == "win32" else time.monotonic
+"""Before Python 3.13, `time.monotonic` on Windows advances in steps of 15.6 ms. `perf_counter` is precise there, is the
+same in all processes, and includes suspend."""
 
 
 def monotonic_s() -> float:
     """Return monotonic seconds, including time in suspend where the platform supports it."""
-    return time.monotonic() if _CLOCK_BOOTTIME is None else time.clock_gettime(_CLOCK_BOOTTIME)
+    return _fallback_s() if _CLOCK_BOOTTIME is None else time.clock_gettime(_CLOCK_BOOTTIME)
 
 
 class Clock(Protocol):

@@ -14,7 +14,7 @@ class ProvisionerSettings:
     overrides them for one pool. See coordinator/provisioning/README.md."""
 
     pool: Annotated[str, TableName()] = ""
-    kind: Literal["local", "kubernetes", "docker", "command"] = "local"
+    kind: Literal["local", "kubernetes", "docker", "command", "windows-service"] = "local"
     """The platform. "local" starts processes on the leader's machine."""
     app: Annotated[str, IMPORT_PATH] = ""
     """The application to run; empty for the one that the pool's other workers run, or else worker.app."""

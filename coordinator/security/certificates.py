@@ -29,6 +29,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from coordinator.model.errors import ConfigError, InvalidRequest
 from coordinator.model.options import check_id
+from coordinator.runtime.files import PRIVATE_FILE_MODE, replace_file, touch_private
 
 SCHEME = "coordinator"
 CA_NAME = "authority"
@@ -373,16 +374,19 @@ def _write_key(path: Path, key: ec.EllipticCurvePrivateKey) -> None:
     data = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
-    _write(path, data, 0o600)
+    _write(path, data, PRIVATE_FILE_MODE)
 
 
 def _write(path: Path, data: bytes, mode: int) -> None:
     """Replace a file atomically. Its permissions never exceed `mode`, even briefly."""
     temporary = path.with_name(path.name + ".new")
     temporary.unlink(missing_ok=True)
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-    with os.fdopen(descriptor, "wb") as file:
+    if mode == PRIVATE_FILE_MODE:
+        touch_private(temporary, exist_ok=False)
+    else:
+        temporary.touch(mode, exist_ok=False)
+    with temporary.open("r+b") as file:
         file.write(data)
         file.flush()
         os.fsync(file.fileno())
-    temporary.replace(path)
+    replace_file(temporary, path)

@@ -21,7 +21,7 @@ from coordinator import __version__
 from coordinator.config.loader import load, master_settings
 from coordinator.config.settings import ClusterConfig
 from coordinator.model.errors import CoordinatorError
-from coordinator.runtime import logs
+from coordinator.runtime import logs, signals
 from coordinator.runtime.open_files import raise_open_file_limit
 
 if TYPE_CHECKING:
@@ -132,8 +132,6 @@ def _exit_process() -> None:
 
 
 def _watch_signals(stop_requested: asyncio.Event) -> None:
-    loop = asyncio.get_running_loop()
-
     def on_signal(number: int) -> None:
         if stop_requested.is_set():
             _log.warning("received %s again: exiting immediately", signal.Signals(number).name)
@@ -143,10 +141,7 @@ def _watch_signals(stop_requested: asyncio.Event) -> None:
         stop_requested.set()
 
     for number in (signal.SIGTERM, signal.SIGINT):
-        try:
-            loop.add_signal_handler(number, on_signal, number)
-        except NotImplementedError:  # Windows
-            signal.signal(number, lambda got, _frame: loop.call_soon_threadsafe(on_signal, got) and None)
+        signals.add_handler(number, on_signal)
 
 
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:

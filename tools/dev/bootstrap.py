@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -71,6 +72,8 @@ def launch(tool: str, arguments: list[str]) -> int:
         consul = debian_package.install(debian_package.CONSUL)
         variables["PATH"] = os.pathsep.join([*os.get_exec_path(), str(consul.parent)])
     if os.name == "nt":
+        # Ctrl-C also reaches the tool. A KeyboardInterrupt here would kill it before it has stopped its daemons.
+        signal.signal(signal.SIGINT, lambda *_: None)
         return subprocess.call(command, env=variables)
     os.execve(command[0], command, variables)
 

@@ -4,6 +4,8 @@ The default tier needs only Python. --all adds real servers (downloaded from Deb
 injection and all simulation seeds; see tests/tiers.py. Other arguments go to a single pytest process and select within
 the tier: `tools/test -k planner`, `tools/test --all tests/integration/test_consul.py`. `tools/test -m models` downloads
 small language and speech models and runs the examples on them; it needs micromamba or llama-server on PATH.
+`tools/test -m windows` runs tests/windows: directly on Windows (as an administrator), and elsewhere under Wine, which
+needs wine, micromamba and binutils.
 """
 
 from __future__ import annotations
@@ -18,9 +20,11 @@ import tempfile
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from itertools import pairwise
 from pathlib import Path
 from typing import IO
 
+from tests.tiers import WINDOWS_TIER
 from tools.dev.environment import ROOT
 
 SERVERS_REQUIRED = "COORDINATOR_TESTS_REQUIRE_SERVERS"
@@ -57,10 +61,16 @@ def main(arguments: list[str]) -> int:
         "-m",
         "pytest",
         "-m",
-        "not campaign and not models" + ("" if options.all else " and not full"),
+        "not campaign and not models and not windows" + ("" if options.all else " and not full"),
     ]
     if options.durations is not None:
         pytest.append(f"--durations={options.durations}")
+
+    if ("-m", "windows") in pairwise(rest):
+        python = [sys.executable] if os.name == "nt" else [sys.executable, "-m", "tools.dev.wine"]
+        return len(
+            run_steps([("Windows tests", [*python, *pytest[1:], "-o", f"testpaths={' '.join(WINDOWS_TIER)}", *rest])])
+        )
 
     failed = [] if options.tests else run_steps(CHECKS.items())
     if not options.checks:

@@ -10,15 +10,22 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import tomllib
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from filelock import FileLock
 
 from tools.dev.environment import LOCK_NAME, ROOT, InstallError, cache_directory, create_once, run, run_uv
 
 PYTHON_VERSION = "3.11"
-TEST_PACKAGES = ("hypothesis", "pytest", "pytest-asyncio", "pytest-timeout")
+PYTHON = "Scripts/python.exe"
+MAKE_COMMANDS = """
+import sys, distlib.scripts
+distlib.scripts.ScriptMaker(None, sys.prefix + "/Scripts").make_multiple(sys.argv[1:])
+"""
+TEST_PACKAGES = ("distlib", "hypothesis", "pytest", "pytest-asyncio", "pytest-timeout")
 
 
 def windows_path(path: Path) -> str:
@@ -27,13 +34,15 @@ def windows_path(path: Path) -> str:
 
 
 def _variables(prefix: Path) -> dict[str, str]:
-    # Without the overrides, Wine offers to download .NET and a browser engine, and creates desktop menu entries.
-    return {"WINEPREFIX": str(prefix), "WINEDEBUG": "-all", "WINEDLLOVERRIDES": "mscoree,mshtml,winemenubuilder.exe,winedbg.exe=;ucrtbase=n,b"}
+    # Disable the download prompts, menu entries and crash dialog. NumPy needs the C runtime that comes with Python.
+    overrides = "mscoree,mshtml,winemenubuilder.exe,winedbg.exe=;ucrtbase=n,b"
+    return {"WINEPREFIX": str(prefix), "WINEDEBUG": "-all", "WINEDLLOVERRIDES": overrides}
 
 
 def _create_prefix(prefix: Path) -> None:
     run(["wine", "winecfg", "-v", "win10"], "creating the Wine prefix", _variables(prefix))
     run(["wineserver", "--wait"], "saving the Wine prefix", _variables(prefix))
+    shutil.copy(prefix / "system.reg", prefix / "system.reg.clean")
     library = prefix / "drive_c/windows/system32/bcryptprimitives.dll"
     if library.exists():
         return
@@ -45,20 +54,37 @@ def _create_prefix(prefix: Path) -> None:
         run(["ld", "-m", "i386pep", "--shared", "-e", "0", "-o", library, data, exports], f"linking {library.name}")
 
 
-def _create_python(directory: Path) -> None:
+def _create_python(directory: Path, prefix: Path) -> None:
     create = ["micromamba", "create", "-qy", "--override-channels", "-c", "conda-forge", "--platform", "win-64"]
     run([*create, "-p", directory, f"python={PYTHON_VERSION}"], "downloading Python for Windows")
     for name in ("lib", "bin"):  # micromamba also creates the POSIX layout, and `lib` would shadow `Lib`.
         shutil.rmtree(directory / name, ignore_errors=True)
+    for library in directory.glob("Library/bin/*.dll"):  # Otherwise they would have to be on every process's PATH.
+        shutil.copy(library, directory)
+    # Users run in a virtual environment, whose launchers put extra processes between a parent and its child.
+    venv = ["-m", "venv", "--without-pip", windows_path(directory / "venv")]
+    run(["wine", directory / "python.exe", *venv], "creating a virtual environment", _variables(prefix))
 
 
-def _install_packages(directory: Path) -> None:
+def _install_packages(directory: Path, prefix: Path) -> None:
     packages = directory / "Lib/site-packages"
     target = [f"--target={packages}", "--python-platform=windows", f"--python-version={PYTHON_VERSION}"]
     wanted = [f"--directory={ROOT}", f"--constraint={LOCK_NAME}", "--requirement=pyproject.toml", *TEST_PACKAGES]
     run_uv(ROOT, ["install", f"--python={sys.executable}", *target, *wanted], "installing the packages for Windows")
     # Services do not inherit PYTHONPATH.
     (packages / "checkout.pth").write_text(windows_path(ROOT) + "\n")
+    commands = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["scripts"]
+    if missing := [
+        f"{name}={entry}" for name, entry in commands.items() if not (directory / f"Scripts/{name}.exe").exists()
+    ]:
+        run(["wine", directory / PYTHON, "-c", MAKE_COMMANDS, *missing], "creating the commands", _variables(prefix))
+
+
+def _remove_services(prefix: Path) -> None:
+    """Remove the services of an interrupted run, which would start along with Wine."""
+    subprocess.call(["wineserver", "--kill"], env=os.environ | _variables(prefix))
+    shutil.copy(prefix / "system.reg.clean", prefix / "system.reg")
+    shutil.rmtree(prefix / "drive_c/ProgramData/FleetCoordinator", ignore_errors=True)
 
 
 def run_python(arguments: Sequence[str]) -> int:
@@ -68,15 +94,22 @@ def run_python(arguments: Sequence[str]) -> int:
             raise InstallError(f"{program} not found; install micromamba, and on Debian: wine wine64 binutils")
     prefix, python = cache_directory() / "wine-prefix", cache_directory() / f"wine-python-{PYTHON_VERSION}"
     create_once(prefix, lambda: _create_prefix(prefix))
-    create_once(python, lambda: _create_python(python))
+    create_once(python, lambda: _create_python(python, prefix))
     variables = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
-    variables |= _variables(prefix) | {"WINEPATH": f"{windows_path(python)};{windows_path(python / 'Library/bin')}"}
+    variables |= _variables(prefix) | {"PYTHONUNBUFFERED": "1"}
     with FileLock(f"{prefix}.running"):
-        _install_packages(python)
+        _remove_services(prefix)
+        _install_packages(python / "venv", prefix)
+        # Python for Windows cannot start if a standard stream is a Linux file, so use a pipe.
+        command: list[str | Path] = ["wine", python / "venv" / PYTHON, *arguments]
+        streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+        process = subprocess.Popen(command, cwd=ROOT, env=variables, **streams)
+        copier = subprocess.Popen(["cat"], stdin=process.stdout)
         try:
-            return subprocess.call(["wine", python / "python.exe", *arguments], cwd=ROOT, env=variables)
+            return process.wait()
         finally:
             subprocess.call(["wineserver", "--kill"], env=variables)  # Only the processes of this prefix.
+            copier.wait()
 
 
 if __name__ == "__main__":

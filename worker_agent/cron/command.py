@@ -46,16 +46,17 @@ def build_arguments(spec: types_pb2.CronJobSpec) -> list[str]:
     if not options:
         return program
     # -I and -S stop the job's environment and site-packages from running Python code before the limits apply.
-    return [sys.executable, "-I", "-S", str(Path(exec_limited.__file__)), *options, "--", *program]
+    flags = ["-I", "-S"] if IS_POSIX else ["-I"]  # Windows needs pywin32 from site-packages.
+    return [sys.executable, *flags, str(Path(exec_limited.__file__)), *options, "--", *program]
 
 
 def unsupported_reason(spec: types_pb2.CronJobSpec) -> str:
     """Return why this platform cannot run the job, or "" if it can."""
-    if IS_POSIX or not _options(spec):
+    if IS_POSIX or not (spec.user or spec.open_files_max):
         return ""
     return (
-        "secret_files, working_directory, user, memory_bytes_max, cpu_s_max and open_files_max need a POSIX"
-        f" system, but this worker runs on {sys.platform}; remove them, or select other workers with required_labels"
+        f"user and open_files_max need a POSIX system, but this worker runs on {sys.platform}; remove them, or select"
+        " other workers with required_labels"
     )
 
 
@@ -115,5 +116,5 @@ def describe_failure(status: int, spec: types_pb2.CronJobSpec, output: bytes) ->
     # Every role can read the reason, so quote only the wrapper's own error and never the job's output.
     prefix = exec_limited.error_prefix(_program(spec)[0]).encode()
     if status == NOT_STARTED_STATUS and _options(spec) and output.startswith(prefix):
-        return output.partition(b"\n")[0].decode("utf-8", errors="replace")
+        return output.splitlines()[0].decode("utf-8", errors="replace")
     return describe_exit(status)

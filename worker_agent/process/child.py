@@ -1,6 +1,6 @@
 """Start a run's process, capture its output, wait for it, and stop it together with its descendants.
 
-Descendants are identified by the run id in their environment (finder.py).
+Descendants are identified by the run id in their environment (finder.py), or on Windows by a Job Object.
 
 Where pidfds exist (Linux), `subprocess.Popen` starts the process and the event loop watches its pidfd. Popen uses
 vfork, whose cost does not depend on the agent's memory size; uvloop forks, which took three times the CPU time per
@@ -25,6 +25,9 @@ import psutil
 
 from worker_agent.process.finder import RunFinder, signal_all, wait_for_exit
 from worker_agent.process.watchdog_main import RUN_ID_VARIABLE
+
+if sys.platform == "win32":
+    from coordinator.runtime.windows import jobs
 
 READ_BYTES_MAX = 65_536
 """The default capacity of a Linux pipe."""
@@ -157,6 +160,9 @@ class _PidfdHandle:
 class RunProcess:
     """A started process. Its output is read continuously unless the sink applies backpressure."""
 
+    if sys.platform == "win32":
+        job: jobs.Job
+
     def __init__(self, handle: _Handle, watcher: _Watcher, run_id: str, finder: RunFinder) -> None:
         self._handle = handle
         self._watcher = watcher
@@ -188,6 +194,14 @@ class RunProcess:
             "start_new_session": os.name == "posix",
             "creationflags": getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),
         }
+        if sys.platform == "win32":
+            job = jobs.Job(run_id)
+            options |= jobs.start_options(arguments[0], options["env"])
+            handle, _ = await asyncio.get_running_loop().subprocess_exec(lambda: watcher, *arguments, **options)
+            job.adopt(handle.get_pid())
+            process = cls(handle, watcher, run_id, finder)
+            process.job = job
+            return process
         if not has_pidfds():
             loop = asyncio.get_running_loop()
             handle, _ = await loop.subprocess_exec(lambda: watcher, *arguments, **options)
@@ -227,6 +241,9 @@ class RunProcess:
 
     async def stop(self, grace_s: float) -> int:
         """Send SIGTERM to the process tree and SIGKILL after `grace_s`. Return the exit status."""
+        if sys.platform == "win32":  # There is no SIGTERM, and so no grace period.
+            self.job.kill()
+            return await self.wait()
         self._is_stopping = True
         self.shorten_grace(grace_s)
         members = await self._members()
@@ -267,6 +284,9 @@ class RunProcess:
         self._handle.close()
         status = self._handle.get_returncode()
         assert status is not None
+        if sys.platform == "win32":
+            self.job.kill()
+            return jobs.signed_status(status)
         return status
 
     def shorten_grace(self, grace_s: float) -> None:
@@ -286,6 +306,8 @@ def describe_exit(status: int) -> str:
     """Describe an exit status, which is negative for a signal."""
     if status >= 0:
         return f"exit status {status}"
+    if sys.platform == "win32":
+        return f"exit status 0x{status + (1 << 32):08X}"
     try:
         return f"ended by {signal.Signals(-status).name}"
     except ValueError:

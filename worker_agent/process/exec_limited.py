@@ -14,6 +14,8 @@ Order rules:
 
 The memory limit is RLIMIT_DATA on Linux and RLIMIT_AS elsewhere. At its CPU time limit a process receives SIGXCPU, and
 SIGKILL one second later.
+
+Windows has no exec. There the script runs the program in a Job Object with the memory and CPU limits, and waits for it.
 """
 
 from __future__ import annotations
@@ -87,14 +89,15 @@ def switch_user(name: str) -> None:
         os.environ.setdefault(variable, value)
 
 
-def prepare(arguments: list[str]) -> None:
-    """Apply the `--name value` options to this process. Raises SetupError."""
+def prepare(arguments: list[str]) -> dict[str, str]:
+    """Apply the `--name value` options to this process, and return them. Raises SetupError."""
     pairs = [(name.removeprefix("--"), value) for name, value in zip(arguments[::2], arguments[1::2], strict=True)]
     options = dict(pairs)
     for name, value in pairs:
         if name == "secret":
             load_secret(*value.split("=", 1))
-    set_limits(options)
+    if sys.platform != "win32":
+        set_limits(options)
     if "user" in options:
         switch_user(options["user"])
     for name, path in pairs:
@@ -109,9 +112,25 @@ def prepare(arguments: list[str]) -> None:
         except OSError as error:
             raise SetupError(f"cannot enter working directory {options['directory']!r}: {error.strerror}") from None
         os.environ["PWD"] = os.getcwd()
+    return options
+
+
+def execute(command: list[str], options: dict[str, str]) -> int:
+    """Replace this process with the program. On Windows, run the program and return its exit status."""
+    if sys.platform == "win32":
+        import subprocess
+
+        from coordinator.runtime.windows import jobs
+
+        job = jobs.Job()
+        job.set_limits(memory_bytes=int(options.get("memory", 0)), cpu_s=float(options.get("cpu", 0)))
+        process = subprocess.Popen(command, stdout=sys.stdout, **jobs.start_options(command[0], os.environ))
+        job.adopt(process.pid)
+        return jobs.signed_status(process.wait())
     # Python ignores these signals, and the program would inherit that.
     for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_DFL)
+    os.execvpe(command[0], command, os.environ)
 
 
 def main(arguments: list[str]) -> int:
@@ -119,8 +138,7 @@ def main(arguments: list[str]) -> int:
     separator = arguments[::2].index("--") * 2
     command = arguments[separator + 1 :]
     try:
-        prepare(arguments[:separator])
-        os.execvpe(command[0], command, os.environ)
+        return execute(command, prepare(arguments[:separator]))
     except SetupError as error:
         reason = str(error)
     except OSError as error:

@@ -16,8 +16,10 @@ outlived its agent by at most the lease plus GRACE_S. Until then it ignores term
 
 Hung agent (SIGSTOP, a debugger, a bug): no lease renewal arrives. The runs are stopped in the same way, GRACE_S / 2
 after the lease expires. A healthy agent is already stopping them by then. The leader waits 2 * GRACE_S beyond the
-lease, so they are gone before it reassigns them. This case is not detected on Windows, where `select` does not support
-pipes.
+lease, so they are gone before it reassigns them.
+
+On Windows each run is a Job Object. The system kills its processes as soon as the agent dies, and this script kills
+those of a hung agent, without a grace period.
 
 On Linux the script imports only the standard library, and only at startup, so it still works when memory is exhausted.
 It uses 10 MB, 4 MB of them private. Platforms without /proc use psutil.
@@ -31,6 +33,13 @@ import select
 import signal
 import sys
 import time
+
+if sys.platform == "win32":
+    import msvcrt
+
+    import win32pipe
+
+    from coordinator.runtime.windows.jobs import Job
 
 HAS_PROC = sys.platform == "linux"
 RUN_ID_VARIABLE = "LAUNCH_RUN_ID"
@@ -80,14 +89,13 @@ def listen(descriptor: int, grace_s: float) -> AgentState:
     """Read messages until the input ends and return the final state. Stop the runs whenever the agent hangs."""
     agent_state, rest, late_s = AgentState(), b"", grace_s / 2
     while True:
-        if os.name == "posix":
-            hung_in_s = agent_state.hung_in_s(now_s(), late_s)
-            # Read pending input first: it may contain a renewal that was sent in time.
-            if not select.select([descriptor], [], [], max(0.0, min(hung_in_s, LISTEN_S)))[0]:
-                if hung_in_s <= 0.0:
-                    log_stopped("is unresponsive", stop_runs(agent_state.runs, grace_s))
-                    agent_state.mark_stopped()
-                continue
+        hung_in_s = agent_state.hung_in_s(now_s(), late_s)
+        # Read pending input first: it may contain a renewal that was sent in time.
+        if not wait_readable(descriptor, max(0.0, min(hung_in_s, LISTEN_S))):
+            if hung_in_s <= 0.0:
+                log_stopped("is unresponsive", stop_runs(agent_state.runs, grace_s))
+                agent_state.mark_stopped()
+            continue
         data = os.read(descriptor, READ_BYTES)
         if not data:
             return agent_state
@@ -96,8 +104,23 @@ def listen(descriptor: int, grace_s: float) -> AgentState:
             agent_state.apply(line)
 
 
+def wait_readable(descriptor: int, timeout_s: float) -> bool:
+    """Return whether the pipe has data or is closed. Wait at most `timeout_s` if not."""
+    if sys.platform == "win32":  # `select` supports only sockets.
+        try:
+            if win32pipe.PeekNamedPipe(msvcrt.get_osfhandle(descriptor), 0)[1]:
+                return True
+        except win32pipe.error:
+            return True
+        time.sleep(min(timeout_s, POLL_S))
+        return False
+    return bool(select.select([descriptor], [], [], timeout_s)[0])
+
+
 def now_s() -> float:
     """Read the clock that leases use, which includes time spent suspended."""
+    if sys.platform == "win32":
+        return time.perf_counter()
     return time.monotonic() if _CLOCK is None else time.clock_gettime(_CLOCK)
 
 
@@ -109,6 +132,8 @@ def sleep_until(deadline_s: float) -> None:
 
 def stop_runs(run_ids: set[str], grace_s: float) -> int:
     """Send SIGTERM to the runs' processes and SIGKILL after `grace_s`. Return the number of processes."""
+    if sys.platform == "win32":
+        return sum(Job(run_id).kill() for run_id in run_ids)
     members = find(run_ids)
     signalled = set(members)
     for member in members:
@@ -123,7 +148,7 @@ def stop_runs(run_ids: set[str], grace_s: float) -> int:
             break
         signalled |= set(members)
         for member in members:
-            send(member, getattr(signal, "SIGKILL", signal.SIGTERM))
+            send(member, signal.SIGKILL)
         time.sleep(POLL_S)
     return len(signalled)
 
@@ -229,7 +254,7 @@ def main(arguments: list[str]) -> int:
     os.chdir(os.path.abspath(os.sep))  # Allow the agent's directory to be removed or unmounted.
     grace_s = float(arguments[0])
     agent_state = listen(sys.stdin.fileno(), grace_s)
-    if agent_state.is_shut_down or not agent_state.runs:
+    if agent_state.is_shut_down or not agent_state.runs or sys.platform == "win32":
         return 0
     sleep_until(agent_state.lease_until_s)
     log_stopped("died", stop_runs(agent_state.runs, grace_s))

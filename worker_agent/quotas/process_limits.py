@@ -10,16 +10,17 @@ from contextlib import suppress
 import psutil
 
 from coordinator.model import key_hash
+from worker_agent.process.child import RunProcess
 
 
-def limit_process(process_id: int, instance_id: str, cpu_cores: float | None, memory_gb: float | None) -> None:
+def limit_process(child: RunProcess, instance_id: str, cpu_cores: float | None, memory_gb: float | None) -> None:
     """Confine a process and its future children. None restores the worker's own limit.
 
     All processes of an instance get the same CPUs, so they share `cpu_cores`, rounded up. The memory limit is per
     process: beyond it, allocations fail with MemoryError.
     """
     with suppress(psutil.Error):  # The process may exit at any time.
-        worker, process = psutil.Process(), psutil.Process(process_id)
+        worker, process = psutil.Process(), psutil.Process(child.process_id)
         if sys.platform == "linux":
             soft, hard = worker.rlimit(psutil.RLIMIT_DATA)
             if memory_gb:
@@ -30,7 +31,8 @@ def limit_process(process_id: int, instance_id: str, cpu_cores: float | None, me
                 with suppress(OSError):
                     os.sched_setaffinity(thread.id, cpus)
         elif sys.platform == "win32":
-            process.cpu_affinity(_choose_cpus(worker.cpu_affinity(), instance_id, cpu_cores))
+            cpus = _choose_cpus(worker.cpu_affinity(), instance_id, cpu_cores)
+            child.job.set_limits(memory_bytes=int((memory_gb or 0) * 2**30), cpus=cpus)
 
 
 def _choose_cpus(cpus: list[int], instance_id: str, cpu_cores: float | None) -> list[int]:

@@ -228,14 +228,24 @@ class Primary:
             )
         else:
             now_us = to_us(now)
-            self._barriers.append((now_us, barrier.token))
-            self.streams.send_heartbeats(now, [each for each in self.streams.required if each.sent_us < now_us])
+            # Only a message sent after the read began can confirm it. If the clock has not advanced since the last
+            # message, their timestamps could not be told apart, so wait for a later one.
+            is_ambiguous = any(each.sent_us >= now_us for each in self.streams.followers.values())
+            self._barriers.append((now_us + is_ambiguous, barrier.token))
+            self._request_confirmation(now)
+
+    def _request_confirmation(self, now: Monotonic) -> None:
+        since_us, now_us = self._barriers[-1][0], to_us(now)
+        self.streams.send_heartbeats(
+            now, [each for each in self.streams.required if each.sent_us < min(since_us, now_us)]
+        )
 
     def _settle_barriers(self, now: Monotonic) -> None:
         while self._barriers:
             since_us, token = self._barriers[0]
             is_confirmed = self.may_read(now) or (self.streams.required and self.streams.all_answered(since_us))
             if not is_confirmed or self._core.may_be_replaced(now):
+                self._request_confirmation(now)
                 return
             self._barriers.popleft()
             self._writes.settle(token, sequence=self._disk.position.applied)

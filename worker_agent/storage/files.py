@@ -32,7 +32,7 @@ from typing import BinaryIO, NamedTuple
 from zlib import crc32
 
 from coordinator.model.errors import CorruptData, DefiniteError
-from coordinator.runtime.files import sync_directory, write_durably
+from coordinator.runtime.files import replace_file, sync_directory, write_durably
 from coordinator.runtime.lock import lock_file
 
 ADVICE = "the replica will be rebuilt from another copy"
@@ -179,7 +179,7 @@ def publish(new_path: Path, path: Path) -> None:
     for suffix in ("wal", "shm", "mark", "log"):
         sidecar_path(path, suffix).unlink(missing_ok=True)
     sync_directory(path.parent)
-    os.replace(new_path, path)
+    replace_file(new_path, path)
     sync_directory(path.parent)
 
 
@@ -188,7 +188,7 @@ def remove_files(path: Path) -> None:
     old_path = sidecar_path(path, "old")
     # Rename the database first. Without its WAL it would look valid but lack recent commits.
     with contextlib.suppress(FileNotFoundError):
-        os.replace(path, old_path)
+        replace_file(path, old_path)
         sync_directory(path.parent)
     for suffix in ("wal", "shm", "log", "again", "new", "new-journal", "new-wal", "new-shm", "old"):
         sidecar_path(path, suffix).unlink(missing_ok=True)
@@ -230,7 +230,7 @@ def set_all_aside(paths: Iterable[Path], directory: Path) -> None:
         # Finish a move that crashed between renaming the database and renaming its WAL.
         name = log.name.removesuffix("-wal")
         if not (directory.parent / name).exists() and (directory / name).exists():
-            os.replace(log, directory / log.name)
+            replace_file(log, directory / log.name)
     if not failures:
         (directory / UNFINISHED).unlink(missing_ok=True)
         with contextlib.suppress(OSError):  # Remove the directory only if it is empty.
@@ -249,12 +249,12 @@ def set_aside(path: Path, directory: Path) -> bool:
             return False
         link_commit_log(sidecar_path(path, "log"), kept_path)
         # A crash between the renames leaves the WAL behind. That is safe: a WAL is deleted only with its database.
-        os.replace(path, kept_path)
+        replace_file(path, kept_path)
         with contextlib.suppress(FileNotFoundError):
-            os.replace(sidecar_path(path, "wal"), sidecar_path(kept_path, "wal"))
+            replace_file(sidecar_path(path, "wal"), sidecar_path(kept_path, "wal"))
     finally:
         mark_file.close()
-    os.replace(sidecar_path(path, "mark"), sidecar_path(kept_path, "mark"))
+    replace_file(sidecar_path(path, "mark"), sidecar_path(kept_path, "mark"))
     remove_files(path)
     sync_directory(directory)
     return True

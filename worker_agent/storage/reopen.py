@@ -13,7 +13,7 @@ import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
-from coordinator.runtime.files import PRIVATE_FILE_MODE, sync_directory
+from coordinator.runtime.files import PRIVATE_FILE_MODE, replace_file, sync_directory
 from worker_agent.storage.commit_log import Entry
 from worker_agent.storage.database import translate_errors
 from worker_agent.storage.files import sidecar_path
@@ -46,7 +46,7 @@ def reopen_store(store: ShardStore, logged: Sequence[LogRecord] = ()) -> ShardSt
     path, before = store.path, store.position()
     with translate_errors(path):
         store.close()
-        os.replace(sidecar_path(path, "again"), sidecar_path(path, "wal"))
+        replace_file(sidecar_path(path, "again"), sidecar_path(path, "wal"))
         sync_directory(path.parent)
     last = before.last + len(logged)
     reopened = ShardStore(path, store.settings, [Entry(store.shard_id, store.log_token, 0, logged)])

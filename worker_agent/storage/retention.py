@@ -18,7 +18,7 @@ from pathlib import Path
 from coordinator.api.v1.types_pb2 import ShardCopy
 from coordinator.model import HASH_SPACE
 from coordinator.model.errors import CorruptData
-from coordinator.runtime.files import sync_directory
+from coordinator.runtime.files import make_private_directory, sync_directory
 from worker_agent.storage.database import connect_reader, translate_errors
 from worker_agent.storage.files import publish, set_aside, sidecar_path
 from worker_agent.storage.interface import StorePosition
@@ -92,7 +92,7 @@ def delete_retained(path: Path, root: Path) -> None:
 
 def _make_directory(root: Path, kind: str) -> Path:
     directory = root / f"{kind}-{secrets.token_hex(4)}"
-    directory.mkdir(mode=0o700)
+    make_private_directory(directory)
     sync_directory(root)
     return directory
 

@@ -8,7 +8,10 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
+
+import psutil
 
 from coordinator.provisioning.provisioners.interface import (
     CALL_TIMEOUT_S,
@@ -73,6 +76,10 @@ def _wait(process: subprocess.Popen[bytes], timeout_s: float) -> str:
         status = process.wait(timeout_s)
     except subprocess.TimeoutExpired:
         if sys.platform == "win32":
+            with suppress(psutil.Error):
+                for child in psutil.Process(process.pid).children(recursive=True):
+                    with suppress(psutil.Error):
+                        child.kill()
             process.kill()
         else:
             os.killpg(process.pid, signal.SIGKILL)

@@ -17,10 +17,11 @@ from coordinator.provisioning.settings import ProvisionerSettings
 
 CALL_TIMEOUT_S = 30.0
 KINDS = {
-    "local": "local:LocalProvisioner",
-    "kubernetes": "kubernetes:KubernetesProvisioner",
-    "docker": "docker:DockerProvisioner",
-    "command": "command:CommandProvisioner",
+    "local": f"{__package__}.local:LocalProvisioner",
+    "kubernetes": f"{__package__}.kubernetes:KubernetesProvisioner",
+    "docker": f"{__package__}.docker:DockerProvisioner",
+    "command": f"{__package__}.command:CommandProvisioner",
+    "windows-service": "coordinator.windows.provisioner:ServiceProvisioner",
 }
 
 
@@ -71,7 +72,7 @@ class Provisioner(Protocol):
 
 def make_provisioner(scope: Scope) -> Provisioner:
     """Create the configured provisioner."""
-    provisioner: Provisioner = resolve(f"{__package__}.{KINDS[scope.settings.kind]}")(scope)
+    provisioner: Provisioner = resolve(KINDS[scope.settings.kind])(scope)
     return provisioner
 
 

@@ -20,6 +20,7 @@ from pathlib import Path
 import psutil
 
 from coordinator.provisioning.provisioners.interface import Scope, inherited_environment
+from coordinator.runtime import signals
 from coordinator.runtime.files import make_private_directory
 
 DIRECTORY = "_instances"
@@ -118,8 +119,13 @@ def is_alive(process: psutil.Process) -> bool:
         return False
 
 
+def _request_stop(process: psutil.Process) -> None:
+    if is_alive(process):  # Also detects a reused process id.
+        signals.send(process.pid)
+
+
 def _terminate(processes: Collection[psutil.Process], timeout_s: float) -> None:
-    for send, wait_s in ((psutil.Process.terminate, timeout_s), (psutil.Process.kill, KILL_TIMEOUT_S)):
+    for send, wait_s in ((_request_stop, timeout_s), (psutil.Process.kill, KILL_TIMEOUT_S)):
         for process in processes:
             with suppress(psutil.NoSuchProcess):
                 send(process)

@@ -21,6 +21,7 @@ Rules:
 from __future__ import annotations
 
 import contextlib
+import io
 import logging
 import struct
 import time
@@ -39,7 +40,7 @@ from coordinator.model.errors import CorruptData
 from coordinator.raft.stats import SnapshotStats
 from coordinator.raft.storage.files import ADVICE, PREVIOUS_NAME, SNAPSHOT_NAME
 from coordinator.raft.storage.journal import Entry
-from coordinator.runtime.files import PRIVATE_FILE_MODE, sync_directory, write_and_sync
+from coordinator.runtime.files import PRIVATE_FILE_MODE, replace_file, sync_directory, write_and_sync
 
 CHUNK_BYTES = 256 << 10
 """Bytes of a snapshot per frame."""
@@ -207,8 +208,8 @@ class SnapshotStore:
         if corruption is not None:
             log.error("%s", corruption)
             log.error("falling back to %s (entry %d) and the log after it", self._previous_path, snapshot.index)
-            self._path.replace(self._path.with_name(SNAPSHOT_NAME + ".damaged"))
-        self._previous_path.replace(self._path)
+            replace_file(self._path, self._path.with_name(SNAPSHOT_NAME + ".damaged"))
+        replace_file(self._previous_path, self._path)
         sync_directory(self._path.parent)
         return self._loaded(snapshot, len(data))
 
@@ -248,11 +249,8 @@ class SnapshotStore:
         with contextlib.suppress(OSError):
             self._close(self._incoming)
         self._incoming = None
-        while self._outgoing:
-            self._close(self._outgoing.popitem()[1])
-        if self._opening is not None:
-            self._opening.add_done_callback(lambda done: done.cancelled() or done.exception() or done.result().close())
-            self._opening = None
+        self._outgoing.clear()
+        self._opening = None
 
     # Writing: PySyncObj calls serialize, then checkSerializing on every tick
 
@@ -293,9 +291,9 @@ class SnapshotStore:
 
     def _install(self, temporary: Path, stats: SnapshotStats) -> None:
         if self.stats.index and not self._is_corrupt:
-            self._path.replace(self._previous_path)
+            replace_file(self._path, self._previous_path)
             self._previous_index = self.stats.index
-        temporary.replace(self._path)
+        replace_file(temporary, self._path)
         sync_directory(self._path.parent)
         self.stats, self._is_corrupt = stats, False
 
@@ -327,7 +325,7 @@ class SnapshotStore:
         return data, is_first, is_last
 
     def _poll_open(self) -> BinaryIO | None:
-        """Return the open snapshot file once a background thread has verified it, and None until then."""
+        """Return the snapshot's content once a background thread has verified it, and None until then."""
         if self._opening is None:
             self._opening = self._executor.submit(self._open_checked)
             self._opening.add_done_callback(lambda _: self.on_written())
@@ -337,8 +335,10 @@ class SnapshotStore:
         return opening.result()
 
     def _open_checked(self) -> BinaryIO:
-        _check(self._path.read_bytes(), str(self._path))
-        return self._path.open("rb")
+        # Send from memory. A transfer can outlast the next rotation, and Windows cannot rename an open file.
+        data = self._path.read_bytes()
+        _check(data, str(self._path))
+        return io.BytesIO(data)
 
     def cancelTransmisstion(self, node: Any) -> None:
         """Abort the transfer to a follower. The misspelled name is PySyncObj's."""

@@ -167,7 +167,7 @@ class HandlerProcess:
         """Apply operating-system limits if they have changed."""
         if self._child is not None and not self._ending.is_set() and (cpu_cores, memory_gb) != self._confinement:
             self._confinement = cpu_cores, memory_gb
-            limit_process(self._child.process_id, self._settings.id, cpu_cores, memory_gb)
+            limit_process(self._child, self._settings.id, cpu_cores, memory_gb)
 
     def kill(self, reason: str) -> None:
         """End the process without running its shutdown hooks."""

@@ -151,9 +151,9 @@ async def test_a_worker_that_is_not_root_may_not_act_as_others(desk: Desk) -> No
 async def test_other_systems_refuse_clearly(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     """Where there are no such limits, a job that asks for them is declined, and is not started without."""
     monkeypatch.setattr(command, "IS_POSIX", False)
-    result = await result_of(desk, script("print('never')", memory_bytes_max=1 << 30))
+    result = await result_of(desk, script("print('never')", open_files_max=100))
     assert (result.decline, result.state, result.output) == (session_pb2.LAUNCH_DECLINE_UNFIT, 0, b"")
-    assert "memory_bytes_max, cpu_s_max and open_files_max need a POSIX system" in result.reason
+    assert "user and open_files_max need a POSIX system" in result.reason
     assert (await result_of(desk, script("print('plain')", at=2))).state == SUCCEEDED
 
 

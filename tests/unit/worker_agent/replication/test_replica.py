@@ -8,6 +8,7 @@ from __future__ import annotations
 import pytest
 
 from coordinator.api.v1 import replication_pb2
+from coordinator.model import Monotonic
 from coordinator.model.errors import CorruptData, NotPrimary, OutcomeUnknown, Overloaded
 from tests.sim.replica.store import SimStore, payload_of
 from tests.support.replica_driver import PROMISE_S, SHARD, TIMES, Cluster, Node
@@ -90,6 +91,27 @@ def test_reads_need_the_leases_of_all_needed_replicas() -> None:
     cluster.pass_time(0.5)
     assert primary.settled[9].error is None
     assert primary.replica.may_read(cluster.now)
+
+
+def test_a_barrier_ignores_earlier_acks_from_the_same_clock_tick() -> None:
+    """On a coarse clock, a heartbeat with the read's timestamp may have been answered before the read began."""
+    cluster = Cluster("w1", "w2")
+    primary = cluster.form("w1", "w2")
+
+    def answer_without_lease() -> None:
+        for _, _, message in cluster.deliver(1):
+            assert message.HasField("append")
+        for _, action in cluster.mail:
+            action.message.acknowledge.lease_s = 0
+        cluster.deliver()
+
+    cluster.now = Monotonic(cluster.now + TIMES.replica_lease_s + 0.1)
+    primary.feed(Barrier(1))
+    answer_without_lease()
+    primary.feed(Barrier(2))
+    assert primary.settled.keys() == {1}
+    cluster.pass_time(0.5)
+    assert primary.settled[2].error is None
 
 
 def test_a_single_copy_needs_the_session_lease() -> None:

@@ -1,0 +1,42 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [ubuntu-latest, windows-latest]
+        python: ["3.11", "3.14"]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - name: Static checks and the default tier
+        if: runner.os == 'Linux'
+        run: tools/test
+      - name: Windows tier
+        if: runner.os == 'Windows'
+        env:
+          XDG_CACHE_HOME: C:\cache # Service accounts cannot read the user's profile.
+        run: python tools/dev/bootstrap.py test -m windows --basetemp=C:\cache\tests
+      - name: Quickstart
+        run: python tools/dev/bootstrap.py quickstart --check
+      - name: Installer
+        if: runner.os == 'Windows'
+        shell: powershell
+        run: |
+          New-Item policy.toml
+          tools\deploy\windows\install.ps1 system-broker -Policy policy.toml -Python python -AllowFrom LocalSubnet

@@ -1,0 +1,1 @@
+"""Thin wrappers of the Windows API. Import the modules only on Windows. They raise OSError."""

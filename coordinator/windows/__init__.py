@@ -1,0 +1,1 @@
+"""Windows services, performance counters and the privilege broker. See README.md."""

@@ -1,0 +1,1 @@
+"""The privilege broker, which performs allow-listed operations for unprivileged tasks."""

@@ -1,0 +1,1 @@
+"""Tests that run on Windows, or under Wine with `tools/test -m windows`."""
