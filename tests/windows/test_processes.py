@@ -105,7 +105,7 @@ async def test_stopping_a_handler_kills_its_tree() -> None:
     main, child = map(int, (await output.get()).split())
     assert run.process_id == main
     limit_process(run, "w1", cpu_cores=1, memory_gb=4)
-    assert await asyncio.gather(run.wait(), run.stop(600)) == [137, 137]
+    assert list(await asyncio.gather(run.wait(), run.stop(600))) == [137, 137]
     wait_gone(child)
 
 

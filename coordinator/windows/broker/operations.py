@@ -6,6 +6,7 @@ its open handle, before anything is read or changed.
 
 from __future__ import annotations
 
+import ctypes
 import os
 import subprocess
 import threading
@@ -13,7 +14,6 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import Any, assert_never
 
-import psutil
 import win32api
 import win32con
 import win32file
@@ -109,10 +109,18 @@ def _write_registry(key: str, name: str, value: int | str) -> None:
 
 def _stop_process(program: str, process_id: int) -> None:
     # The open handle keeps the process id from being reused between the check and the kill.
-    with closing(win32api.OpenProcess(win32con.PROCESS_TERMINATE, False, process_id)) as handle:
-        if fold_case(psutil.Process(process_id).exe()) != fold_case(program):
+    access = win32con.PROCESS_TERMINATE | win32con.PROCESS_QUERY_LIMITED_INFORMATION
+    with closing(win32api.OpenProcess(access, False, process_id)) as handle:
+        if fold_case(_executable(handle)) != fold_case(program):
             raise Forbidden(f"process {process_id} is not {program}")
         win32api.TerminateProcess(handle, jobs.KILLED_STATUS)
+
+
+def _executable(process: Any) -> str:
+    """Return the path of an open process's program, or "" if it is unavailable."""
+    path, size = ctypes.create_unicode_buffer(32_768), ctypes.c_ulong(32_768)
+    query = ctypes.windll.kernel32.QueryFullProcessImageNameW  # type: ignore[attr-defined]
+    return path.value if query(ctypes.c_void_p(int(process)), 0, path, ctypes.byref(size)) else ""
 
 
 def _run(command: Command, arguments: tuple[str, ...]) -> Response:
