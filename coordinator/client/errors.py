@@ -49,7 +49,6 @@ _BY_NAME: dict[str, type[CoordinatorError]] = {
         errors.NoLeader,
         errors.TooFewReplicas,
         errors.Expired,
-        errors.Overloaded,
         errors.Unreachable,
         errors.WorkerUnreachable,
         errors.OutcomeUnknown,
@@ -104,6 +103,8 @@ def error_of_detail(detail: cluster_pb2.ErrorDetail, status: str = "") -> Coordi
         return NotLeader(detail.message, detail.leader_id, detail.leader_address)
     if detail.code == "NotPrimary":
         return NotPrimary(detail.message, detail.primary_id, detail.primary_address, detail.shard_id)
+    if detail.code == "Overloaded":
+        return errors.Overloaded(detail.message, detail.retry_after_ms / 1_000)
     if detail.code == "VersionConflict":
         return VersionConflict(detail.message, detail.key, detail.found_version)
     if detail.code == "Refused" and status in _REASON_BY_STATUS:

@@ -225,6 +225,11 @@ class Overloaded(DefiniteError):
 
     GRPC_STATUS = "RESOURCE_EXHAUSTED"
 
+    def __init__(self, message: str, retry_after_s: float = 0.0) -> None:
+        super().__init__(message)
+        self.retry_after_s = retry_after_s
+        """How long to wait before a retry; 0 if the server gives no hint."""
+
 
 class Unreachable(DefiniteError):
     """No connection could be made to any address that was tried."""

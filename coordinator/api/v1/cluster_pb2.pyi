@@ -66,6 +66,7 @@ class ErrorDetail(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     FOUND_VERSION_FIELD_NUMBER: _builtins.int
     STATUS_FIELD_NUMBER: _builtins.int
+    RETRY_AFTER_MS_FIELD_NUMBER: _builtins.int
     code: _builtins.str
     """Name of the error class, for example "NoLeader"."""
     message: _builtins.str
@@ -88,6 +89,8 @@ class ErrorDetail(_message.Message):
     """VersionConflict: the key's current version; 0 if it does not exist."""
     status: _builtins.str
     """Name of the gRPC status code, for errors that are embedded in a response."""
+    retry_after_ms: _builtins.int
+    """With Overloaded: how long to wait before a retry; 0 if the server gives no hint."""
     def __init__(
         self,
         *,
@@ -102,10 +105,11 @@ class ErrorDetail(_message.Message):
         key: _builtins.str = ...,
         found_version: _builtins.int = ...,
         status: _builtins.str = ...,
+        retry_after_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "definite", b"definite", "found_version", b"found_version", "key", b"key", "leader_address", b"leader_address", "leader_id", b"leader_id", "message", b"message", "primary_address", b"primary_address", "primary_id", b"primary_id", "shard_id", b"shard_id", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "definite", b"definite", "found_version", b"found_version", "key", b"key", "leader_address", b"leader_address", "leader_id", b"leader_id", "message", b"message", "primary_address", b"primary_address", "primary_id", b"primary_id", "retry_after_ms", b"retry_after_ms", "shard_id", b"shard_id", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
