@@ -71,15 +71,16 @@ class Tail:
         self.last = record.sequence
         self._bytes += record_bytes(record)
 
-    def trim(self, keep_from: int) -> None:
-        """Evict the oldest records to fit the limits, but none from `keep_from` on."""
+    def trim(self, keep_from: int, *, keeps_recent: bool = True) -> None:
+        """Evict the records before `keep_from`; with `keeps_recent`, only as many as the limits require."""
         count = len(self._records) - self._trimmed
-        while self.first < keep_from and (count > TAIL_RECORDS_MAX or self._bytes > TAIL_BYTES_MAX):
+        count_max = TAIL_RECORDS_MAX if keeps_recent else 0
+        while self.last - count + 1 < keep_from and (count > count_max or self._bytes > TAIL_BYTES_MAX):
             self._bytes -= record_bytes(self._records[self._trimmed])
             self._records[self._trimmed] = _TRIMMED
             self._trimmed += 1
             count -= 1
-        if self._trimmed > TAIL_RECORDS_MAX:
+        if self._trimmed > count:
             del self._records[: self._trimmed]
             self._trimmed = 0
 
@@ -288,8 +289,8 @@ class Follower:
 
     def is_settled(self, last: int) -> bool:
         """Return True if it has answered every message, and knows that the log through `last` is committed."""
-        is_healthy = self.phase is Phase.STREAMING and not self.is_different and self.behind_since is None
-        return is_healthy and self.sent_committed == last and self.waits_since is None
+        is_current = self.sent_committed == last and self.waits_since is None and self.behind_since is None
+        return is_current and self.phase is Phase.STREAMING and not self.is_different
 
     def note_sent(self, now: Monotonic, now_us: int, records: Sequence[LogRecord]) -> None:
         """Record a sent Append."""

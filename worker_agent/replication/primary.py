@@ -120,13 +120,20 @@ class Primary:
         """Whether an ack needs no further processing, which is the common case."""
         return not (self._barriers or self.view.handoff_to) and self.streams.is_idle
 
+    @property
+    def awaits_acks(self) -> bool:
+        """Whether the whole log is durable here, and only an ack can advance the commit point."""
+        is_written = self.state is State.SERVING and self._disk.position.last == self._tail.last
+        return is_written and self.streams.durable() <= self.streams.committed
+
     def needs_only_leases(self, now: Monotonic) -> bool:
         """Return True if nothing but lease renewals is due until the next event."""
         core, last = self._core, self._tail.last
         if self._disk.position.applied != last or self._disk.operations:
             return False
-        if not all(each.is_settled(last) for each in self.streams.required):
-            return False
+        for follower in self.streams.required:
+            if not follower.is_settled(last):
+                return False
         return self.is_idle and core.is_epoch_durable and not core.block_reason and self.streams.have_leases(now)
 
     def begin_renewal(self, now: Monotonic, now_us: int) -> bool:
@@ -358,7 +365,8 @@ class Primary:
         if durable > streams.committed and (streams.required or self._core.has_session_lease(now)):
             streams.committed = durable
         self._apply()
-        self._tail.trim(min(self._disk.position.applied, self._disk.position.last) + 1)
+        # Only a joining replica can still need applied records.
+        self._tail.trim(self._disk.position.applied + 1, keeps_recent=bool(self.view.joining))
 
     def _apply(self) -> None:
         disk = self._disk

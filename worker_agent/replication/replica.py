@@ -33,6 +33,7 @@ from worker_agent.replication.backup import Backup
 from worker_agent.replication.core import LONG_AGO, Core, Protections
 from worker_agent.replication.follower import CopyProgress, Follower
 from worker_agent.replication.interface import (
+    AppendRecords,
     ApplyLog,
     Assigned,
     Barrier,
@@ -185,6 +186,25 @@ class Replica:
         """Handle an event, and return the actions and the next wake time."""
         core, role = self._core, self._role
         match event:
+            case StoreDone():
+                was_blocked = bool(core.block_reason)
+                self._on_store_done(now, event)
+                if (
+                    isinstance(role, Primary)
+                    and isinstance(event.operation, AppendRecords)
+                    and not was_blocked
+                    and role.awaits_acks
+                ):
+                    return self._last_step
+            case PeerMessage():
+                self._on_message(now, event)
+                if (
+                    event.is_response
+                    and isinstance(role, Primary)
+                    and role.is_idle
+                    and event.message.HasField("acknowledge")
+                ):
+                    return self._last_step
             case Assigned():
                 self._on_assigned(now, event)
             case PrepareEpoch(epoch):
@@ -203,12 +223,6 @@ class Replica:
                 core.connected.pop(node_id, None)
                 if isinstance(role, Primary):
                     role.streams.on_lost(now, node_id)
-            case PeerMessage(_, message, is_response):
-                self._on_message(now, event)
-                if is_response and message.HasField("acknowledge") and isinstance(role, Primary) and role.is_idle:
-                    return self._last_step
-            case StoreDone():
-                self._on_store_done(now, event)
             case StoreFailed():
                 self._on_store_failed(now, event)
         return self.on_advance(now)
@@ -233,7 +247,8 @@ class Replica:
         core.actions.clear()
         is_blocked = isinstance(role, Backup) and now < core.blocked_until
         wake = role.next_wake(now) if isinstance(role, Primary) else core.blocked_until if is_blocked else None
-        self._last_step = ReplicaStep((), wake)
+        if wake != self._last_step.next_wake:
+            self._last_step = ReplicaStep((), wake)
         return ReplicaStep(actions, wake) if actions else self._last_step
 
     # Roles
@@ -403,13 +418,24 @@ class Replica:
 
     # Reports
 
+    def _may_lag_change(self, now: Monotonic) -> bool:
+        """Return False if no follower was or is lagging, which is cheaper to check than building a report."""
+        role, settings = self._role, self._core.settings
+        if not isinstance(role, Primary):
+            return False
+        if self._reported is None or self._reported.lagging:
+            return True
+        return any(each.is_joining or each.lag_reason(now, settings) for each in role.streams.followers.values())
+
     def _report(self, now: Monotonic) -> None:
         core, role, view = self._core, self._role, self._core.view
         if view is None:
             return
         state = (role.state, role.streams.caught_up_count) if isinstance(role, Primary) else None
+        inputs: tuple[object, ...]
         inputs = (view, role, state, self._lost_reason, core.block_reason, core.is_epoch_durable, core.is_unconfirmed)
-        if now < self._next_check_at and inputs == self._report_inputs:
+        inputs += (core.fork, core.epoch_seen)
+        if inputs == self._report_inputs and (now < self._next_check_at or not self._may_lag_change(now)):
             return
         self._report_inputs, self._next_check_at = inputs, Monotonic(now + LAG_CHECK_INTERVAL_S)
         if self._lost_reason:

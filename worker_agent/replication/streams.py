@@ -95,7 +95,7 @@ class Streams:
 
     def durable(self) -> int:
         """Return the highest sequence number that is durable on all required followers."""
-        return min((follower.durable for follower in self.required), default=self._tail.last)
+        return min([follower.durable for follower in self.required]) if self.required else self._tail.last
 
     def have_leases(self, now: Monotonic) -> bool:
         """Return True if all required followers' leases are valid. With none, the session lease is used instead."""

@@ -97,6 +97,8 @@ class ShardContext:
     on_serving: Callable[[HostedShard, bool], None]
     """Called synchronously and in order when a shard starts or stops serving."""
     idle: IdleShards
+    is_crowded: bool = False
+    """The worker has so many shards that newly opened stores must save memory."""
     copy_rate: CopyRate = field(default_factory=CopyRate)
     scrub_stats: ScrubStats = field(default_factory=ScrubStats)
     handoffs: HandoffTimes = field(default_factory=HandoffTimes)

@@ -57,6 +57,7 @@ from worker_agent.storage.commit_loop import CommitLoop
 from worker_agent.storage.files import SUFFIX, prepare_set_aside_directory, set_all_aside, store_path
 from worker_agent.storage.store import StoreSettings
 
+CROWDED_SHARDS = 128
 PROBES_MAX = 65_536
 """Maximum number of probes buffered for shards that are not open yet."""
 
@@ -144,6 +145,7 @@ class Shards:
         """Apply an assignment: open, update and close shards. `peers` maps worker IDs to addresses."""
         self._context.copy_rate.set(asyncio.get_running_loop().time(), copy_bytes_per_s)
         wanted = {view.shard_id: view for view in views}
+        self._context.is_crowded = len(wanted) > CROWDED_SHARDS
         # Drop shards before updating addresses: only the previous assignment may have their primaries' addresses.
         for shard_id in [held for held in self._shards if held not in wanted]:
             self._drop(self._shards.pop(shard_id))
@@ -361,7 +363,7 @@ class Shards:
     @property
     def shards(self) -> tuple[Shard, ...]:
         """The shards, sorted by id."""
-        return tuple(self._shards[shard_id] for shard_id in sorted(self._shards))
+        return tuple(map(self._shards.__getitem__, sorted(self._shards)))
 
     def reports(self) -> tuple[session_pb2.ReplicaReport, ...]:
         """Return every shard's latest report, to resend in a new session."""
@@ -386,7 +388,7 @@ class Shards:
     async def stats(self) -> session_pb2.ShardStatsReport:
         """Return the sizes of the shards that this worker is primary of, and its copies that follow no primary."""
         stats = [await shard.stats() for shard in self.shards if shard.is_primary]
-        copies = await self._retained.scan() if self._sweeping is not None and self._sweeping.done() else []
+        copies = await self._retained.scan(self._shards) if self._sweeping is not None and self._sweeping.done() else []
         copies += filter(None, (shard.idle_copy() for shard in self.shards))
         return session_pb2.ShardStatsReport(shards=[entry for entry in stats if entry is not None], copies=copies)
 

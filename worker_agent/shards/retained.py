@@ -7,9 +7,9 @@ The policy is in coordinator/control/shards/copies.py.
 from __future__ import annotations
 
 import asyncio
-import glob
 import logging
-from collections.abc import Callable
+import os
+from collections.abc import Callable, Collection
 from pathlib import Path
 
 from coordinator.api.v1 import session_pb2
@@ -17,6 +17,7 @@ from coordinator.api.v1.types_pb2 import ShardCopy
 from coordinator.model import Clock, Monotonic
 from coordinator.model.errors import CoordinatorError
 from coordinator.runtime.threads import in_thread
+from worker_agent.storage.files import SUFFIX
 from worker_agent.storage.retention import REPLACED, SET_ASIDE, delete_retained, inspect_store, move_store
 
 _log = logging.getLogger(__name__)
@@ -42,11 +43,13 @@ class RetainedCopies:
         async with self._lock:
             self._known.pop(path, None)
 
-    async def scan(self) -> list[ShardCopy]:
-        """Return all unused copies. One that cannot be read right now is left out, and therefore kept."""
-        # Unlike Path.rglob, glob ignores directories that vanish or cannot be read.
-        names = await in_thread(lambda: glob.glob("**/*.sqlite", root_dir=self._root, recursive=True))
-        paths = (self._root / name for name in names)
+    async def scan(self, assigned: Collection[int] = ()) -> list[ShardCopy]:
+        """Return all unused copies. One that cannot be read right now is left out, and therefore kept.
+
+        The stores of the `assigned` shards are skipped early, to keep a scan of hundreds of them cheap.
+        """
+        skipped = {f"{shard_id}{SUFFIX}" for shard_id in assigned}
+        paths = await in_thread(_list_stores, self._root, skipped)
         unused = {path for path in paths if path.stem.isdecimal() and not self._is_in_use(path)}
         self._known = {path: entry for path, entry in self._known.items() if path in unused}
         for path in sorted(unused - self._known.keys()):
@@ -94,3 +97,13 @@ class RetainedCopies:
             return None
         del self._known[path]
         return path
+
+
+def _list_stores(directory: Path, skipped: Collection[str] = ()) -> list[Path]:
+    """List the stores in a directory tree, ignoring anything that vanishes or cannot be read."""
+    try:
+        names = os.listdir(directory)
+    except OSError:
+        return []
+    nested = [path for name in names if SUFFIX not in name for path in _list_stores(directory / name)]
+    return nested + [directory / name for name in names if name.endswith(SUFFIX) and name not in skipped]

@@ -90,7 +90,12 @@ class Shard:
         context = self._context
 
         def find() -> FoundStore | None:
-            return find_store(self._path, self.view, parents, context.store_settings, replace_existing=replace_existing)
+            found = find_store(
+                self._path, self.view, parents, context.store_settings, replace_existing=replace_existing
+            )
+            if found is not None and context.is_crowded:
+                found.store.make_compact()
+            return found
 
         async def recover_and_find() -> FoundStore | None:
             await context.commits.recover(context.store_settings)
@@ -196,7 +201,8 @@ class Shard:
     def feed(self, event: interface.ReplicaEvent) -> None:
         """Pass an event to the replica and perform the resulting actions."""
         if self._replica is not None:
-            self._run_step(self._replica.on_event(self._context.clock.monotonic(), event))
+            now = self._context.clock.monotonic()
+            self._run_step(now, self._replica.on_event(now, event))
 
     def _on_timer(self) -> None:
         self._timer = self._wake_at = None
@@ -205,12 +211,13 @@ class Shard:
     def advance(self) -> None:
         """Let the replica do whatever is due."""
         if self._replica is not None:
-            self._run_step(self._replica.on_advance(self._context.clock.monotonic()))
+            now = self._context.clock.monotonic()
+            self._run_step(now, self._replica.on_advance(now))
 
-    def _run_step(self, step: interface.ReplicaStep) -> None:
+    def _run_step(self, now: Monotonic, step: interface.ReplicaStep) -> None:
         for action in step.actions:
             self._perform(action)
-        if self._context.idle.update(self._context.clock.monotonic(), self.view.shard_id, self._replica):
+        if self._context.idle.update(now, self.view.shard_id, self._replica):
             self._set_timer(None)
         elif step.next_wake is not None and (self._wake_at is None or step.next_wake < self._wake_at):
             # An early wake-up is harmless, and cheaper than moving the timer at every step.
@@ -405,7 +412,7 @@ class Shard:
         self._waiting[token] = future
         if isinstance(event := make_event(token), interface.Submit):
             self._replica.submit(self._context.clock.monotonic(), event)
-            self._context.commits.defer(self.advance)
+            self._context.commits.defer_until_turn(self.advance)
         else:
             self.feed(event)
         return future

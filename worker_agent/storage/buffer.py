@@ -150,6 +150,7 @@ class WriteBuffer:
         """Write the buffer to the store durably. Blocks. Call `clear` afterwards, on the reader's thread."""
         if self.is_dirty:
             self.store.write_back(self._records, self.position.applied)
+            self.store.release_memory()
             if self.store.digest() != self._digest:
                 raise corruption_error(self.store.path, "the flushed rows do not match their checksum")
 

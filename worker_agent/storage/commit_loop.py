@@ -33,7 +33,7 @@ from worker_agent.storage.interface import StoreFull
 from worker_agent.storage.pools import Pools
 from worker_agent.storage.store import ShardStore, StoreSettings
 
-LOG_BYTES = 16 << 20
+LOG_BYTES = 8 << 20
 """Size of the ring. Flushes run back to back while more than half of it is in use."""
 FLUSH_AGE_S = 1.0
 FLUSH_INTERVAL_S = 0.1
@@ -86,6 +86,7 @@ class CommitLoop:
         """Stores with unflushed writes, oldest first."""
         self._waiting: list[tuple[Committer, Entry]] = []
         self._deferred: dict[Callable[[], None], None] = {}
+        self._next_turn: dict[Callable[[], None], None] = {}
         self._is_scheduled = False
         self._writing: asyncio.Future[None] | None = None
         self._flush_timer: asyncio.TimerHandle | None = None
@@ -122,9 +123,16 @@ class CommitLoop:
     # Turns
 
     def defer(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once at the start of the next turn, so that any appends it makes join that turn."""
+        """Call `callback` soon, once. Any appends that it makes join the next turn."""
         self._deferred[callback] = None
         self._schedule()
+
+    def defer_until_turn(self, callback: Callable[[], None]) -> None:
+        """Like `defer`, but wait for the sync in progress, so that the turn's records also share their frames."""
+        if self._writing is None or not self._is_usable:
+            self.defer(callback)
+        else:
+            self._next_turn[callback] = None
 
     def append(self, committer: Committer, entry: Entry) -> bool:
         """Add an append to the next turn. Returns False if the log is unavailable."""
@@ -185,8 +193,10 @@ class CommitLoop:
         for committer, _ in batch:
             self._isolate(committer.on_logged, error)
         self._flush_if_urgent()
-        if self._waiting:
-            self._schedule()
+        self._deferred |= self._next_turn
+        self._next_turn.clear()
+        if self._waiting or self._deferred:
+            self._turn()
 
     # Flushes
 

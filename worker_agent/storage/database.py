@@ -255,6 +255,7 @@ def connect_writer(path: Path) -> sqlite3.Connection:
         )
         if connection.execute("PRAGMA journal_mode=WAL").fetchone()[0] != "wal":
             raise OSError(errno.ENOTSUP, "the file system does not support SQLite's write-ahead log", str(path))
+        connection.executescript("PRAGMA synchronous=NORMAL")
         connection.create_function("size_proof", 5, size_proof, deterministic=True)
         connection.create_function("user_hash", 1, user_hash, deterministic=True)
     except BaseException:
@@ -292,14 +293,28 @@ class Writer:
 
     def __init__(self, path: Path, connection: sqlite3.Connection, checkpoint_pages: int) -> None:
         self._path = path
-        self.connection = connection
+        self._connection = connection
+        self._is_released = False
         self._checkpoint_pages = checkpoint_pages
         self._is_sync_full = False
         wal_path = sidecar_path(path, "wal")
         self._pages = wal_path.stat().st_size >> 12 if wal_path.exists() else 0
         """A generous estimate of the pages in the WAL, including any left by a crash."""
         self._failure: SyncFailed | None = None
-        connection.executescript("PRAGMA synchronous=NORMAL")
+
+    @property
+    def connection(self) -> sqlite3.Connection:
+        """The writing connection, reopened if it was released."""
+        if self._is_released:
+            self._connection = connect_writer(self._path)
+            self._is_released = self._is_sync_full = False
+        return self._connection
+
+    def release(self) -> None:
+        """Close the connection until it is next needed. A reader must be open, or this would checkpoint."""
+        if self._failure is None:
+            self._connection.close()
+            self._is_released = True
 
     @property
     def has_failed(self) -> bool:

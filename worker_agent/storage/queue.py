@@ -141,6 +141,7 @@ class StoreQueue:
 
     def _query_stats(self) -> StoreStats:
         self._stats = self.store.stats()
+        self.store.release_memory()
         return self.buffer.add_to_stats(self._stats)
 
     def start(self) -> None:
@@ -390,6 +391,7 @@ def _perform(store: ShardStore, operation: interface.StoreOperation) -> StoreDon
     match operation:
         case interface.SeeEpoch(epoch):
             store.see_epoch(epoch)
+            store.release_memory()
         case interface.AppendRecords(records):
             store.append(records)
         case interface.TruncateLog(last):

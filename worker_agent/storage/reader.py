@@ -179,6 +179,11 @@ class StoreReader:
         with translate_errors(self._path):
             return read_meta(self._connection, self._path).applied
 
+    def limit_cache(self, pages: int) -> None:
+        """Shrink the page cache."""
+        with translate_errors(self._path):
+            self._connection.executescript(f"PRAGMA cache_size={pages}; PRAGMA shrink_memory")
+
     def close(self) -> None:
         """Close the connection. Idempotent."""
         try:

@@ -30,6 +30,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from coordinator.api.v1 import replication_pb2
+from coordinator.model.errors import CoordinatorError
 from coordinator.runtime.files import sync_directory
 from worker_agent.storage.chunks import open_chunk, read_chunk
 from worker_agent.storage.codec import CURSOR_END, from_stored
@@ -74,6 +75,7 @@ class StoreSettings:
 
 
 DEFAULT_SETTINGS = StoreSettings()
+COMPACT_CACHE_PAGES = 6
 REQUESTS_EXPIRED_MAX = 1_000
 """Request ids expired per `apply` call, plus one for each applied record."""
 
@@ -144,6 +146,7 @@ class ShardStore:
         self.settings = settings
         self._mark_file = MarkFile(path)
         self._reader: StoreReader | None = None
+        self._is_compact = False
         try:
             with translate_errors(path):
                 connection = connect_writer(path)
@@ -459,6 +462,20 @@ class ShardStore:
         check_free_space(self.path)
         with self._writer.transaction(is_durable=True) as connection:
             write_meta(connection, self._meta)
+
+    # Memory
+
+    def make_compact(self) -> None:
+        """Rely on the operating system's cache, to need about 60 KiB instead of 450 or more. Call before `reader`."""
+        with suppress(OSError, CoordinatorError):  # The next read reports the error.
+            self.reader().limit_cache(COMPACT_CACHE_PAGES)
+            self._is_compact = True
+        self.release_memory()
+
+    def release_memory(self) -> None:
+        """Close a compact store's writing connection until it is next needed."""
+        if self._is_compact:
+            self._writer.release()
 
     # High-water mark and shutdown
 

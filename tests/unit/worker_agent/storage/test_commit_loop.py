@@ -83,6 +83,8 @@ async def test_buffered_store_matches_a_plain_store(tmp_path: Path, seed: int) -
     rng = random.Random(seed)
     with closing(create_store(tmp_path / "plain", 1, 0, HASH_SPACE)) as plain:
         async with queued_stores(tmp_path, 1, log_bytes=1_500) as [store]:
+            if seed % 2:
+                store.queue.store.make_compact()
             for _ in range(200):
                 position, kind = plain.position(), rng.randrange(24)
                 sequence = rng.randint(position.applied, position.last)

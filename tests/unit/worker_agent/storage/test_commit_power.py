@@ -43,6 +43,7 @@ def main(path: Path, seed: int) -> None:
 
     async def run() -> None:
         async with queued_stores(path.parent, SHARDS, LOG_BYTES, Pools(pool, pool, pool, pool)) as stores:
+            stores[-1].queue.store.make_compact()
             for store in stores:
                 store.queue.buffer.reader().applied()
             await asyncio.gather(*(write(shard_id, store) for shard_id, store in enumerate(stores, 1)))
