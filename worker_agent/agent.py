@@ -396,6 +396,7 @@ class WorkerAgent:
         metrics.CopyFrom(self._metrics)
         metrics.open_streams = self._server.open_calls
         metrics.write_ms = self._state.core.write_times.mean_ms(asyncio.get_running_loop().time())
+        metrics.rejected_per_s = self._state.core.admission.rejected.per_s(asyncio.get_running_loop().time())
         metrics.running_launches = self._launcher.running
         if self._executor is not None:
             metrics.running_tasks, metrics.accepts_tasks = self._executor.running, not self._executor.is_draining

@@ -13,7 +13,7 @@ from coordinator.api.v1 import state_pb2
 from coordinator.client.shard_map import ShardTable, Target
 from coordinator.client.state_calls import Attempts, Deadline, StateCalls
 from coordinator.client.state_types import Message, Result, answered_by, result_of
-from coordinator.model.errors import CoordinatorError, IndefiniteError, NotPrimary
+from coordinator.model.errors import CoordinatorError, IndefiniteError, NotPrimary, Overloaded
 
 CHUNK_OPERATIONS = 500
 CHUNK_BYTES = 4 << 20
@@ -47,6 +47,7 @@ class Batch:
         self._calls = calls
         self._clock = clock
         self._results: list[Result | CoordinatorError | None] = [None] * len(operations)
+        self._overloads: dict[str, Overloaded] = {}
         self._left: list[_Part] = []
         for index, operation in enumerate(operations):
             message = getattr(operation, operation.WhichOneof("operation") or "write")
@@ -83,7 +84,22 @@ class Batch:
         return routed
 
     async def _send(self, chunk: list[_Routed], table: ShardTable) -> None:
-        """Send one chunk to its worker and record the outcomes."""
+        """Send one chunk to its worker once the window has room, and record the outcomes."""
+        try:
+            slot = await self._calls.batch_windows.acquire(chunk[0].address, self._clock.queue_s())
+        except Overloaded as error:
+            for one in chunk:
+                one.part.attempts.failed(error)
+                self._results[one.part.index] = one.part.attempts.final()
+            return
+        try:
+            await self._execute(chunk, table)
+            if (overload := self._overloads.pop(chunk[0].address, None)) is not None:
+                await self._clock.obey_hint(overload)
+        finally:
+            slot.release()
+
+    async def _execute(self, chunk: list[_Routed], table: ShardTable) -> None:
         address = chunk[0].address
         request = state_pb2.ExecuteRequest(operations=[one.part.operation for one in chunk])
         try:
@@ -106,6 +122,8 @@ class Batch:
                 self._results[one.part.index] = result
 
     def _failed(self, part: _Part, error: CoordinatorError, address: str) -> None:
+        if isinstance(error, Overloaded):
+            self._overloads[address] = error
         if not part.attempts.failed(error, address):
             self._results[part.index] = part.attempts.final()
 

@@ -7,6 +7,9 @@ after a redirect is exempt. Retrying is safe because every operation is a read o
 While an attempt is unanswered, the map is refreshed every WATCH_S. If the primary has changed, the attempt is
 abandoned. A frozen worker therefore delays clients no longer than a crashed one.
 
+Attempts in flight are limited (windows.py). One that a worker rejects as overloaded keeps its slot for the worker's
+retry hint, which slows the whole client down.
+
 After a write attempt with an unknown outcome, a later definite error is reported as definite only if it also rules out
 the earlier attempt, which may still be in flight.
 """
@@ -25,6 +28,7 @@ from coordinator.client.masters import Masters
 from coordinator.client.retry import WAIT_S_FIRST, RetryBudget, may_retry
 from coordinator.client.shard_map import ShardMap, ShardTable, Target
 from coordinator.client.state_types import Message
+from coordinator.client.windows import Windows
 from coordinator.client.workers import CONNECT_TIMEOUT_S, WorkerLink, WorkerLinks
 from coordinator.model.errors import (
     CoordinatorError,
@@ -33,6 +37,7 @@ from coordinator.model.errors import (
     InvalidRequest,
     NotPrimary,
     OutcomeUnknown,
+    Overloaded,
     TimedOut,
     Unauthenticated,
     Unreachable,
@@ -48,6 +53,13 @@ ATTEMPT_S_MIN = 1.0
 WAIT_S_MAX = 0.25
 RETRY_BURST = 200.0
 RETRIES_PER_S = 100.0
+WORKER_WINDOW = 256
+SHARD_WINDOW = 128
+"""Operations in flight per worker and per shard. One stalled shard leaves room for the worker's other shards."""
+BATCH_WINDOW = 4
+"""Batch RPCs in flight per worker."""
+QUEUE_SHARE_MAX = 0.75
+"""A call waits for a window only in this share of its timeout, so that whatever is sent has time to finish."""
 
 
 class Attempts:
@@ -113,11 +125,21 @@ class Deadline:
     def __init__(self, timeout_s: float, rng: random.Random) -> None:
         self._loop = asyncio.get_running_loop()
         self._deadline_s = self._loop.time() + timeout_s
+        self._reserve_s = timeout_s * (1 - QUEUE_SHARE_MAX)
         self._backoff = Backoff(WAIT_S_FIRST, WAIT_S_MAX, rng)
 
     def left_s(self) -> float:
         """Return the seconds until the deadline, or 0 after it."""
         return max(0.0, self._deadline_s - self._loop.time())
+
+    def queue_s(self) -> float:
+        """Return how long the call may still wait for a window."""
+        return max(0.0, self.left_s() - self._reserve_s)
+
+    async def obey_hint(self, error: CoordinatorError) -> None:
+        """Wait as long as an overloaded worker asks, but not past the deadline."""
+        if isinstance(error, Overloaded) and error.retry_after_s:
+            await asyncio.sleep(min(error.retry_after_s, self.left_s()))
 
     def attempt_s(self) -> float:
         """Return the timeout for the next attempt."""
@@ -147,6 +169,9 @@ class StateCalls:
         self._budget = RetryBudget(RETRY_BURST, RETRIES_PER_S)
         self.map = ShardMap(masters)
         self._links = links
+        self._shard_windows = Windows("shard", SHARD_WINDOW)
+        self._worker_windows = Windows("worker", WORKER_WINDOW)
+        self.batch_windows = Windows("worker", BATCH_WINDOW)
         self._following: dict[int, asyncio.Task[None]] = {}
         """Shard ID to the task that is connecting to its new primary."""
         self._is_closed = False
@@ -194,20 +219,30 @@ class StateCalls:
         clock, attempts = self.clock(timeout_s), Attempts(message)
         table = await self.map.table(timeout_s)
         while True:
-            address = ""
+            address, slots = "", []
             try:
                 target = table.locate(message.user)
                 address = attempts.hint or self._address(target, any_replica)
                 if not address:
                     raise NotPrimary(f"shard {target.shard_id} has no primary at the moment", shard_id=target.shard_id)
+                slots.append(await self._shard_windows.acquire(target.shard_id, clock.queue_s()))
+                slots.append(await self._worker_windows.acquire(address, clock.queue_s()))
+                if (latest := await self.map.table(clock.left_s())) is not table:
+                    table = latest
+                    if table.locate(message.user).address != target.address:
+                        continue  # The shard moved during the wait.
                 link = await self.connect(address, clock)
                 call = link.ask(message, clock.attempt_s(), target.shard_id, target.epoch)
                 response = await self.watched(call, link, [(message.user, target)])
                 self.follow(table, target.shard_id, response.answered_by)
                 return response
             except CoordinatorError as error:
-                if not attempts.failed(error, address):
+                if not attempts.failed(error, address) or (isinstance(error, Overloaded) and not clock.queue_s()):
                     raise attempts.final() from None
+                await clock.obey_hint(error)
+            finally:
+                for slot in slots:
+                    slot.release()
             table = await self.next_table(clock, attempts, table)
 
     async def call_primary(

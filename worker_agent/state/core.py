@@ -38,6 +38,7 @@ from coordinator.model.errors import (
 )
 from worker_agent.state import bulk
 from worker_agent.state import writes as user_state
+from worker_agent.state.admission import Admission
 from worker_agent.state.interface import Elsewhere, HostedShard, ShardHost
 from worker_agent.state.routing import Reroute, Router, Scope, combine_retry_errors
 from worker_agent.state.write_times import WriteTimes
@@ -48,6 +49,9 @@ Response = TypeVar("Response", state_pb2.ReadResponse, state_pb2.ScanResponse, s
 Result = TypeVar("Result")
 Submitted = asyncio.Future[int]
 
+USER_QUEUE_MAX = 1_024
+"""Maximum number of writes waiting for earlier writes of the same user."""
+
 
 class StateCore:
     """Executes user state requests. Not thread-safe."""
@@ -56,6 +60,7 @@ class StateCore:
         self._host = host
         self._router = router
         self._settings = settings
+        self.admission = Admission()
         self._overlay = Overlay()
         self._submitted: dict[PendingWrite, Submitted] = {}
         self._user_queues: dict[str, _UserQueue] = {}
@@ -277,6 +282,8 @@ class StateCore:
         is_repeated = False
         if outcome is None:
             queue = self._user_queues.setdefault(request.user, _UserQueue())
+            if queue.waiting >= USER_QUEUE_MAX:
+                raise self.admission.overloaded(f"{queue.waiting} writes of one user are waiting")
             queue.waiting += 1
             try:
                 outcome, is_repeated = await self._submit_queued(queue, shard, request, scope)
@@ -385,11 +392,14 @@ class StateCore:
 
     def _submit(self, shard: HostedShard, payload: bytes, write: PendingWrite) -> Submitted:
         loop = asyncio.get_running_loop()
+        shard_id, size_bytes = shard.shard_id, len(payload)
+        self.admission.begin_write(shard_id, size_bytes)
         submitted, number = shard.submit(payload), self.write_times.begin(loop.time())
         self._overlay.add(write)
         self._submitted[write] = submitted
 
         def on_done(future: Submitted) -> None:
+            self.admission.end_write(shard_id, size_bytes)
             self.write_times.end(loop.time(), number)
             self._overlay.drop(write)
             del self._submitted[write]

@@ -17,8 +17,6 @@ from worker_agent.state.routing import Scope, ShardHint
 
 CALL_TIMEOUT_S = 30.0
 """The default and maximum timeout of a request."""
-TIME_SLICE_S = 0.01
-"""How long a batch may occupy the event loop before it yields, mainly to lease renewals and heartbeats."""
 RESPONSE_RESERVE_S = 0.05
 """Requests expire this long before the caller's deadline, so that the caller learns whether they started."""
 
@@ -30,29 +28,17 @@ Started: TypeAlias = Outcome | Submitted | Coroutine[Any, Any, Outcome]
 Request = state_pb2.WriteRequest | state_pb2.ReadRequest | state_pb2.ScanRequest | state_pb2.DescribeUserRequest
 
 
-class TimeSlice:
-    """Keeps a long batch from starving other tasks on the event loop."""
-
-    def __init__(self) -> None:
-        self._loop = asyncio.get_running_loop()
-        self._until_s = self._loop.time() + TIME_SLICE_S
-
-    async def yield_if_due(self) -> None:
-        """Yield to the event loop if the time slice is used up."""
-        if self._loop.time() >= self._until_s:
-            await asyncio.sleep(0)
-            self._until_s = self._loop.time() + TIME_SLICE_S
-
-
 class Operations:
     """Runs operations on a StateCore and turns errors into outcomes."""
 
     def __init__(self, core: StateCore) -> None:
         self._core = core
+        self.admission = core.admission
 
     def start(self, operation: state_pb2.Operation, deadline_s: float, hint: ShardHint = NO_HINT) -> Started:
         """Start an operation, using the fast path if possible."""
         try:
+            self.admission.check_deadline(deadline_s)
             match operation.WhichOneof("operation"):
                 case "write":
                     write = operation.write

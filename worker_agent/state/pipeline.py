@@ -14,10 +14,10 @@ from typing import Any
 
 from coordinator.api.v1 import state_pb2
 from coordinator.client.outbox import Outbox
-from coordinator.model.errors import Expired, NotPrimary, OutcomeUnknown
+from coordinator.model.errors import NotPrimary, OutcomeUnknown
 from coordinator.runtime.grpc_errors import log_internal_error
 from worker_agent.state.core import Submitted
-from worker_agent.state.operations import Operations, Outcome, Started, TimeSlice, failed, request_deadline_s
+from worker_agent.state.operations import Operations, Outcome, Started, failed, request_deadline_s
 from worker_agent.state.routing import ShardHint
 
 IN_FLIGHT_MAX = 10_000
@@ -79,12 +79,12 @@ class Pipeline:
         try:
             async for request in requests:
                 self._outbox.note_read(request.part)
-                received_at_s, time_slice = asyncio.get_running_loop().time(), TimeSlice()
+                received_at_s = asyncio.get_running_loop().time()
                 for numbered in request.operations:
                     while self._in_flight >= IN_FLIGHT_MAX or self._outbox.bytes >= RESPONSE_BYTES_MAX:
                         await self._written.wait()
+                    await self._operations.admission.wait_for_slice()
                     self._begin(numbered, received_at_s)
-                    await time_slice.yield_if_due()
         finally:
             self._is_receiving = False
             if not self._in_flight:
@@ -107,8 +107,6 @@ class Pipeline:
         started: Started
         if self._is_stopping:
             started = failed(NotPrimary("the worker is shutting down; try again"))
-        elif left_s is not None and left_s <= 0:
-            started = failed(Expired("deadline exceeded before the operation started"))
         else:
             try:
                 started = self._operations.start(

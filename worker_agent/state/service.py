@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Coroutine, Iterable
+from collections.abc import AsyncIterator, Coroutine
 from typing import Any
 
 from grpc import aio
@@ -27,7 +27,6 @@ from worker_agent.state.operations import (
     Outcome,
     Request,
     Started,
-    TimeSlice,
     failed,
     request_deadline_s,
     request_scope,
@@ -74,21 +73,21 @@ class StateService(state_pb2_grpc.StateServiceServicer):
 
     async def Write(self, request: state_pb2.WriteRequest, context: Context) -> state_pb2.WriteResponse:
         """Apply one user's mutations atomically."""
-        return await self.core.write(request, _call_scope(request, context))
+        return await self.core.write(request, await self._admit(request, context))
 
     async def Read(self, request: state_pb2.ReadRequest, context: Context) -> state_pb2.ReadResponse:
         """Read keys of one user."""
-        return await self.core.read(request, _call_scope(request, context))
+        return await self.core.read(request, await self._admit(request, context))
 
     async def Scan(self, request: state_pb2.ScanRequest, context: Context) -> state_pb2.ScanResponse:
         """Return a page of one user's keys."""
-        return await self.core.scan(request, _call_scope(request, context))
+        return await self.core.scan(request, await self._admit(request, context))
 
     async def DescribeUser(
         self, request: state_pb2.DescribeUserRequest, context: Context
     ) -> state_pb2.DescribeUserResponse:
         """Return a user's size, limits and shard."""
-        return await self.core.describe(request, _call_scope(request, context))
+        return await self.core.describe(request, await self._admit(request, context))
 
     async def ListUsers(self, request: state_pb2.ListUsersRequest, context: Context) -> state_pb2.ListUsersResponse:
         """List a page of users from one shard."""
@@ -128,7 +127,8 @@ class StateService(state_pb2_grpc.StateServiceServicer):
         if count > OPERATIONS_MAX:
             raise InvalidRequest(f"too many operations: {count}; send at most {OPERATIONS_MAX} per call")
         deadline_s = request_deadline_s(context.time_remaining())
-        started = await self._start_all(request.operations, deadline_s)
+        self.core.admission.admit_call(deadline_s, is_batch=True)
+        started = await self._start_all(request, deadline_s)
         # Slow-path operations run concurrently, each in its own task.
         tasks = {
             index: asyncio.ensure_future(result)
@@ -166,16 +166,24 @@ class StateService(state_pb2_grpc.StateServiceServicer):
         finally:
             self._pipelines.discard(pipeline)
 
-    async def _start_all(self, operations: Iterable[state_pb2.Operation], deadline_s: float) -> list[Started]:
+    async def _admit(self, request: Request, context: Context) -> Scope:
+        """Wait until a single call may start, and return its scope. Raises Overloaded or Expired."""
+        scope, admission = _call_scope(request, context), self.core.admission
+        admission.admit_call(scope.deadline_s)
+        await admission.wait_for_slice(scope.size)
+        admission.check_deadline(scope.deadline_s)
+        return scope
+
+    async def _start_all(self, request: state_pb2.ExecuteRequest, deadline_s: float) -> list[Started]:
         """Start the operations, rejecting further reads once the response is full."""
         started: list[Started] = []
-        read_bytes, time_slice = 0, TimeSlice()
-        for operation in operations:
+        read_bytes, request_bytes = 0, request.ByteSize()
+        for operation in request.operations:
+            await self.core.admission.wait_for_slice(request_bytes)
             is_full = read_bytes >= EXECUTE_BYTES_MAX and operation.WhichOneof("operation") in ("read", "scan")
             result = _response_full() if is_full else self._operations.start(operation, deadline_s)
             read_bytes += result.ByteSize() if isinstance(result, Outcome) else 0
             started.append(result)
-            await time_slice.yield_if_due()
         return started
 
 
