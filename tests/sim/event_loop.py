@@ -11,8 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import itertools
 from collections import deque
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from coordinator.model.errors import CoordinatorError
@@ -38,8 +40,8 @@ class Host(Protocol):
         """Has something done after so many seconds of its clock, whether or not its process does anything."""
         ...
 
-    def wait_for_thread(self, call: Callable[[], None]) -> None:
-        """Has something done at some later time."""
+    def run_in_thread(self, executor: Any, job: Callable[[], object], future: asyncio.Future[Any]) -> None:
+        """Run a blocking job at some later time, and complete `future` with its outcome."""
         ...
 
     def called(self) -> bool:
@@ -70,6 +72,17 @@ class Handle:
         self.is_cancelled = True
 
 
+class NumberedTask(asyncio.Task[Any]):
+    """A task whose hash does not depend on its address, so that sets of tasks have a reproducible order."""
+
+    def __init__(self, number: int, coro: Any, **options: Any) -> None:
+        self._number = number
+        super().__init__(coro, **options)
+
+    def __hash__(self) -> int:
+        return self._number
+
+
 class SimLoop:
     """Invariant: while something is ready and the loop is alive, a turn has been asked of the host.
 
@@ -82,6 +95,7 @@ class SimLoop:
         self._host = host
         self._network = network
         self._tasks: dict[asyncio.Task[Any], None] = {}
+        self._task_numbers = itertools.count()
         self._ready: deque[Handle] = deque()
         self._is_turn_due = False
 
@@ -158,7 +172,7 @@ class SimLoop:
         return asyncio.Future(loop=self._loop)
 
     def create_task(self, coro: Any, *, name: Any = None, context: Any = None) -> asyncio.Task[Any]:
-        task = asyncio.Task(coro, loop=self._loop, name=name or "task", context=context)
+        task = NumberedTask(next(self._task_numbers), coro, loop=self._loop, name=name or "task", context=context)
         task.add_done_callback(self._task_done)
         self._tasks[task] = None
         return task
@@ -170,14 +184,10 @@ class SimLoop:
             self.call_exception_handler({"message": f"{task.get_name()} failed", "exception": error})
 
     def run_in_executor(self, executor: Any, func: Any, *args: Any) -> asyncio.Future[Any]:
+        if self.is_dead:
+            raise GeneratorExit  # `die` is closing a coroutine whose `finally` block awaits a thread.
         future = self.create_future()
-
-        def work() -> None:
-            result = func(*args)
-            if not future.cancelled():
-                future.set_result(result)
-
-        self._host.wait_for_thread(work)
+        self._host.run_in_thread(executor, partial(func, *args), future)
         return future
 
     def get_debug(self) -> bool:

@@ -1,7 +1,7 @@
 """A move of a shard's replica to B in the simulated cluster, which may be cut at one of its steps.
 
 The world is cluster/world.py's without its random faults: the real consensus of three masters, the real state machine
-and controllers, the real session and replica machines; A is primary, R the second replica, B the target, and there is a
+and controllers, and the real workers; A is primary, R the second replica, B the target, and there is a
 fourth worker. What moves, and why, is the `Shape` of the move.
 
 A step is a message about the move between two workers, or between a worker and the leader, or a commit that changes the
@@ -16,22 +16,22 @@ operator asks for the move to be rolled back.
 from __future__ import annotations
 
 import enum
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, assert_never, cast
+from typing import TYPE_CHECKING, Any, assert_never
 
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.machine.codec import settings_to_proto
 from coordinator.machine.state import State
 from coordinator.model import Move, MoveKind, MovePhase, Shard
-from coordinator.raft.storage import snapshot
 from tests.sim.cluster.faults import TIMES, Plan
-from tests.sim.cluster.world import CHUNK_BYTES, RESTORED_S_MAX, World
+from tests.sim.cluster.world import RESTORED_S_MAX, World
 from tests.sim.raft import faults
-from tests.sim.raft.world import LIVE_S_MAX, _simulated
+from tests.sim.raft.world import LIVE_S_MAX
 from tests.sim.replica import faults as replica_faults
 from tests.sim.replica import world as replica_world
+from tests.sim.replica.net import Item, Stream
 from worker_agent.replication.core import Protections
-from worker_agent.replication.interface import SendToPeer
 
 if TYPE_CHECKING:
     from tests.sim.cluster.net import SessionStream
@@ -141,37 +141,28 @@ class MovingWorld(World):
 
     def _listen(self) -> None:
         """From now on messages pass here."""
-        for worker in self.workers.workers.values():
-            self._listen_to_worker(worker.name)
+        self.net.admits = self._admit
         for stream in self.net.sessions:
             self._listen_to_session(stream)
         open_session = self.net.open_session
 
-        def on_open(worker: str, number: int, master: str) -> SessionStream:
-            stream = open_session(worker, number, master)
+        def on_open(worker: str, master: str, deliver: Callable[[Any], None]) -> SessionStream:
+            stream = open_session(worker, master, deliver)
             self._listen_to_session(stream)
             return stream
 
         self.net.open_session = on_open  # type: ignore[method-assign]
 
-    def _listen_to_worker(self, name: str) -> None:
-        worker = self.workers.workers[name]
-        send = worker.send
-
-        def on_send(action: SendToPeer) -> None:
-            if name in self._mute:
-                return
-            message = action.message
-            ends = [self._letters.get(name), self._letters.get(action.node_id)]
-            is_step = message.shard_id == self._shard_id and all(ends) and self._is_on()
-            if is_step and self._step(f"{ends[0]} to {ends[1]}: {message.WhichOneof('message')}"):
-                opener, other = (action.node_id, name) if action.is_response else (name, action.node_id)
-                if (stream := self.net.streams.get((opener, other))) is not None:
-                    self.net.drop(stream)
-                return
-            send(action)
-
-        worker.send = on_send  # type: ignore[method-assign]
+    def _admit(self, stream: Stream, sender: str, message: Item) -> bool:
+        if sender in self._mute:
+            return False
+        receiver = stream.other if sender == stream.opener else stream.opener
+        ends = [self._letters.get(sender), self._letters.get(receiver)]
+        is_step = message.shard_id == self._shard_id and all(ends) and self._is_on()
+        if is_step and self._step(f"{ends[0]} to {ends[1]}: {message.WhichOneof('message')}"):
+            self.net.drop(stream)
+            return False
+        return True
 
     def _listen_to_session(self, stream: SessionStream) -> None:
         send = stream.send
@@ -305,7 +296,7 @@ class MovingWorld(World):
 
     def _is_written(self, shard: Shard) -> bool:
         """True for a shard whose users have something by now."""
-        return len(self.workers.workers[shard.primary].stores[shard.id].registers()) > 1
+        return len(self.reader_of(shard).users("", 2)) > 1
 
     def _has_ended_whole(self) -> bool:
         move = self.move
@@ -313,8 +304,8 @@ class MovingWorld(World):
 
     def _watch(self) -> None:
         """Adds up how long nobody serves."""
-        hosted = [worker.hosted.get(self._shard_id) for worker in self.workers.workers.values()]
-        if not any(each is not None and each.machine.is_serving for each in hosted):
+        hosted = [worker.shard(self._shard_id) for worker in self.workers.workers.values()]
+        if not any(each is not None and each.is_serving for each in hosted):
             self.paused_s += WATCH_S
         if self.move is None or self._is_on():
             self.after(WATCH_S, self._watch)
@@ -331,11 +322,8 @@ class MovingWorld(World):
 def play(seed: int, cut: Cut | None = None, shape: Shape = Shape.PRIMARY) -> MovingWorld:
     """One life with one move. Raises AssertionError with its event log."""
     world = MovingWorld(cut, seed, shape)
-    store = cast("Any", snapshot)
     try:
-        with _simulated(world):
-            store.CHUNK_BYTES = CHUNK_BYTES
-            world.play()
+        world.run()
     except Exception as error:
         where = f"seed {seed}, {shape.value} move, {cut} at {world.now_s:.4f} s"
         raise AssertionError("\n".join([f"{where}: {type(error).__name__}: {error}", *world.trace])) from error

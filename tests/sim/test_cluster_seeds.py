@@ -55,7 +55,7 @@ def test_the_seeds_reach_what_they_are_for() -> None:
     counts = sum((one.counts for one in each), Counter[str]())
     asked = ("start_move", "split_shard", "merge_shards", "drain_node", "undrain_node", "abort_move")
     assert all(counts[f"asked {name}"] >= 5 for name in asked), counts
-    assert all(counts[name] >= 20 for name in ("held", "passed on", "lagging", "made of parents")), counts
+    assert all(counts[name] >= 20 for name in ("held", "forwarded", "lagging", "made of parents")), counts
     assert sum(one.terms for one in each) > 60
     assert sum(one.acknowledged for one in each) > 1_500
     assert max(one.restored_s for one in each) < RESTORED_S_MAX

@@ -1,80 +1,124 @@
-"""What must hold among the workers of a simulated cluster at every step, and of their users' histories at the end.
+"""The invariants of a simulated cluster's workers, and of their users' histories.
 
-What replica/world.py checks per shard is checked here per range: of all shards that overlap, a shard that was cut and
-what it was cut into among them, at most one replica may answer. What workers make of the same parents is equal.
+- Of all shards whose ranges overlap, including parents and children, at most one replica may answer.
+- All replicas apply the same record at each sequence, and build the same store from the same parents.
+- An acknowledged write was applied exactly once and is never lost. Histories are linearizable.
+- A store is corrupt only if a fault made it so. Otherwise automatic repair would hide storage bugs.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING
 
+from coordinator.api.v1 import replication_pb2, session_pb2, state_pb2
 from tests.sim.linearizability import find_violation
-from tests.sim.replica import world as replica_world
 from tests.sim.replica.store import request_of
 from tests.sim.replica.world import Violation
+from worker_agent.shards.shard import Shard
+from worker_agent.storage.interface import LogRecord, Reader
+from worker_agent.storage.store import ShardStore
 
 if TYPE_CHECKING:
+    from tests.sim.cluster.worker import Worker
     from tests.sim.cluster.world import WorkerSide
-    from tests.sim.replica.store import ModelBacked, SimStore
-    from tests.sim.replica.worker import Hosted
 
 
-class Checks(replica_world.Checks):
-    """See above."""
-
-    _world: WorkerSide
+class Checks:
+    """Observes the workers through hooks.py."""
 
     def __init__(self, world: WorkerSide) -> None:
-        super().__init__(world)
+        self._world = world
+        self.counts: Counter[str] = Counter()
+        self.committed: dict[tuple[int, int], LogRecord] = {}
+        """Applied records by shard and sequence."""
+        self.writes: dict[tuple[str, int], replication_pb2.Effects] = {}
+        """Their contents by user and version."""
+        self.damaged: set[str] = set()
+        """Workers whose data a fault has destroyed or corrupted."""
+        self._unexplained_losses: list[str] = []
+        self._rolled_back: set[LogRecord] = set()
         self._ranges: dict[int, tuple[int, int]] = {}
         self._overlapping: dict[int, tuple[int, ...]] = {}
-        """Shards that ever were whose range has a key in common with that of this one, itself among them."""
+        """For each shard, all past and present shards that share a key with it, including itself."""
         self._made: dict[int, tuple[object, ...]] = {}
 
-    def stepped(self, hosted: Hosted) -> None:
-        hosted.machine.validate()
-        worker = hosted.worker
-        if not hosted.machine.may_read(worker.clock()):
+    def _fail(self, message: str) -> None:
+        # Raising would let the worker's error handling swallow the violation.
+        self._world.cluster.failures.append(Violation(message))
+
+    def stepped(self, worker: Worker, shard: Shard) -> None:
+        """Check a replica whose state has changed."""
+        if shard.replica is not None:
+            shard.replica.validate()
+        if not shard.may_read():
             return
-        overlapping = self._overlapping.get(hosted.shard_id) or self._learn(hosted)
-        for other_worker in self._world.workers.values():
-            if not other_worker.is_up or other_worker.is_paused:
-                continue
-            for shard_id in overlapping:
-                other = other_worker.hosted.get(shard_id)
-                if other is None or other is hosted or (other_worker is worker and shard_id == hosted.shard_id):
-                    continue
-                if other.machine.may_read(other_worker.clock()):
-                    raise Violation(
-                        f"{worker.name} may answer for shard {hosted.shard_id} at epoch {hosted.machine.epoch}, and "
-                        f"{other_worker.name} for shard {shard_id} at epoch {other.machine.epoch}"
+        for shard_id in self._overlapping.get(shard.shard_id) or self._learn(shard):
+            for peer in self._world.workers.values():
+                other = peer.shard(shard_id)
+                if other is not None and other is not shard and not peer.is_paused and other.may_read():
+                    self._fail(
+                        f"{worker.id} may answer for shard {shard.shard_id} at epoch {shard.epoch}, and "
+                        f"{peer.id} for shard {shard_id} at epoch {other.epoch}"
                     )
 
-    def _learn(self, hosted: Hosted) -> tuple[int, ...]:
-        view = hosted.view
-        self._ranges[view.shard_id] = (view.lo, view.hi)
+    def _learn(self, shard: Shard) -> tuple[int, ...]:
+        self._ranges[shard.shard_id] = (shard.lo, shard.hi)
         for shard_id, (lo, hi) in self._ranges.items():
             self._overlapping[shard_id] = tuple(
                 other for other, (other_lo, other_hi) in self._ranges.items() if lo < other_hi and other_lo < hi
             )
-        return self._overlapping[view.shard_id]
+        return self._overlapping[shard.shard_id]
 
-    def made(self, name: str, shard_id: int, store: SimStore | ModelBacked) -> None:
-        """A worker has made a shard's store of its parents'."""
-        place = store.position()
-        made = (place.last, place.last_epoch, place.applied, store.digest())
-        known = self._made.setdefault(shard_id, made)
+    def renewed(self, worker: Worker, shard_ids: Sequence[int]) -> None:
+        """Check idle primaries, whose leases are renewed without a step."""
+        self.counts["leases renewed"] += len(shard_ids)
+        for shard in filter(None, map(worker.shard, shard_ids)):
+            self.stepped(worker, shard)
+
+    def applied(self, worker: Worker, shard_id: int, records: Iterable[LogRecord]) -> None:
+        """Check records that a store or its write buffer applies."""
+        for record in records:
+            if record in self._rolled_back:
+                continue  # A replaced primary may still flush or replay what it applied before.
+            known = self.committed.get((shard_id, record.sequence))
+            if known is None:
+                effects = replication_pb2.Effects.FromString(record.payload)
+                self.committed[shard_id, record.sequence], self.writes[effects.user, record.sequence] = record, effects
+            elif known != record:
+                self._fail(f"{worker.id} applies {record} of shard {shard_id}, where another one applied {known}")
+
+    def acknowledged(self, request: state_pb2.WriteRequest, version: int) -> None:
+        """Check a write that a worker reports as successful."""
+        write = self.writes.get((request.user, version))
+        if write is None or write.request_id != request.request_id:
+            self._fail(f"{request.request_id} is acknowledged at {version}, where there is {write}")
+
+    def reported(self, worker: Worker, report: session_pb2.ReplicaReport) -> None:
+        """Record a replica's report to the leader."""
+        progress = session_pb2.ReplicaProgress.Name(report.progress).removeprefix("REPLICA_PROGRESS_")
+        line = f"{worker.id} reports shard {report.shard_id} at epoch {report.epoch}: {progress} {report.reason}"
+        self._world.note(f"{line} (last {report.last_sequence}, caught up {list(report.caught_up)})")
+        self.counts["lagging"] += bool(report.lagging)
+        if (progress == "LOST" and worker.id not in self.damaged) or "differ" in report.reason:
+            self._unexplained_losses.append(f"at {self._world.now_s:.4f} s {line}")
+
+    def made(self, worker: Worker, store: ShardStore) -> None:
+        """Check a store that was built by a split or merge."""
+        position = store.position()
+        made = (position.last, position.last_epoch, position.applied, store.digest(), store.stats().requests)
+        known = self._made.setdefault(store.shard_id, made)
         self.counts["made of parents"] += 1
         if known != made:
-            raise Violation(f"{name} makes {made} of the parents of shard {shard_id}, another one made {known}")
+            self._fail(f"{worker.id} makes {made} of the parents of shard {store.shard_id}, another one made {known}")
 
     def recovered(self, shard_id: int, last_sequence: int) -> None:
         """Check that an automatic recovery rolls back only unacknowledged writes, and forget those."""
         self.counts["recovered"] += 1
         ledger = self._world.ledger
         for key in [key for key in self.committed if key[0] == shard_id and key[1] > last_sequence]:
+            self._rolled_back.add(self.committed[key])
             request_id = request_of(self.committed.pop(key))
             if request_id in ledger.acknowledged:
                 raise Violation(f"recovering shard {shard_id} loses the acknowledged write {request_id}")
@@ -82,7 +126,7 @@ class Checks(replica_world.Checks):
             write = ledger.writes[request_id]
             ledger.reads[:] = [read for read in ledger.reads if (read.key, read.value) != (write.key, write.value)]
 
-    def finish(self, store_of: Callable[[str], Any]) -> None:
+    def finish(self, reader_of: Callable[[str], Reader]) -> None:
         """Nothing that was acknowledged is lost, nothing was done twice, nothing that was denied."""
         ledger = self._world.ledger
         applied = Counter(map(request_of, self.committed.values()))
@@ -93,7 +137,7 @@ class Checks(replica_world.Checks):
                 raise Violation(f"{request_id} was applied, though its client heard that it never would be")
         for request_id, sequence in ledger.acknowledged.items():
             key = ledger.writes[request_id].key
-            if store_of(key).request(key, request_id) != sequence:
+            if reader_of(key).request(key, request_id) != sequence:
                 raise Violation(f"{request_id}, acknowledged at {sequence}, is not there")
 
     def check_histories(self) -> None:
@@ -102,3 +146,8 @@ class Checks(replica_world.Checks):
         if violation is not None:
             lines = "\n".join(f"    {operation}" for operation in violation)
             raise Violation(f"the history of {violation[0].key} is not linearizable:\n{lines}")
+
+    def check_replicas_survived(self) -> None:
+        """Check that no replica lost its data without a fault that explains it."""
+        if self._unexplained_losses:
+            raise Violation(f"an undamaged replica lost data: {self._unexplained_losses[0]}")

@@ -13,12 +13,15 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from coordinator.api.v1 import state_pb2
 from coordinator.machine.state import State
 from coordinator.model import Shard, key_hash
-from tests.sim.cluster.route import Arrival
+from coordinator.model.errors import VersionConflict
+from tests.sim.cluster.transports import decode_error
 from tests.sim.linearizability import Operation
 from tests.sim.replica import clients
 from tests.sim.replica.clients import ATTEMPT_S_MAX, ATTEMPTS_MAX
+from tests.sim.replica.store import KEY
 from tests.sim.replica.worker import Reply, Request
 from worker_agent.state.routing import ShardHint
 
@@ -51,6 +54,8 @@ class Client(clients.Client):
 
     def __init__(self, world: WorkerSide, name: str, rng: random.Random) -> None:
         self._table: Table | None = None
+        self._versions: dict[str, int] = {}
+        """The version of each value seen. Values are unique, so comparing versions is comparing values."""
         super().__init__(world, name, rng)
 
     @property
@@ -133,12 +138,38 @@ class Client(clients.Client):
             world.after(world.net.delay_s(), lambda: self._answered(request, reply, attempt, called_s, name))
 
         known = ShardHint(shard.id, shard.epoch) if shard is not None else ShardHint()
-        arrival = Arrival(request, back, called_s + ATTEMPT_S_MAX, known)
         if target.is_up:
-            world.after(world.net.delay_s(), lambda: target.enqueue(lambda _: target.ask(arrival)))
+            target.ask(
+                self._encode(request), ATTEMPT_S_MAX, known, lambda outcome: back(self._decode(request, outcome))
+            )
         else:
             back(Reply(sequence=-1))
         world.after(ATTEMPT_S_MAX, lambda: self._expire(request, attempt))
+
+    def _encode(self, request: Request) -> state_pb2.Operation:
+        if not request.is_write:
+            return state_pb2.Operation(read=state_pb2.ReadRequest(user=request.register, keys=[KEY]))
+        mutation = state_pb2.Mutation(key=KEY, delete=True)
+        if request.value is not None:
+            mutation.put = request.value.encode()
+        if request.is_conditional:
+            mutation.expected_version = self._versions[request.expected] if request.expected else 0
+        write = state_pb2.WriteRequest(user=request.register, mutations=[mutation], request_id=request.request_id)
+        return state_pb2.Operation(write=write)
+
+    def _decode(self, request: Request, outcome: state_pb2.OperationOutcome) -> Reply:
+        error = decode_error(outcome)
+        value, version = request.value, outcome.write.version
+        if isinstance(error, VersionConflict):
+            version = error.found_version
+            value = self._world.checks.writes[request.register, version].effects[0].value.decode() if version else None
+        elif error is not None:
+            return Reply(error=error)
+        for item in outcome.read.items:
+            value, version = item.value.decode(), item.version
+        if value is not None:
+            self._versions[value] = version
+        return Reply(value, version, is_conflict=error is not None)
 
     def _again(self, request: Request) -> None:
         if self._attempts_left > 0 and not self.is_stopped and request.shard_id not in self._hints:

@@ -22,7 +22,7 @@ from coordinator.model.errors import CoordinatorError, CorruptData
 from tests.sim.raft import faults
 from tests.sim.replica import faults as replica_faults
 from tests.sim.replica.faults import DURATIONS_S, _between
-from worker_agent.replication.interface import ReplicaSettings, SeeEpoch, StoreFailed
+from worker_agent.replication.interface import ReplicaSettings
 
 if TYPE_CHECKING:
     from tests.sim.cluster.worker import Worker
@@ -80,6 +80,9 @@ class Plan:
     """A shard with more is cut without being asked; with few it happens here."""
     merge_below_users: int = 0
     """Two neighbours with fewer are joined without being asked."""
+    commit_log_bytes: int = 4_000
+    """A record takes about 120 bytes, so a small ring wraps around and fills up."""
+    scrub_interval_s: float = 0.0
 
     @staticmethod
     def of_seed(seed: int) -> Plan:
@@ -100,7 +103,6 @@ class Plan:
                 drift=drift,
                 think_s=rng.choice((0.005, 0.02, 0.06)),
                 log_kept=rng.choice((3, 20, 1_000)),
-                has_model_stores=rng.random() < 0.15,
                 times=TIMES,
             ),
             users=rng.choice((4, 12, 36)),
@@ -114,6 +116,8 @@ class Plan:
             delete_delay_s=rng.choice((0.3, 3.0, 30.0)),
             users_max=2 if has_automatic_splits else 1_200,
             merge_below_users=2 if has_automatic_splits else 0,
+            commit_log_bytes=rng.choice((600, 4_000, 1 << 20)),
+            scrub_interval_s=5.0 if rng.random() < 0.2 else 0.0,
         )
 
     @staticmethod
@@ -165,13 +169,15 @@ class WorkerFaults(replica_faults.Faults):
                 for each in rng.sample(world.names, rng.randint(2, len(world.names))):
                     world.workers[each].crash(is_silent=True)
                     self._later(each, duration_s)
-            case "power":
+            case "kill" | "power":
+                if rng.random() < 0.7:  # Threads are idle most of the time, so aim at them.
+                    world.run_until(world.now_s + 0.1, lambda: worker.is_writing)
                 world.note(f"-- {kind} {name} {duration_s}")
-                worker.crash(is_silent=True)
+                worker.crash(is_silent=kind == "power")
                 self._later(name, duration_s)
             case "full_disk":
                 world.note(f"-- {kind} {name} {duration_s}")
-                worker.set_full(True)
+                worker.disk.is_full = True
                 self._later(name, duration_s)
             case "no_master":
                 self._open(_between(name, masters), 2 * duration_s, f"{kind} {name}")
@@ -211,6 +217,7 @@ class WorkerFaults(replica_faults.Faults):
             name = self._rng.choice(alone or [name])
             world.note(f"-- {name} loses its disk")
             world.cluster.counts["disks lost"] += 1
+            world.checks.damaged.add(name)
             world.workers[name].lose_disk()
             self._later(name, down_s)
 
@@ -225,13 +232,14 @@ class WorkerFaults(replica_faults.Faults):
             return
         name = rng.choice(shard.in_sync)
         world.note(f"-- damage of shard {shard.id} on {name}")
+        world.checks.damaged.add(name)
         if rng.random() < 0.5:
-            # As Shard tells its replica of what a scrub has found.
-            found = StoreFailed(SeeEpoch(0), CorruptData("a row has another checksum"), None)
-            world.workers[name].hosted[shard.id].feed(found)
+            worker = world.workers[name]
+            replica = worker.shard(shard.id)
+            assert replica is not None
+            worker.enqueue(lambda _: replica.report_corruption(CorruptData("a row does not match its checksum")))
             return
-        world.workers[name].crash(is_silent=False)
-        world.workers[name].stores.pop(shard.id)
+        world.workers[name].lose_store(shard.id)
         self._later(name, 0.2)
 
     def _open(self, directions: set[tuple[str, str]], seconds: float, what: str) -> None:
@@ -241,7 +249,7 @@ class WorkerFaults(replica_faults.Faults):
     def _repair(self, name: str) -> None:
         worker = self._world.workers[name]
         worker.sync_s_max = 0.001
-        worker.set_full(False)
+        worker.disk.is_full = False
         worker.resume()
         if not worker.is_up:
             worker.start()

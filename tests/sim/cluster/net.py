@@ -8,22 +8,23 @@ without power says nothing, and then nobody notices but by silence.
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from tests.sim.replica.net import Net
+from tests.sim.replica.net import Item, Net, Stream
 
 if TYPE_CHECKING:
     from tests.sim.cluster.world import WorkerSide, World
 
 
 class SessionStream:
-    """One stream. An end that is not in `open_at` neither sends nor takes. `number` is the worker's."""
+    """One stream. An end that is not in `open_at` neither sends nor takes."""
 
-    def __init__(self, net: ClusterNet, worker: str, number: int, master: str) -> None:
+    def __init__(self, net: ClusterNet, worker: str, master: str, deliver: Callable[[Any], None]) -> None:
         self.worker = worker
-        self.number = number
         self.master = master
         self.open_at = {worker, master}
+        self._deliver = deliver
         self._net = net
         self._peer = {worker: master, master: worker}
         self._due_s = {worker: 0.0, master: 0.0}
@@ -88,7 +89,7 @@ class SessionStream:
         if end == self.master:
             cluster.masters[end].enqueue(lambda master: cluster.lead_of(master).take(self, item))
         else:
-            cluster.workers.workers[end].enqueue(lambda worker: cluster.agent_of(worker).take_session(self, item))
+            cluster.workers.workers[end].enqueue(lambda _: self._deliver(item))
 
 
 class ClusterNet(Net):
@@ -98,6 +99,8 @@ class ClusterNet(Net):
         super().__init__(side, rng)
         self.cluster = cluster
         self.sessions: list[SessionStream] = []
+        self.admits: Callable[[Stream, str, Item], bool] = lambda stream, sender, message: True
+        """Decides whether a replication message is sent."""
         self._wanted: dict[str, tuple[str, ...]] = {}
         """Whom each worker wants a stream to: those that replicate a shard with it."""
 
@@ -116,10 +119,10 @@ class ClusterNet(Net):
         if other in self._wanted.get(opener, ()):
             super().dial(opener, other)
 
-    def open_session(self, worker: str, number: int, master: str) -> SessionStream:
-        """A stream whose first packet is on its way."""
+    def open_session(self, worker: str, master: str, deliver: Callable[[Any], None]) -> SessionStream:
+        """Dial a master. `deliver` receives its messages on the worker's event loop."""
         self.sessions = [stream for stream in self.sessions if stream.open_at]
-        stream = SessionStream(self, worker, number, master)
+        stream = SessionStream(self, worker, master, deliver)
         self.sessions.append(stream)
         stream.send(worker, b"dial")
         return stream

@@ -1,9 +1,9 @@
 """Masters, workers, their shards and clients in one thread, where one seed decides everything: the combined simulation.
 
-Real: the consensus with its journal and PySyncObj, the state machine, all controllers of the leader, the session hub,
-the workers' session machines and memories of assignments, the replica machines, the routing of requests. Played: clocks
-that drift, disks that lose what was not synced, networks, event loops (leader.py, worker.py), clients
-(clients.py), faults and an operator (faults.py).
+The masters run the real consensus, state machine, controllers and session hub. The workers run the real session driver,
+shard host, replicas, commit loop, SQLite stores, state core and router (agent.py). Simulated are the clocks, event loops
+and threads (worker.py), disk faults (disk.py), the network and gRPC (net.py, transports.py), the leader's driver
+(leader.py), clients (clients.py) and an operator (faults.py).
 
 The world is the masters' world of raft/world.py; the workers see it as `WorkerSide`, a replica_world.World on the same
 time. What must hold at every step is raft/checks.py's and checks.py's; at the end, after everything was
@@ -30,6 +30,7 @@ from coordinator.raft.storage import snapshot
 from tests.sim.cluster.checks import Checks
 from tests.sim.cluster.clients import Client, Table
 from tests.sim.cluster.faults import TIMES, Faults, Plan
+from tests.sim.cluster.hooks import simulated_workers
 from tests.sim.cluster.master import Master
 from tests.sim.cluster.net import ClusterNet
 from tests.sim.cluster.worker import Worker
@@ -38,9 +39,11 @@ from tests.sim.raft import world as raft_world
 from tests.sim.raft.world import LIVE_S_MAX, _simulated
 from tests.sim.replica import world as replica_world
 from tests.sim.replica.clients import Ledger
+from tests.sim.replica.store import KEY
 from tests.sim.seeds import SeedFailed, replay
 from worker_agent.replication.core import Protections
 from worker_agent.session.interface import SessionTimeouts
+from worker_agent.storage.interface import Reader
 
 SESSION = SessionSettings(heartbeat_s=0.25, session_lease_s=2.0, suspect_s=0.8)
 MOVES = MoveSettings(copy_deadline_s=4.0, handoff_deadline_s=1.5, quarantine_workers=4, quarantine_window_s=5.0)
@@ -90,10 +93,17 @@ class WorkerSide(replica_world.World):
         self.registers = tuple(f"u{number}" for number in range(plan.users))  # type: ignore[assignment]
         self.names = [f"w{number}" for number in range(1, plan.workers.workers + 1)]
         self.net = ClusterNet(self, cluster, random.Random(f"{self.seed} net"))
-        self.checks: Checks = Checks(self)
+        self.checks: Checks = Checks(self)  # type: ignore[assignment]
+        self.running: Worker | None = None
         self.ledger = Ledger()
         self.workers = {name: Worker(self, name, random.Random(f"{self.seed} {name}")) for name in self.names}
         self.restored_s = 0.0
+
+    @property
+    def current(self) -> Worker:
+        """The worker whose code is running."""
+        assert self.running is not None
+        return self.running
 
     @property
     def now_s(self) -> float:  # type: ignore[override]
@@ -157,9 +167,11 @@ class World(raft_world.World):
         """What of a master leads."""
         return cast("Master", master).leader
 
-    def agent_of(self, worker: object) -> Worker:
-        """A worker, as what it is here."""
-        return cast("Worker", worker)
+    def reader_of(self, shard: Shard) -> Reader:
+        """Return the reader of a shard's primary, which must be open."""
+        buffer = self.workers.workers[shard.primary].buffer(shard.id)
+        assert buffer is not None
+        return buffer.reader()
 
     def newest_state(self) -> State:
         """The state of the master that has applied most."""
@@ -198,6 +210,12 @@ class World(raft_world.World):
         return 2 * self.config.placement.throttle_latency_ms if is_slow else 5.0
 
     # One life
+
+    def run(self) -> None:
+        """Play with the masters' and workers' code attached to this world."""
+        with _simulated(self), simulated_workers(self.workers):
+            cast("Any", snapshot).CHUNK_BYTES = CHUNK_BYTES
+            self.play()
 
     def play(self) -> None:
         """Sets up, plays, heals, checks."""
@@ -274,10 +292,9 @@ class World(raft_world.World):
         """Every replica of a shard is where the masters think, with a store."""
         if not self._is_primary_whole(shard):
             return False
-        hosted = [self.workers.workers[name].hosted.get(shard.id) for name in shard.in_sync]
-        return all(
-            each is not None and each.machine.epoch == shard.epoch and not each.machine.problem for each in hosted
-        )
+        hosted = [self.workers.workers[name].shard(shard.id) for name in shard.in_sync]
+        replicas = [each.replica if each else None for each in hosted]
+        return all(each is not None and each.epoch == shard.epoch and not each.problem for each in replicas)
 
     def _is_shard_whole(self, shard: Shard) -> bool:
         return len(shard.in_sync) == self.cluster_plan.workers.replicas and self._is_primary_whole(shard)
@@ -285,17 +302,16 @@ class World(raft_world.World):
     def _is_primary_whole(self, shard: Shard) -> bool:
         if not shard.is_initialized or shard.parents or shard.joining or shard.quarantine:
             return False
-        worker = self.workers.workers[shard.primary]
-        hosted = worker.hosted.get(shard.id)
-        return hosted is not None and hosted.machine.may_read(worker.clock())
+        primary = self.workers.workers[shard.primary].shard(shard.id)
+        return primary is not None and primary.may_read()
 
     def _are_equal(self) -> bool:
         if not self._is_whole() or not self._all_equal():
             return False
         for shard in self.newest_state().shards.values():
-            stores = [self.workers.workers[name].stores[shard.id] for name in shard.in_sync]
-            places = {(store.position().last, store.position().applied, store.digest()) for store in stores}
-            if len(places) != 1:
+            buffers = [self.workers.workers[name].buffer(shard.id) for name in shard.in_sync]
+            places = {(each.position.last, each.position.applied, each._digest) for each in buffers if each}
+            if None in buffers or len(places) != 1:
                 return False
             last, applied, _ = places.pop()
             if last != applied:
@@ -313,10 +329,9 @@ class World(raft_world.World):
                 continue
             lines.append(f"    {shard}")
             for name in shard.replicas:
-                slot = self.workers.workers[name].slots.get(shard.id)
-                machine = slot.hosted.machine if slot is not None and slot.hosted is not None else None
-                said = f"{machine.state} epoch {machine.epoch} {machine.problem}" if machine is not None else "nothing"
-                lines.append(f"        {name} {said} {slot.last_report if slot is not None else ''}".rstrip())
+                held = self.workers.workers[name].shard(shard.id)
+                status = f"{held.state} epoch {held.epoch} {held.problem} {held.last_report}" if held else "nothing"
+                lines.append(f"        {name} {' '.join(status.split())}")
         return "\n".join(lines)
 
     def _finish(self) -> None:
@@ -324,28 +339,26 @@ class World(raft_world.World):
         state, side = self.newest_state(), self.workers
         table = Table(state)
 
-        def store_of(register: str) -> Any:
+        def reader_of(register: str) -> Reader:
             shard = table.locate(key_hash(register))
             assert shard is not None
-            return side.workers[shard.primary].stores[shard.id]
+            return self.reader_of(shard)
 
-        side.checks.finish(store_of)
+        side.checks.finish(reader_of)
         for register in side.registers:
-            value = store_of(register).get(register)
+            value = next((item.value.decode() for item in reader_of(register).get(register, [KEY])), None)
             side.ledger.reads.append(Operation(register, False, value, self.now_s, self.now_s, "end"))
         side.checks.check_histories()
+        side.checks.check_replicas_survived()
 
 
 def run_seed(seed: int, plan: Plan | None = None, protections: Protections | None = None) -> World:
     """Plays one seed. Raises SeedFailed with its event log and with the command that plays it again."""
     world: World | None = None
     plan = plan or Plan.of_seed(seed)
-    store = cast("Any", snapshot)
     try:
         world = World(seed, plan, protections or Protections())
-        with _simulated(world):
-            store.CHUNK_BYTES = CHUNK_BYTES
-            world.play()
+        world.run()
     except Exception as error:
         event_log: Iterable[str] = world.trace if world is not None else ()
         raise SeedFailed(

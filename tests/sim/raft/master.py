@@ -7,6 +7,7 @@ waits. A life ends when somebody says so, at a step of the disk, or between any 
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future
@@ -281,6 +282,14 @@ class Master:
     def wait_for_thread(self, call: Callable[[], None]) -> None:
         loop = self.loop
         self.world.at(self.time_s() + self.rng.uniform(0.0, THREAD_S_MAX), lambda: loop.call_soon(call))
+
+    def run_in_thread(self, executor: Any, job: Callable[[], object], future: asyncio.Future[Any]) -> None:
+        def work() -> None:
+            result = job()
+            if not future.cancelled():
+                future.set_result(result)
+
+        self.wait_for_thread(work)
 
     def failed(self, context: dict[str, Any]) -> None:
         error = context.get("exception")

@@ -82,19 +82,15 @@ Answer = Callable[[Reply], None]
 class Hosted:
     """One shard on one worker in one life."""
 
-    def __init__(
-        self, worker: Worker, view: ShardView, store: SimStore | ModelBacked, promised_from: Monotonic | None = None
-    ) -> None:
-        """`promised_from` is when the worker may last have given a lease that the machine knows nothing of."""
+    def __init__(self, worker: Worker, view: ShardView, store: SimStore | ModelBacked) -> None:
         self.worker = worker
         self.shard_id = view.shard_id
         self.store = store
         self.life = worker.life
         self.is_dropped = False
         world = worker.world
-        promised_from = worker.clock() if promised_from is None else promised_from
         self.machine = Replica(
-            worker.name, view.shard_id, world.plan.times, worker.has_session, promised_from, world.protections
+            worker.name, view.shard_id, world.plan.times, worker.has_session, worker.clock(), world.protections
         )
         self.view = view
         self.report: ReportReplica | None = None
