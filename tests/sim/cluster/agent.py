@@ -92,7 +92,7 @@ class Agent:
             shards=self.shards,
             launcher=cast("Any", IdleLauncher()),
             discovery=EmbeddedDiscovery(
-                tuple(MasterSettings(id, raft_address=id, grpc_address=id, http_address=id) for id in cluster.ids)
+                tuple(MasterSettings(id, id, id, id) for id in cluster.ids)
             ),
             clock=worker,
             assignment_path=assignment_path,

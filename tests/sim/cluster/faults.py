@@ -121,6 +121,22 @@ class Plan:
         )
 
     @staticmethod
+    def with_crashes(seed: int) -> Plan:
+        """Return a plan aimed at the commit log: few busy shards, with crashes and disk faults only."""
+        plan = Plan.of_seed(seed)
+        return replace(
+            plan,
+            workers=replace(plan.workers, workers=3, replicas=2, clients=6, think_s=0.02),
+            shards=4,
+            seconds=5.0,
+            worker_kinds=("kill", "power", "power", "power_many", "slow_disk", "full_disk", "full_disk"),
+            fault_every_s=0.6,
+            master_share=0.0,
+            change_every_s=0.5,
+            users_max=1_200,
+        )
+
+    @staticmethod
     def with_disk_loss(seed: int) -> Plan:
         """Return a plan with `min_in_sync = 2` in which one worker loses its disk among other faults.
 

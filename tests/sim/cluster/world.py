@@ -1,7 +1,7 @@
 """Masters, workers, their shards and clients in one thread, where one seed decides everything: the combined simulation.
 
 The masters run the real consensus, state machine, controllers and session hub. The workers run the real session driver,
-shard host, replicas, commit loop, SQLite stores, state core and router (agent.py). Simulated are the clocks, event loops
+shard host, replicas, commit loop, SQLite stores, state core and router (agent.py). The rest is simulated: clocks, loops
 and threads (worker.py), disk faults (disk.py), the network and gRPC (net.py, transports.py), the leader's driver
 (leader.py), clients (clients.py) and an operator (faults.py).
 

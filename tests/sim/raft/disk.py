@@ -199,7 +199,7 @@ class DiskPath:
     def mkdir(self, parents: bool = False, exist_ok: bool = False) -> None:
         """The only directory is there."""
 
-    def touch(self, mode: int) -> None:
+    def touch(self, mode: int, exist_ok: bool = True) -> None:
         """Do nothing: permissions are not simulated, and the `open` that follows creates the file."""
 
     def exists(self) -> bool:
