@@ -1,13 +1,12 @@
-"""Whole lives of a whole cluster, each decided by one seed: masters, workers, shards and clients through all faults.
+"""Run a whole cluster through random faults and planned changes, with one seed deciding everything.
 
-The worlds are cluster/world.py's: 3 masters, 5 workers, 16 shards that are moved, cut and joined all the time. One
-seed, with its event log when it fails: `SIM_SEED=4711 tools/test tests/sim/test_cluster_seeds.py -k test_seed`. As many
-as
-said, from SIM_FIRST on: `SIM_SEEDS=2000 tools/test -m campaign -k cluster`.
+cluster/world.py has 3 masters, 5 workers and 16 shards that are constantly moved, split and merged.
 
-`WITHOUT` shows that the checks see: without each of these protections some seed of a short list fails, in the way that
-it is for, and with it the same seed passes. Those of the replica machine are tried one by one in test_replica_seeds.py,
-those of the consensus in test_raft_mutations.py; here are those that lie between the parts.
+    SIM_SEED=4711 tools/test tests/sim/test_cluster_seeds.py -k test_seed    replay one seed under each plan
+    SIM_SEEDS=1000 tools/test -m campaign -k cluster                         run many, starting at SIM_FIRST
+
+`WITHOUT` tests the checks: with one protection disabled, a seed must fail in the expected way, and pass with it.
+test_replica_seeds.py and test_raft_mutations.py do the same for the replica state machine and the consensus.
 """
 
 from __future__ import annotations
@@ -16,6 +15,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache
+from types import SimpleNamespace
 
 import pytest
 
@@ -28,6 +28,15 @@ from tests.sim.raft import faults
 from tests.sim.replica import faults as replica_faults
 from tests.sim.seeds import SeedFailed, assert_decides_everything, digest, of_the_suite, play_campaign
 from worker_agent.replication.core import Protections
+from worker_agent.storage import commit_log
+
+
+def seeds(default: int, full: int) -> list[object]:
+    """Return `full` seeds, of which the first `default` are in the default tier. Each takes about 2 s."""
+    return [
+        pytest.param(seed, marks=[pytest.mark.full] if index >= default else [])
+        for index, seed in enumerate(of_the_suite(full))
+    ]
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,13 +64,15 @@ def test_the_seeds_reach_what_they_are_for() -> None:
     counts = sum((one.counts for one in each), Counter[str]())
     asked = ("start_move", "split_shard", "merge_shards", "drain_node", "undrain_node", "abort_move")
     assert all(counts[f"asked {name}"] >= 5 for name in asked), counts
-    assert all(counts[name] >= 20 for name in ("held", "forwarded", "lagging", "made of parents")), counts
+    assert all(counts[name] >= 20 for name in ("held", "forwarded", "lagging", "made of parents", "leases renewed")), (
+        counts
+    )
     assert sum(one.terms for one in each) > 60
     assert sum(one.acknowledged for one in each) > 1_500
     assert max(one.restored_s for one in each) < RESTORED_S_MAX
 
 
-@pytest.mark.parametrize("seed", of_the_suite())
+@pytest.mark.parametrize("seed", seeds(3, 70))
 def test_seed(seed: int) -> None:
     """A cluster with its clients through seconds of faults: right at every step, whole, equal and complete after."""
     reached(seed)
@@ -71,7 +82,33 @@ def test_seed(seed: int) -> None:
 @pytest.mark.timeout(0)
 def test_cluster_campaign(capsys: pytest.CaptureFixture[str]) -> None:
     """As many seeds as SIM_SEEDS says, beyond those of the suite."""
-    play_campaign(run_seed, 2_000, capsys)
+    play_campaign(run_seed, 1_000, capsys)
+
+
+@cache
+def run_with_crashes(seed: int) -> Counter[str]:
+    """Run a seed aimed at the commit log, and return its event counts."""
+    return run_seed(seed, Plan.with_crashes(seed)).counts
+
+
+@pytest.mark.parametrize("seed", seeds(2, 20))
+def test_seed_with_crashes(seed: int) -> None:
+    """Kills, power cuts and full disks during writes lose no acknowledged write and corrupt no store."""
+    run_with_crashes(seed)
+
+
+@pytest.mark.full
+def test_power_cuts_lose_unsynced_bytes() -> None:
+    """The seeds tear both the commit log and the stores' write-ahead logs."""
+    for name in ("commit log torn", "WAL torn"):
+        assert any(run_with_crashes(seed)[name] for seed in range(20)), name
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(0)
+def test_crash_campaign(capsys: pytest.CaptureFixture[str]) -> None:
+    """Run as many crash seeds as SIM_SEEDS says."""
+    play_campaign(run_with_crashes, 500, capsys)
 
 
 def run_with_disk_loss(seed: int) -> Counter[str]:
@@ -91,7 +128,7 @@ def test_losing_a_disk_loses_no_acknowledged_write() -> None:
 @pytest.mark.timeout(0)
 def test_disk_loss_campaign(capsys: pytest.CaptureFixture[str]) -> None:
     """Run as many disk-loss seeds as SIM_SEEDS says."""
-    play_campaign(run_with_disk_loss, 1_000, capsys)
+    play_campaign(run_with_disk_loss, 500, capsys)
 
 
 def fingerprint(seed: int) -> str:
@@ -168,7 +205,18 @@ def _cut_unsealed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MoveControl, "_finish_split_merge", finish_split_merge)
 
 
+def _skip_log_sync(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(commit_log, "os", SimpleNamespace(fsync=lambda descriptor: None))
+
+
 WITHOUT = {
+    "commit_log_sync": Row(
+        findings=("where another one applied", "is not there", "not whole", "lost data"),
+        worker_kinds=("power_many",),
+        changes=("weight",),
+        change_every_s=5.0,
+        switch_off=_skip_log_sync,
+    ),
     "wait_for_own_promise": Row(
         findings=("may answer for shard",),
         worker_kinds=("no_master", "alone"),

@@ -103,7 +103,9 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """One case for each step."""
     if "number" in metafunc.fixturenames:
         ids = [f"{number:02}, {name}" for number, name in enumerate(undisturbed())]
-        metafunc.parametrize("number", range(len(ids)), ids=ids)
+        # The default tier takes every third step.
+        numbers = [pytest.param(number, marks=[pytest.mark.full] if number % 3 else []) for number in range(len(ids))]
+        metafunc.parametrize("number", numbers, ids=ids)
     if "cut" in metafunc.fixturenames:
         is_whole = any(mark.name == "campaign" for mark in metafunc.definition.iter_markers())
         cuts = list(other_cuts(is_whole=is_whole))

@@ -91,9 +91,7 @@ class Agent:
             assignments=AssignmentTracker(stored),
             shards=self.shards,
             launcher=cast("Any", IdleLauncher()),
-            discovery=EmbeddedDiscovery(
-                tuple(MasterSettings(id, id, id, id) for id in cluster.ids)
-            ),
+            discovery=EmbeddedDiscovery(tuple(MasterSettings(id, id, id, id) for id in cluster.ids)),
             clock=worker,
             assignment_path=assignment_path,
             metrics=self._metrics,
