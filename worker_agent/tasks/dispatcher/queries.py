@@ -6,6 +6,8 @@ import asyncio
 import heapq
 from bisect import bisect_right
 from collections.abc import AsyncGenerator, Iterable, Sequence
+from itertools import islice
+from operator import attrgetter
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.task_pb2 import ListTasksRequest, Task, TaskOutput
@@ -112,7 +114,9 @@ async def list_tasks(dispatcher: Dispatcher, request: ListTasksRequest) -> task_
         )
 
     dead, table = dead_letter_ids(dispatcher, queue), dispatcher.machine.table
-    unfinished = heapq.nlargest(limit + 1, filter(matches, reversed(table.entries.values())), lambda e: e.sequence)
+    # The entries are nearly in order, so sorting them is cheaper than calling `matches` on each.
+    entries = table.entries.values() if states - model.FINAL_STATES else ()
+    unfinished = islice(filter(matches, sorted(entries, key=attrgetter("sequence"), reverse=True)), limit + 1)
     sources = [[entry.id for entry in unfinished], dead[::-1] if lifecycle.FAILED in states else []]
     for index, indexed_states in (
         (FINISHED_INDEX, {lifecycle.SUCCEEDED, lifecycle.CANCELLED, lifecycle.EXPIRED}),
