@@ -1,8 +1,8 @@
 """Dashboard page loads in Chromium on a small and a large cluster, and the calls that open tabs send to the masters.
 
-The masters, the dashboard and the tasks are real. In the large cluster, only the workers that hold a queue or the quota
-ledger are processes; the others have real sessions but no stores. A load ends at the `load` event, before charts
-are drawn.
+The masters, the dashboard and the tasks are real. The large cluster has one replica per shard, and only the workers
+that hold a queue or the quota ledger are processes; the others have real sessions but no stores. A page load ends at
+the `load` event, before the charts are drawn.
 """
 
 from __future__ import annotations
@@ -65,7 +65,9 @@ def _system_workers(config: ClusterConfig) -> set[str]:
 @asynccontextmanager
 async def _cluster(workers: int, shards: int, tasks: int) -> AsyncIterator[LocalCluster]:
     def configure(config: ClusterConfig) -> ClusterConfig:
-        return with_example_jobs(replace(config, placement=replace(config.placement, shards=shards)))
+        # A real worker cannot replicate to a simulated one, and would keep the leader busy with repairs.
+        placement = replace(config.placement, shards=shards, replicas=1 if workers > 3 else 2)
+        return with_example_jobs(replace(config, placement=placement))
 
     def fill() -> None:
         cluster.wait_ready(60)

@@ -20,6 +20,7 @@ async def _ring(cluster: AsyncClusterClient) -> dict[str, str]:
 async def _workers(view: View) -> Context:
     cluster = view.cluster
     context = await gather(
+        status=view.read(cluster.status),
         nodes=view.read(cluster.nodes.list),
         ring=view.read(_ring, cluster, interval_s=SLOW_REFRESH_S / 2),
         moves=view.read(cluster.moves.list, include_ended=True, with_progress=True),

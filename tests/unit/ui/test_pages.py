@@ -23,7 +23,7 @@ from coordinator.ui.server import ACTIONS, PAGES
 async def test_every_page_renders_without_a_cluster() -> None:
     """A page that is first opened during an outage says so, and never claims health."""
     user, templates = User(Token("ann", "operator", b"", 0, 0), "", ""), create_environment()
-    common: dict[str, Any] = {"status": None, "refusals": (), "plotly_url": "", "actions": {a.name: a for a in ACTIONS}}
+    common: dict[str, Any] = {"refusals": (), "plotly_url": "", "actions": {a.name: a for a in ACTIONS}}
     async with AsyncClusterClient(["127.0.0.1:1"], timeout_s=0.01) as cluster:
         cache = ReadCache(SystemClock())
         for page in PAGES:
