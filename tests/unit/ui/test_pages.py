@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
+from coordinator.api.v1.cluster_pb2 import ListMovesResponse, ListShardsResponse, MoveProgress
+from coordinator.api.v1.scaling_pb2 import DemandForecast, GetScalingStatusResponse, ScalingStatus
 from coordinator.api.v1.scaling_types_pb2 import ScalingDecision
-from coordinator.api.v1.types_pb2 import Shard
+from coordinator.api.v1.types_pb2 import MOVE_PHASE_COPYING, Move, Shard
 from coordinator.client import AsyncClusterClient
 from coordinator.model import SystemClock
 from coordinator.tokens.model import Token
@@ -15,23 +17,26 @@ from coordinator.ui.cache import ReadCache
 from coordinator.ui.charts import scaling_figure
 from coordinator.ui.rendering import create_environment, split_problem
 from coordinator.ui.ring import SEGMENTS, owner_paths
-from coordinator.ui.routing import View
+from coordinator.ui.routing import Page, View
 from coordinator.ui.security import User
 from coordinator.ui.server import ACTIONS, PAGES
+
+TEMPLATES = create_environment()
+
+
+async def render(page: Page, cluster: AsyncClusterClient, cache: ReadCache) -> str:
+    user = User(Token("ann", "operator", b"", 0, 0), "", "")
+    view = View(cluster, cache, user, {"id": "x", "job": "x", "time": "1"}, SystemClock().wall_ms())
+    context = await page.load(view) | {"refusals": (), "plotly_url": "", "actions": {a.name: a for a in ACTIONS}}
+    return TEMPLATES.get_template(page.template).render(context, view=view, path=page.path, outages=view.failures)
 
 
 async def test_every_page_renders_without_a_cluster() -> None:
     """A page that is first opened during an outage says so, and never claims health."""
-    user, templates = User(Token("ann", "operator", b"", 0, 0), "", ""), create_environment()
-    common: dict[str, Any] = {"refusals": (), "plotly_url": "", "actions": {a.name: a for a in ACTIONS}}
     async with AsyncClusterClient(["127.0.0.1:1"], timeout_s=0.01) as cluster:
         cache = ReadCache(SystemClock())
         for page in PAGES:
-            view = View(cluster, cache, user, {"id": "x", "job": "x", "time": "1"}, SystemClock().wall_ms())
-            context = common | await page.load(view)
-            text = templates.get_template(page.template).render(
-                context, view=view, path=page.path, outages=view.failures
-            )
+            text = await render(page, cluster, cache)
             assert "is unreachable" in text
             assert "healthy" not in text
         await cache.close()
@@ -58,3 +63,20 @@ def test_every_problem_has_a_next_step() -> None:
     assert split_problem("w1 is down; restart it") == ("w1 is down", "restart it")
     assert split_problem("2 active workers are required, found 1")[1] == "start another worker"
     assert "clusterctl events" in split_problem("something new")[1]
+
+
+async def test_a_copy_in_progress_and_a_forecast() -> None:
+    """These states are too short, or take too long to reach, for the browser tests."""
+    cluster, cache = AsyncMock(), ReadCache(SystemClock())
+    for read in (cluster.status, cluster.nodes.list, cluster.metrics.plan, cluster.scaling.history):
+        read.return_value = None
+    cluster.metrics.current.return_value = cluster.metrics.query.return_value = {}
+    cluster.shards.list.return_value = ListShardsResponse()
+    cluster.moves.list.return_value = ListMovesResponse(
+        moves=[Move(id=1, phase=MOVE_PHASE_COPYING)], progress=[MoveProgress(move_id=1, copied_rows=1, copy_rows=4)]
+    )
+    pool = ScalingStatus(pool="gpt", forecast=DemandForecast(slots=12, shadow=True))
+    cluster.scaling.status.return_value = GetScalingStatusResponse(pools=[pool])
+    pages = {page.path: page for page in PAGES}
+    assert "1 of about 4 rows (25.0%)" in await render(pages["/workers"], cluster, cache)
+    assert "12 busy slots in 15 minutes" in await render(pages["/scaling"], cluster, cache)
