@@ -98,6 +98,18 @@ FEATURES: tuple[Feature, ...] = (
         ),
     ),
     Feature(
+        "access",
+        machine="coordinator.access.machine:PART",
+        server="coordinator.access.server:PART",
+        roles="coordinator.access.roles:ROLES",
+        commands=(
+            CliCommand(
+                "audit", "coordinator.access.cli.commands:audit", "Show administrative changes and refused calls."
+            ),
+        ),
+        event_kinds=("certificate",),
+    ),
+    Feature(
         "provisioning",
         machine="coordinator.provisioning.machine:PART",
         server="coordinator.provisioning.server:PART",

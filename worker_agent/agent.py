@@ -27,12 +27,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from coordinator import __version__
+from coordinator.access.guard import Guard
 from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.client import AsyncClusterClient
 from coordinator.config.settings import ClusterConfig, WorkerSettings
 from coordinator.discovery import make_discovery
 from coordinator.discovery.interface import Discovery, Registration
-from coordinator.model import NEVER_MS, Clock, SystemClock
+from coordinator.model import NEVER_MS, Clock, SystemClock, WallMs
 from coordinator.runtime.files import read_if_exists
 from coordinator.runtime.http import HttpServer, join_address, local_ip_for, split_address
 from coordinator.runtime.lock import DirectoryLock
@@ -107,7 +108,7 @@ class WorkerAgent:
         self._gateway: Gateway | None = None
         self._probes: HealthProbes | None = None
         self._metrics = session_pb2.NodeMetrics()
-        self._certificate_expires_ms = NEVER_MS
+        self._credentials: Credentials | None = None
         self.ready = asyncio.Event()
         """Set once the servers are listening and the session has started connecting."""
         self.grpc_address = ""
@@ -120,6 +121,12 @@ class WorkerAgent:
         if not self._stop.is_set():
             self._stop_reason = reason
             self._stop.set()
+
+    async def reload(self, config: ClusterConfig) -> None:
+        """Load the certificate files and apply a new Consul token. Raises ConfigError."""
+        await self.ready.wait()
+        await self._guard.reload()
+        self._discovery.reload(config)
 
     async def run(self) -> End:
         """Run the worker, and return its exit status and reason.
@@ -157,8 +164,8 @@ class WorkerAgent:
         stack.callback(lock.release)
         stored = await in_thread(self._read_assignment)
         credentials = daemon_credentials(self._config, certificates.Role.WORKER, self._settings.id)
-        self._certificate_expires_ms = credentials.expires_ms if credentials else NEVER_MS
-        discovery = make_discovery(self._config)
+        self._credentials = credentials
+        discovery = self._discovery = make_discovery(self._config)
         masters = [master.grpc_address for master in self._config.masters]
         self._cluster = await stack.enter_async_context(AsyncClusterClient(masters, credentials=credentials))
         if self._settings.app:
@@ -170,6 +177,8 @@ class WorkerAgent:
             await self._executor.load()
             self._probes = HealthProbes(self._config.health, self._executor, lambda: self._status().verdict)
         node = self._build_components(discovery, stored, credentials)
+        stack.push_async_callback(self._guard.stop)
+        await self._guard.start()
         self.grpc_address = node.grpc_address = await self._advertised_address(await self._server.start())
         # Closed a second time, because calls can be forwarded until the server has stopped.
         stack.push_async_callback(self._state.close)
@@ -288,6 +297,7 @@ class WorkerAgent:
             self._cluster.quotas.policy_cache,
         )
         self._quotas = QuotaService(self._shards, self._cluster.quotas, self._clock, state.min_in_sync)
+        self._guard = Guard(self._config, node.id, credentials, cluster_id=lambda: self._session.cluster_id)
         self._server = WorkerServer(
             self._settings.grpc_address,
             credentials,
@@ -296,6 +306,7 @@ class WorkerAgent:
             launches,
             TaskService(self._dispatchers),
             self._quotas,
+            self._guard,
         )
         recorded = self._executor.recorded if self._executor else RecordedMetrics(self._clock.monotonic())
         self._reporter = MetricsReporter(
@@ -390,6 +401,10 @@ class WorkerAgent:
         while True:
             await asyncio.sleep(STATS_INTERVAL_S)
             self._driver.report_stats(await self._shards.stats())
+
+    @property
+    def _certificate_expires_ms(self) -> WallMs:
+        return self._credentials.expires_ms if self._credentials else NEVER_MS
 
     def _node_metrics(self) -> session_pb2.NodeMetrics:
         metrics = session_pb2.NodeMetrics()

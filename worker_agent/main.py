@@ -15,6 +15,7 @@ import sys
 import threading
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +28,7 @@ from coordinator.config.settings import ClusterConfig, WorkerSettings
 from coordinator.model.errors import CoordinatorError
 from coordinator.runtime import logs, signals
 from coordinator.runtime.open_files import raise_open_file_limit
+from coordinator.runtime.reload import Reloader
 from worker_agent.session.interface import End
 
 EXIT_TIMEOUT_S = 3.0
@@ -93,7 +95,8 @@ def main(
     With --join and a token from `clusterctl join-tokens create`, it needs no files. It obtains its certificate and
     configuration from the masters.
 
-    SIGTERM or Ctrl-C starts a graceful shutdown. A second signal exits immediately.
+    SIGTERM or Ctrl-C starts a graceful shutdown. A second signal exits immediately. SIGHUP reloads the certificates,
+    the Consul token and the log level.
     """
     if join and click.get_current_context().get_parameter_source("config_path") is not ParameterSource.DEFAULT:
         raise click.UsageError("--join gets the configuration from the masters; omit --config")
@@ -110,7 +113,8 @@ def main(
         )
         logs.configure(config.logging, worker_id)
         raise_open_file_limit()
-        end = _run(config, settings, accept_cluster)
+        load_config = partial(_join, join, "", worker_id, directory) if join else partial(load, config_path)
+        end = _run(config, settings, accept_cluster, load_config)
     except (CoordinatorError, OSError) as error:
         _fail(str(error))
     except Exception as error:
@@ -128,12 +132,17 @@ def _join(addresses: str, token: str, worker_id: str, directory: Path | None) ->
     return join_cluster(addresses, token, worker_id, directory or state_directory() / "workers" / worker_id)
 
 
-def _run(config: ClusterConfig, settings: WorkerSettings, accept_cluster: str) -> End:
+def _run(
+    config: ClusterConfig, settings: WorkerSettings, accept_cluster: str, load_config: Callable[[], ClusterConfig]
+) -> End:
     with asyncio.Runner(loop_factory=_loop_factory()) as runner:
-        return runner.run(_run_agent(config, settings, accept_cluster))
+        return runner.run(_run_agent(config, settings, accept_cluster, load_config))
 
 
-async def _run_agent(config: ClusterConfig, settings: WorkerSettings, accept_cluster: str) -> End:
+async def _run_agent(
+    config: ClusterConfig, settings: WorkerSettings, accept_cluster: str, load_config: Callable[[], ClusterConfig]
+) -> End:
+    reloader = Reloader(load_config)
     # Imported late so that `--version`, `--help` and configuration errors do not wait for gRPC to load.
     from worker_agent.agent import WorkerAgent
 
@@ -157,7 +166,9 @@ async def _run_agent(config: ClusterConfig, settings: WorkerSettings, accept_clu
 
     for number in (signal.SIGTERM, signal.SIGINT):
         signals.add_handler(number, on_signal)
+    reloading = asyncio.create_task(reloader.run(agent.reload))
     end = await agent.run()
+    reloading.cancel()
     _schedule_forced_exit(end)
     return end
 

@@ -14,7 +14,9 @@ from grpc import aio
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
+from coordinator.access.guard import SERVICE_NAME, Guard
 from coordinator.api.v1 import (
+    access_pb2_grpc,
     dispatch_pb2,
     dispatch_pb2_grpc,
     launch_pb2,
@@ -34,7 +36,6 @@ from coordinator.runtime.grpc_errors import ErrorInterceptor
 from coordinator.runtime.grpc_handlers import Continuation, generic_handlers_only, wrap_handler
 from coordinator.runtime.http import join_address, split_address
 from coordinator.security.credentials import Credentials, add_port
-from coordinator.security.interceptor import AuthorizationInterceptor
 from worker_agent.tasks.dispatcher.service import TaskService
 
 STOP_GRACE_S = 1.0
@@ -53,13 +54,13 @@ class WorkerServer:
         launches: launch_pb2_grpc.LaunchServiceServicer,
         tasks: TaskService,
         quotas: quota_pb2_grpc.QuotaServiceServicer,
+        guard: Guard,
     ) -> None:
         self._address = address
         self._credentials = credentials
         self._calls = OpenCalls()
         self._health = health.aio.HealthServicer()
-        guards = () if credentials is None else (AuthorizationInterceptor(credentials.identity.cluster),)
-        interceptors = (ErrorInterceptor(), *guards, self._calls)
+        interceptors = (ErrorInterceptor(), guard.interceptor, self._calls)
         self._server = aio.server(interceptors=interceptors, options=server_options())
         registrar = generic_handlers_only(self._server)
         state_pb2_grpc.add_StateServiceServicer_to_server(state, registrar)
@@ -68,6 +69,7 @@ class WorkerServer:
         task_pb2_grpc.add_TaskServiceServicer_to_server(tasks, registrar)
         dispatch_pb2_grpc.add_DispatchServiceServicer_to_server(tasks, registrar)
         quota_pb2_grpc.add_QuotaServiceServicer_to_server(quotas, registrar)
+        access_pb2_grpc.add_DaemonAccessServiceServicer_to_server(guard, registrar)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
         files = (
             state_pb2.DESCRIPTOR,
@@ -79,7 +81,9 @@ class WorkerServer:
         services = [file.services_by_name.values() for file in files]
         names = [service.full_name for found in services for service in found]
         names.append(quota_pb2.DESCRIPTOR.services_by_name["QuotaService"].full_name)
-        reflection.enable_server_reflection((*names, health.SERVICE_NAME, reflection.SERVICE_NAME), self._server)
+        reflection.enable_server_reflection(
+            (*names, SERVICE_NAME, health.SERVICE_NAME, reflection.SERVICE_NAME), self._server
+        )
 
     @property
     def open_calls(self) -> int:

@@ -1,4 +1,4 @@
-"""clusterctl certs: manage the CA and certificates. These commands work offline, on files."""
+"""clusterctl certs: manage the CA and certificates. The commands in this module work offline, on files."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 
 import click
 
+from coordinator.access.cli.commands import CERTS_COMMANDS
 from coordinator.cli.formatting import NOTHING
 from coordinator.cli.session import Group, Session, pass_session
 from coordinator.cli.structure import Plain
@@ -59,12 +60,13 @@ _directory_option = click.option(
 )
 
 
-@click.group(cls=Group)
+@click.group(cls=Group, commands=CERTS_COMMANDS)
 def certs() -> None:
-    """Create and inspect certificates.
+    """Issue, inspect, revoke and rotate certificates.
 
     A certificate carries a role and an ID. Each master and worker has one with its configured ID. An operator has full
-    access, a reader has read-only access, and a service can also trigger jobs. Only an operator can read run output.
+    access. A reader sees status and metadata, but no user data. A service can also read, write and delete every user's
+    state, submit, read and cancel any task, use quotas and trigger jobs. `clusterctl certs roles` lists every call.
 
     \b
     To set up a cluster, run on the machine that holds the CA:
@@ -72,7 +74,7 @@ def certs() -> None:
       clusterctl certs issue --role master --id m1        repeat for every master and worker
       clusterctl certs issue --role operator --id ann
     Each machine then gets authority.crt and its own .crt and .key. Only masters that accept
-    join tokens get authority.key.
+    join tokens and renew certificates get authority.key.
     """
 
 
@@ -84,7 +86,7 @@ def init(session: Session, directory: Path | None, name: str | None) -> None:
     """Create the CA of a new cluster.
 
     Writes authority.crt and authority.key, and fails if a CA already exists. Anyone with the key can issue operator
-    certificates. Back it up, and keep it off the machines that run daemons.
+    certificates. Back it up, and keep it off the workers.
 
     \b
     Examples:
@@ -118,8 +120,8 @@ def issue_command(
 ) -> None:
     """Issue a certificate and key signed by the CA.
 
-    Reissuing for the same role and ID overwrites the files. The old certificate stays valid until it expires. Daemons
-    load their certificate at startup.
+    Reissuing for the same role and ID overwrites the files. The old certificate stays valid unless you revoke it
+    first. Running daemons load new files within a few seconds.
 
     \b
     Examples:
@@ -195,7 +197,7 @@ def _warnings(found: Sequence[tuple[Path, CertificateInfo]], now: datetime.datet
         if not info.expires_soon(now):
             continue
         when = f"expires in {_days_left(info, now)} days" if info.valid_until > now else "has expired"
-        advice = "create a new CA and reissue all certificates"
+        advice = "replace it with `clusterctl certs rotate`"
         if info.identity is not None:
             advice = f"`clusterctl certs issue --role {info.identity.role.value} --id {info.identity.id}` renews it"
         lines.append(f"warning: {path.name} {when}; {advice}")

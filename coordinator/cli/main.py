@@ -30,7 +30,7 @@ COMMANDS = (
     CliCommand("backup", "coordinator.cli.backup:backup", "Create or verify a backup."),
     CliCommand("restore", "coordinator.cli.backup:restore", "Restore a cluster from a backup."),
     CliCommand("config", "coordinator.cli.config:config", "Check a configuration file."),
-    CliCommand("certs", "coordinator.cli.certs:certs", "Create and inspect certificates."),
+    CliCommand("certs", "coordinator.cli.certs:certs", "Issue, inspect, revoke and rotate certificates."),
     CliCommand("dev", "coordinator.cli.dev:dev", "Run a cluster on this machine until Ctrl-C."),
     CliCommand("completion", "coordinator.cli.completion:completion", "Print a shell completion script."),
     *(command for feature in FEATURES for command in feature.commands),

@@ -236,7 +236,8 @@ def undrain(session: Session, node: str) -> None:
 def remove(session: Session, node: str) -> None:
     """Remove a worker that is permanently down or has left.
 
-    A running worker cannot be removed. Drain and stop it first (`clusterctl nodes leave` does both).
+    A running worker cannot be removed. Drain and stop it first (`clusterctl nodes leave` does both). Its certificates
+    are revoked, so it needs a new one, or a join token, to return.
 
     \b
     Example:

@@ -13,6 +13,7 @@ from collections.abc import AsyncGenerator, Sequence
 from contextlib import AsyncExitStack
 from typing import Self
 
+from coordinator.access import client as access
 from coordinator.alerts import client as alerts
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.autoscaling import client as scaling
@@ -68,6 +69,7 @@ class AsyncClusterClient:
         self.metrics = monitoring.AsyncMetricsClient(self._masters)
         self.bottlenecks = bottlenecks.AsyncBottlenecksClient(self._masters)
         self.scaling = scaling.AsyncScalingClient(self._masters)
+        self.access = access.AsyncAccessClient(self._masters, self._workers)
         self.tokens = tokens.AsyncTokensClient(self._masters)
         self.state = AsyncStateClient(self._state_calls, timeout_s)
         self.quotas = quotas.AsyncQuotasClient(self._masters, self._state_calls)
@@ -207,6 +209,7 @@ class ClusterClient(Blocking[AsyncClusterClient]):
         self.bottlenecks = bottlenecks.BottlenecksClient(client.bottlenecks, self._loop)
         self.scaling = scaling.ScalingClient(client.scaling, self._loop)
         self.alerts = alerts.AlertsClient(client.alerts, self._loop)
+        self.access = access.AccessClient(client.access, self._loop)
         self.tokens = tokens.TokensClient(client.tokens, self._loop)
         self.state = StateClient(client.state, self._loop)
         self.quotas = quotas.QuotasClient(client.quotas, self._loop)

@@ -94,11 +94,14 @@ class Masters:
         self._rng = rng or random.Random()
         self._budget = RetryBudget()
         self._links: dict[str, Link] = {}
+        self._generation = 0
+        self._retired: list[Link] = []
+        """Connections with an earlier certificate. They stay open for the calls in progress."""
         self._preferred = self.addresses[0]
 
     async def close(self) -> None:
         """Close all connections."""
-        links = list(self._links.values())
+        links, self._retired = [*self._links.values(), *self._retired], []
         self._links.clear()
         await asyncio.gather(*(link.channel.close() for link in links))
 
@@ -130,7 +133,7 @@ class Masters:
     async def any(self) -> Link:
         """Return a connection to a responsive master. Raises the same errors as `call`."""
         await self.call(lambda link: link.cluster.GetMaster, cluster_pb2.GetMasterRequest())
-        return self._links[self._preferred]
+        return self._links.get(self._preferred) or await self.connect(self._preferred, self.timeout_s)
 
     @staticmethod
     async def _attempt(method: Method[Request, Response], link: Link, request: Request, timeout_s: float) -> Response:
@@ -139,6 +142,9 @@ class Masters:
 
     async def connect(self, address: str, timeout_s: float) -> Link:
         """Connect to one master. Raise Unreachable if that fails or exceeds CONNECT_TIMEOUT_S."""
+        if self._credentials and (generation := self._credentials.generation()) != self._generation:
+            self._retired += self._links.values()
+            self._links, self._generation = {}, generation
         link = self._links.get(address)
         if link is None:
             channel = open_channel(address, channel_options(), self._credentials)

@@ -83,11 +83,14 @@ class WorkerLinks:
     def __init__(self, credentials: Credentials | None) -> None:
         self._credentials = credentials
         self._links: dict[str, WorkerLink] = {}
+        self._generation = 0
+        self._retired: list[WorkerLink] = []
+        """Connections with an earlier certificate. They stay open for the calls in progress."""
         self._closing: set[asyncio.Task[None]] = set()
 
     async def close(self) -> None:
         """Close all connections."""
-        links = list(self._links.values())
+        links, self._retired = [*self._links.values(), *self._retired], []
         self._links.clear()
         await asyncio.gather(*(link.close() for link in links), *self._closing)
 
@@ -117,6 +120,9 @@ class WorkerLinks:
 
     def _link(self, address: str) -> WorkerLink:
         now_s = asyncio.get_running_loop().time()
+        if self._credentials and (generation := self._credentials.generation()) != self._generation:
+            self._retired += self._links.values()
+            self._links, self._generation = {}, generation
         link = self._links.get(address)
         if link is None:
             channel = open_channel(address, channel_options(), self._credentials, Role.WORKER)

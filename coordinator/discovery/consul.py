@@ -27,7 +27,7 @@ from typing import Any
 from consul import Check
 from consul.exceptions import ACLDisabled, ACLPermissionDenied, BadRequest, ClientError
 
-from coordinator.config.settings import ConsulSettings, MasterSettings
+from coordinator.config.settings import ClusterConfig, ConsulSettings, MasterSettings
 from coordinator.discovery.consul_client import ConsulClient
 from coordinator.discovery.interface import HealthySet, LayerCheck, MasterAddress, Registration
 from coordinator.runtime.backoff import Backoff
@@ -113,6 +113,11 @@ class ConsulDiscovery:
             logger.warning("failed to deregister from Consul at %s: %s", self._settings.address, describe(error))
         finally:
             await client.close()
+
+    def reload(self, config: ClusterConfig) -> None:
+        """Use the configuration's token for further requests."""
+        if self._client is not None:
+            self._client.token = config.discovery.consul.token or None
 
     async def masters(self) -> tuple[MasterAddress, ...]:
         """Return the leader, then healthy masters, unhealthy masters, and those known only from the configuration."""

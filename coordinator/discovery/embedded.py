@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coordinator.config.settings import MasterSettings
+from coordinator.config.settings import ClusterConfig, MasterSettings
 from coordinator.discovery.interface import HealthySet, MasterAddress, Registration
 
 
@@ -20,6 +20,9 @@ class EmbeddedDiscovery:
     async def stop(self) -> None:
         """Clear the registration."""
         self.registration = None
+
+    def reload(self, config: ClusterConfig) -> None:
+        """Do nothing, because this backend has no token."""
 
     async def masters(self) -> tuple[MasterAddress, ...]:
         """Return the masters in configuration order. The leader is unknown."""

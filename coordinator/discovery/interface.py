@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from coordinator.config.settings import ClusterConfig
+
 
 @dataclass(frozen=True, slots=True)
 class MasterAddress:
@@ -66,6 +68,10 @@ class Discovery(Protocol):
 
     async def stop(self) -> None:
         """Deregister (best effort, with a timeout) and stop the background tasks."""
+        ...
+
+    def reload(self, config: ClusterConfig) -> None:
+        """Use the configuration's token for further requests."""
         ...
 
     async def masters(self) -> tuple[MasterAddress, ...]:

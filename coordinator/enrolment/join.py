@@ -87,7 +87,7 @@ def join_cluster(addresses: str, token_text: str, node_id: str, directory: Path)
     if token is None and not saved.token_id:
         raise InvalidRequest("the first join needs --token; create one with `clusterctl join-tokens create`")
     if token is not None and token.id != saved.token_id:
-        if files.ca.exists() and certificates.describe(files.ca).fingerprint_sha256 != token.ca_hash.hex():
+        if files.ca.exists() and not _is_pinned(files.ca, token):
             raise InvalidRequest(f"{directory} belongs to a cluster with another CA; check the token and --dir")
         try:
             saved.grpc_addresses = _enrol(masters, token, node_id, files)
@@ -137,6 +137,11 @@ def verify_response(response: JoinResponse, request: JoinRequest, ca_hash: bytes
     except (ValueError, TypeError, InvalidSignature):
         pass
     raise Unauthenticated("the response is not from the CA that the join token pins; check the address and the token")
+
+
+def _is_pinned(bundle: Path, token: JoinToken) -> bool:
+    certificates.describe(bundle)  # Explains an invalid file.
+    return any(ca.fingerprint(SHA256()) == token.ca_hash for ca in x509.load_pem_x509_certificates(bundle.read_bytes()))
 
 
 def _split_addresses(text: str) -> list[str]:

@@ -1,7 +1,7 @@
 """The replicated join tokens and enrolments.
 
-Invariant: no token binds the id of a cluster member to a new key. Ids are compared without case, because they name
-directories. Rows are protobuf messages and must not be modified.
+Invariant: no token binds the id of a cluster member to a new key, unless its key was revoked. Ids are compared without
+case, because they name directories. Rows are protobuf messages and must not be modified.
 """
 
 from __future__ import annotations
@@ -64,6 +64,13 @@ def check_enrolment(state: State | Draft, claim: Enrolment, now_ms: int) -> None
         raise Refused(RefusalReason.PRECONDITION, f"join token {token.id} has been used up; {CREATE_ADVICE}")
     if token.node_id not in ("", claim.node_id):
         raise Refused(RefusalReason.PRECONDITION, f"the join token is for worker {token.node_id}; use that id")
+    if current is not None and current.is_revoked:
+        if current.key_hash == claim.key_hash:
+            advice = f"delete worker-{claim.node_id}.key and join again"
+            raise Refused(RefusalReason.PRECONDITION, f"the key of worker {claim.node_id} was revoked; {advice}")
+        if not token.node_id:
+            raise reserved_id(claim.node_id)
+        return
     if current is not None and current.key_hash == claim.key_hash:
         return
     name = claim.node_id.casefold()
@@ -87,6 +94,19 @@ def forget_node(draft: Draft, node_id: str) -> None:
     """Delete a worker's enrolment and the tokens made for it."""
     ENROLMENTS.delete(draft, node_id)
     _delete_tokens(draft, lambda token: token.node_id == node_id)
+
+
+def revoke_enrolment(draft: Draft, node_id: str) -> None:
+    """Refuse a worker's key and tokens, so that it cannot obtain a certificate by repeating its join."""
+    current = ENROLMENTS.of(draft).get(node_id)
+    forget_node(draft, node_id)
+    if current is not None:
+        ENROLMENTS.put(draft, Enrolment(node_id=node_id, key_hash=current.key_hash, is_revoked=True))
+
+
+def delete_all_tokens(draft: Draft) -> None:
+    """Delete every join token."""
+    _delete_tokens(draft, lambda token: True)
 
 
 def _create_token(draft: Draft, command: CreateJoinToken) -> None:
@@ -118,7 +138,7 @@ def _delete_tokens(draft: Draft, matches: Callable[[JoinTokenRecord], bool]) -> 
 
 
 def _forget_workers(draft: Draft) -> None:
-    _delete_tokens(draft, lambda token: True)
+    delete_all_tokens(draft)
     for node_id in sorted(ENROLMENTS.of(draft)):
         ENROLMENTS.delete(draft, node_id)
 

@@ -18,10 +18,11 @@ from coordinator.config.settings import ClusterConfig
 from coordinator.enrolment.machine import ENROLMENTS, INVALID_TOKEN, JOIN_TOKENS, check_enrolment, reserved_id
 from coordinator.enrolment.signing import read_ca_hash, sign_worker
 from coordinator.enrolment.token import JOIN_PATH, is_signed_by
-from coordinator.model.errors import ConfigError, Forbidden, InvalidRequest, Unauthenticated
+from coordinator.model.errors import ConfigError, Forbidden, InvalidRequest, Refused, Unauthenticated
 from coordinator.runtime.threads import in_thread
+from coordinator.security import audit
 from coordinator.security.certificates import key_hash, requested_key
-from coordinator.security.interceptor import caller_of
+from coordinator.security.interceptor import peer_of
 from coordinator.serving import Call, Master, ServerPart, Service
 
 MASTER_SECTIONS = ("alerts", "bottlenecks", "scaling", "provisioner", "provisioners", "workers")
@@ -55,11 +56,16 @@ class EnrolmentService(EnrolmentServiceServicer):
         return api.RevokeJoinTokenResponse()
 
     async def GetWorkerConfig(self, request: api.GetWorkerConfigRequest, context: Call) -> api.GetWorkerConfigResponse:
-        if (caller := caller_of(context)) and caller.id != request.node_id:
-            raise Forbidden(f"{caller.uri} may only read its own configuration")
+        if not request.node_id:
+            raise InvalidRequest("node_id is empty; send the worker's id")
         state = await self._master.read(CONSISTENCY_LINEARIZABLE, context)
-        if request.node_id not in ENROLMENTS.of(state):
-            raise Forbidden(f"worker {request.node_id} is not enrolled, or was removed; join with a new token")
+        enrolment, peer = ENROLMENTS.of(state).get(request.node_id), peer_of(context)
+        if peer and peer.name != f"worker/{request.node_id}":
+            raise Forbidden(f"{peer.name} may only read its own configuration")
+        if enrolment is None or (peer and key_hash(peer.certificate.public_key()) != enrolment.key_hash):
+            raise Forbidden(
+                f"worker {request.node_id} is not enrolled with this key, or was removed; join with a new token"
+            )
         config = worker_config(self._master.config, request.node_id)
         return api.GetWorkerConfigResponse(toml=render(config, all_secrets=True))
 
@@ -76,6 +82,14 @@ def worker_config(config: ClusterConfig, node_id: str) -> ClusterConfig:
 
 async def handle_join(master: Master, body: bytes) -> bytes:
     """Answer a serialized JoinRequest with a JoinResponse. Raises CoordinatorError."""
+    try:
+        return await _join(master, body)
+    except (Unauthenticated, Refused) as error:
+        audit.refused("anonymous", "Join", str(error))
+        raise
+
+
+async def _join(master: Master, body: bytes) -> bytes:
     try:
         request = api.JoinRequest.FromString(body)
     except DecodeError:
@@ -102,6 +116,7 @@ async def handle_join(master: Master, body: bytes) -> bytes:
         ) from None
     if claim != ENROLMENTS.of(state).get(claim.node_id):
         await master.submit(Command(enrol_node=claim), "", None)
+        audit.record(f"join-token/{token.id}", "Join", "ok", f"node_id={claim.node_id}")
     addresses = [each.grpc_address for each in master.config.masters]
     return api.JoinResponse(ca_certificate=ca, certificate=certificate, grpc_addresses=addresses).SerializeToString()
 

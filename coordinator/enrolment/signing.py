@@ -20,8 +20,8 @@ def read_ca_hash(config: ClusterConfig) -> bytes:
 
 
 def sign_worker(config: ClusterConfig, node_id: str, key: EllipticCurvePublicKey) -> tuple[bytes, bytes]:
-    """Return (CA certificate, worker certificate) as PEM; both empty in plaintext mode. Raises ConfigError."""
+    """Return (trust bundle, worker certificate) as PEM; both empty in plaintext mode. Raises ConfigError."""
     if config.security.mode == PLAINTEXT:
         return b"", b""
     identity = Identity(config.name, Role.WORKER, node_id)
-    return sign(Path(config.security.directory), identity, key, datetime.datetime.now(datetime.UTC))
+    return sign(Path(config.security.directory), identity, key, datetime.datetime.now(datetime.UTC), is_enrolled=True)

@@ -70,7 +70,6 @@ def _put_instance(draft: Draft, instance: Instance) -> None:
 
 
 def _delete_instance(draft: Draft, instance_id: str) -> None:
-    MANAGED_INSTANCES.delete(draft, instance_id)
     node = draft.nodes.get(instance_id)
     if node is None:
         # It may have a token, an enrolment and a catalog entry although it never opened a session.
@@ -78,6 +77,7 @@ def _delete_instance(draft: Draft, instance_id: str) -> None:
             part.on_node_removed(draft, instance_id)
     elif node.state is NodeState.LEFT:
         nodes.remove_node(draft, RemoveNode(node_id=instance_id))
+    MANAGED_INSTANCES.delete(draft, instance_id)  # Last, because `on_node_removed` treats instances differently.
 
 
 def mark_for_replacement(draft: Draft, command: ReplaceInstance) -> None:

@@ -56,10 +56,15 @@ def configure(settings: LoggingSettings, daemon_id: str, stream: TextIO | None =
         if isinstance(old.formatter, JsonFormatter | TextFormatter):
             root.removeHandler(old)
     root.addHandler(handler)
-    root.setLevel(LEVELS[settings.level])
-    for name in QUIET_LOGGERS:
-        logging.getLogger(name).setLevel(max(logging.WARNING, LEVELS[settings.level]))
+    set_level(settings.level)
     logging.captureWarnings(True)
+
+
+def set_level(level: str) -> None:
+    """Set the process's log level to one of LEVELS."""
+    logging.getLogger().setLevel(LEVELS[level])
+    for name in QUIET_LOGGERS:
+        logging.getLogger(name).setLevel(max(logging.WARNING, LEVELS[level]))
 
 
 class TextFormatter(logging.Formatter):

@@ -79,6 +79,16 @@ def is_allowed(role: Role | None, method: str) -> bool:
     return role is not None and role in allowed_roles().get(method, frozenset())
 
 
+@cache
+def is_audited(method: str) -> bool:
+    """Return whether a method is an administrative change, or exports secrets. Refusals are audited for all methods."""
+    name = method.rpartition("/")[2]
+    if name.startswith(("Get", "List")) or name == "ImportUsers":  # A restore is recorded once, by FinishRestore.
+        return False
+    is_for_operators = allowed_roles().get(method, READERS) <= OPERATORS
+    return is_for_operators or name in ("TriggerJob", "ResolveDeadLetters", "RenewCertificate", "RegisterApp")
+
+
 def check(caller: Identity | None, cluster: str, method: str) -> None:
     """Authorize a call. Raises Unauthenticated or Forbidden."""
     if caller is None:

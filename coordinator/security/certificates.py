@@ -7,6 +7,9 @@ so they can change without new certificates.
 
 The CA certificate has the URI `coordinator://CLUSTER` and signs only for that cluster. Keys use the P-256 curve.
 Private keys are written with mode 0600 and never appear in messages or logs.
+
+During a rotation, authority.crt is a bundle of two CAs. The first one signs with authority.key, and the key of the
+incoming one waits in authority-next.key.
 """
 
 from __future__ import annotations
@@ -16,15 +19,17 @@ import enum
 import hashlib
 import os
 import re
+import secrets
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import quote, unquote, urlsplit
 
 from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from coordinator.model.errors import ConfigError, InvalidRequest
@@ -33,6 +38,9 @@ from coordinator.runtime.files import PRIVATE_FILE_MODE, replace_file, touch_pri
 
 SCHEME = "coordinator"
 CA_NAME = "authority"
+NEXT_CA_KEY = "authority-next.key"
+ENROLLED = x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, "enrolled")
+"""In a subject, marks a certificate from a join token. It is valid only while its key is enrolled."""
 CA_DAYS = 3_650
 LEAF_DAYS = 825
 RENEWAL_WINDOW = datetime.timedelta(days=30)
@@ -52,6 +60,9 @@ class Role(enum.Enum):
     """Read-only access that excludes secrets, run output and the contents of user state."""
     SERVICE = "service"
     """An application that reads and writes user state and submits work."""
+
+
+DAEMON_ROLES = (Role.MASTER, Role.WORKER)
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,8 +137,21 @@ def create_ca(directory: Path, cluster: str, now: datetime.datetime) -> Path:
     if certificate_path.exists() or key_path.exists():
         raise InvalidRequest(f"a CA already exists in {directory}; use it, or choose another directory")
     directory.mkdir(parents=True, exist_ok=True)
+    write_public(certificate_path, _generate_ca(key_path, cluster, f"{cluster} authority"[:64], now))
+    return certificate_path
+
+
+def create_next_ca(directory: Path, cluster: str, now: datetime.datetime) -> bytes:
+    """Save the key of a CA that will replace the current one, and return its certificate as PEM."""
+    # The order of two CAs' issue times tells how far a rotation has progressed, so it must not depend on clocks.
+    now = max(now, describe(ca_files(directory)[0]).valid_from + CLOCK_SKEW + datetime.timedelta(seconds=1))
+    # TLS libraries look up an issuer by name, so the names must differ.
+    return _generate_ca(directory / NEXT_CA_KEY, cluster, f"{cluster[:40]} authority {secrets.token_hex(4)}", now)
+
+
+def _generate_ca(key_path: Path, cluster: str, common_name: str, now: datetime.datetime) -> bytes:
     key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{cluster} authority"[:64])])
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
     builder = _builder(name, name, key.public_key(), now, now + datetime.timedelta(days=CA_DAYS))
     usage = _key_usage(signs_certificates=True)
     certificate = (
@@ -138,8 +162,43 @@ def create_ca(directory: Path, cluster: str, now: datetime.datetime) -> Path:
         .sign(key, hashes.SHA256())
     )
     _write_key(key_path, key)
-    _write(certificate_path, certificate.public_bytes(serialization.Encoding.PEM), 0o644)
-    return certificate_path
+    return certificate.public_bytes(serialization.Encoding.PEM)
+
+
+def split_bundle(bundle: bytes) -> list[bytes]:
+    """Split PEM text into certificates, dropping everything else. Raises ValueError if it has none."""
+    return [ca.public_bytes(serialization.Encoding.PEM) for ca in x509.load_pem_x509_certificates(bundle)]
+
+
+def check_bundle(bundle: bytes, cluster: str) -> None:
+    """Raise InvalidRequest unless the PEM text consists of one or two CAs for the cluster."""
+    with suppress(ValueError, x509.InvalidVersion):
+        cas = x509.load_pem_x509_certificates(bundle)
+        if len(cas) <= 2 and b"".join(split_bundle(bundle)) == bundle and {*map(_ca_cluster, cas)} == {cluster}:
+            return
+    raise InvalidRequest(f"invalid trust bundle; send one or two CA certificates of cluster {cluster!r} as PEM")
+
+
+def install_bundle(directory: Path, bundle: bytes) -> None:
+    """Update authority.crt, and replace authority.key once the next CA has become the signer. Idempotent."""
+    path, key_path = ca_files(directory)
+    if path.read_bytes() != bundle:
+        write_public(path, bundle)
+    with suppress(ConfigError, FileNotFoundError):  # There is no next key, or another process has just moved it.
+        if _load_key(directory / NEXT_CA_KEY).public_key() == x509.load_pem_x509_certificate(bundle).public_key():
+            (directory / NEXT_CA_KEY).replace(key_path)
+
+
+def install_next_key(directory: Path, pem: bytes) -> None:
+    """Save the next CA's key if the directory has the current one. Raises InvalidRequest for any other key."""
+    path, key_path = ca_files(directory)
+    with suppress(ValueError, TypeError, UnsupportedAlgorithm):
+        key = serialization.load_pem_private_key(pem, password=None)
+        if any(ca.public_key() == key.public_key() for ca in x509.load_pem_x509_certificates(path.read_bytes())):
+            if key_path.exists():
+                _write(directory / NEXT_CA_KEY, pem, 0o600)
+            return
+    raise InvalidRequest("the key does not belong to a trusted CA; use `clusterctl certs rotate start`")
 
 
 def issue(
@@ -163,11 +222,17 @@ def issue(
 
 
 def sign(
-    directory: Path, identity: Identity, key: ec.EllipticCurvePublicKey, now: datetime.datetime, days: int = LEAF_DAYS
+    directory: Path,
+    identity: Identity,
+    key: ec.EllipticCurvePublicKey,
+    now: datetime.datetime,
+    days: int = LEAF_DAYS,
+    *,
+    is_enrolled: bool = False,
 ) -> tuple[bytes, bytes]:
-    """Certify a public key, and return (CA certificate, leaf certificate) as PEM. Raises the errors of `issue`."""
+    """Certify a public key, and return (trust bundle, leaf certificate) as PEM. Raises the errors of `issue`."""
     _check_name("id", identity.id)
-    ca, ca_key = _load_ca(directory)
+    ca, ca_key = _load_ca(directory, identity.role)
     ca_expiry = ca.not_valid_after_utc
     if _ca_cluster(ca) != identity.cluster:
         path, signs_for = ca_files(directory)[0], _ca_cluster(ca)
@@ -177,6 +242,8 @@ def sign(
         raise ConfigError([f"{path}: expired on {ca_expiry:%Y-%m-%d}; create a new CA and reissue all certificates"])
     until = min(now + datetime.timedelta(days=days), ca_expiry)
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"{identity.role.value} {identity.id}"[:64])])
+    if is_enrolled:
+        subject = x509.Name([ENROLLED, *subject])
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(identity.uri)]
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
     if identity.role in (Role.MASTER, Role.WORKER):
@@ -192,7 +259,45 @@ def sign(
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key()), critical=False)
         .sign(ca_key, hashes.SHA256())
     )
-    return ca.public_bytes(serialization.Encoding.PEM), certificate.public_bytes(serialization.Encoding.PEM)
+    return _read_bundle(directory), certificate.public_bytes(serialization.Encoding.PEM)
+
+
+def renew(directory: Path, leaf: x509.Certificate, now: datetime.datetime) -> tuple[bytes, bytes]:
+    """Sign a certificate again, and return (trust bundle, leaf certificate) as PEM. Raises ConfigError.
+
+    The key, names and issue time stay the same, so a renewal cannot escape a concurrent revocation. Only a daemon's
+    lifetime is extended; a client's access ends when its issuer intended.
+    """
+    identity = certificate_identity(leaf)
+    assert identity is not None
+    ca, ca_key = _load_ca(directory, identity.role)
+    until = now + datetime.timedelta(days=LEAF_DAYS) if identity.role in DAEMON_ROLES else leaf.not_valid_after_utc
+    issued = datetime.datetime.fromtimestamp(issued_ms(leaf) / 1_000, datetime.UTC)
+    builder = _builder(leaf.subject, ca.subject, leaf.public_key(), issued, min(until, ca.not_valid_after_utc))
+    for extension in leaf.extensions:
+        if isinstance(extension.value, x509.SubjectAlternativeName | x509.ExtendedKeyUsage | x509.SubjectKeyIdentifier):
+            builder = builder.add_extension(extension.value, extension.critical)
+    certificate = (
+        builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+        .add_extension(_key_usage(signs_certificates=False), critical=True)
+        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key()), critical=False)
+        .sign(ca_key, hashes.SHA256())
+    )
+    return _read_bundle(directory), certificate.public_bytes(serialization.Encoding.PEM)
+
+
+def issued_ms(certificate: x509.Certificate) -> int:
+    """Return when a certificate was first issued, in Unix milliseconds."""
+    return int((certificate.not_valid_before_utc + CLOCK_SKEW).timestamp()) * 1_000 + certificate.serial_number % 1_000
+
+
+def is_issued_by(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
+    """Return whether a certificate has a valid signature from the CA."""
+    try:
+        certificate.verify_directly_issued_by(ca)
+    except (ValueError, TypeError, InvalidSignature):
+        return False
+    return True
 
 
 def create_signing_request(key_path: Path) -> bytes:
@@ -213,7 +318,7 @@ def requested_key(signing_request: bytes) -> ec.EllipticCurvePublicKey:
     raise InvalidRequest("invalid certificate signing request; send one in PEM format, signed with a P-256 key")
 
 
-def key_hash(key: ec.EllipticCurvePublicKey) -> bytes:
+def key_hash(key: CertificatePublicKeyTypes) -> bytes:
     """Return the SHA-256 digest of a public key."""
     encoded = key.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
     return hashlib.sha256(encoded).digest()
@@ -305,7 +410,7 @@ def _check_name(what: str, value: str) -> None:
 def _builder(
     subject: x509.Name,
     issuer: x509.Name,
-    public_key: ec.EllipticCurvePublicKey,
+    public_key: CertificatePublicKeyTypes,
     now: datetime.datetime,
     until: datetime.datetime,
 ) -> x509.CertificateBuilder:
@@ -314,7 +419,8 @@ def _builder(
         .subject_name(subject)
         .issuer_name(issuer)
         .public_key(public_key)
-        .serial_number(x509.random_serial_number())
+        # X.509 times have whole seconds. The milliseconds tell a replacement from the certificate just revoked.
+        .serial_number(secrets.randbits(144) * 1_000 + now.microsecond // 1_000)
         .not_valid_before(now - CLOCK_SKEW)
         .not_valid_after(until)
     )
@@ -345,11 +451,21 @@ def _load_certificate(path: Path) -> x509.Certificate:
         raise ConfigError([f"{path}: not a certificate in PEM format"]) from None
 
 
-def _load_ca(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
+def _read_bundle(directory: Path) -> bytes:
+    return b"".join(split_bundle(ca_files(directory)[0].read_bytes()))
+
+
+def _load_ca(directory: Path, role: Role) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
     certificate_path, key_path = ca_files(directory)
     if not certificate_path.exists():
         raise ConfigError([f"{certificate_path}: CA not found; create one with `clusterctl certs init`"])
     certificate = _load_certificate(certificate_path)
+    if role not in DAEMON_ROLES and (directory / NEXT_CA_KEY).exists():
+        # Clients move to the next CA before the daemons do, so they need new files only once per rotation.
+        key = _load_key(directory / NEXT_CA_KEY)
+        incoming = x509.load_pem_x509_certificates(certificate_path.read_bytes())[-1]
+        if key.public_key() == incoming.public_key():
+            return incoming, key
     key = _load_key(key_path)
     if key.public_key() != certificate.public_key():
         raise ConfigError([f"{key_path}: does not match {certificate_path}; restore the matching pair"])
@@ -370,6 +486,11 @@ def _load_key(key_path: Path) -> ec.EllipticCurvePrivateKey:
     return key
 
 
+def write_public(path: Path, pem: bytes) -> None:
+    """Replace a certificate file atomically."""
+    _write(path, pem, 0o644)
+
+
 def _write_key(path: Path, key: ec.EllipticCurvePrivateKey) -> None:
     data = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
@@ -379,7 +500,7 @@ def _write_key(path: Path, key: ec.EllipticCurvePrivateKey) -> None:
 
 def _write(path: Path, data: bytes, mode: int) -> None:
     """Replace a file atomically. Its permissions never exceed `mode`, even briefly."""
-    temporary = path.with_name(path.name + ".new")
+    temporary = path.with_name(f"{path.name}.{os.getpid()}.new")  # Daemons can share a directory.
     temporary.unlink(missing_ok=True)
     if mode == PRIVATE_FILE_MODE:
         touch_private(temporary, exist_ok=False)

@@ -3,16 +3,20 @@
 Where a function takes `Credentials | None`, None means plaintext. Daemons use plaintext only with `security.mode =
 "plaintext"`, and log a warning. Neither side ever falls back from one mode to the other.
 
-The files are read at startup, so a renewed certificate takes effect after a restart.
+Replaced files take effect without a restart. Servers use them from the next handshake. A gRPC channel cannot change its
+certificate, so connection pools open a new one when `generation` changes.
 """
 
 from __future__ import annotations
 
 import datetime
 import logging
+import math
 import os
 import ssl
+import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -21,7 +25,7 @@ import grpc
 from grpc import aio
 
 from coordinator.config.settings import ClusterConfig
-from coordinator.model import NEVER_MS, WallMs
+from coordinator.model import WallMs
 from coordinator.model.errors import ConfigError
 from coordinator.security import tls
 from coordinator.security.certificates import (
@@ -31,32 +35,118 @@ from coordinator.security.certificates import (
     describe,
     id_dns_name,
     leaf_files,
+    split_bundle,
 )
+from coordinator.security.policy import Peer, Policy, is_trusted, parse_peer
 
 PLAINTEXT = "plaintext"
+POLL_S = 1.0
+"""How often a client that is in use checks its files for changes."""
 CLIENT_ROLES = (Role.OPERATOR, Role.READER, Role.SERVICE)
 """The roles that clients use, in order of preference."""
 
 _log = logging.getLogger(__name__)
+_server_credentials: list[grpc.ServerCredentials] = []
+"""gRPC's threads call into these objects, but the asyncio server keeps no reference to them."""
 
 
 @dataclass(frozen=True, slots=True)
+class LoadedFiles:
+    """The contents of a set of certificate files at one time."""
+
+    pem: tuple[bytes, bytes, bytes] = field(repr=False)
+    """(CA, key, certificate)."""
+    bundle: bytes
+    """The trusted CAs as normalized PEM."""
+    leaf: Peer
+    server_context: ssl.SSLContext
+    client_context: ssl.SSLContext
+
+    @classmethod
+    def read(cls, files: CertificateFiles) -> LoadedFiles:
+        """Read the files. Raises ConfigError if they are invalid or the key does not match."""
+        pem = tls.read_pem(files)
+        contexts = tls.server_context(files), tls.client_context(files)
+        with suppress(ValueError):
+            if pem == tls.read_pem(files):
+                return cls(pem, b"".join(split_bundle(pem[0])), parse_peer(pem[2]), *contexts)
+        raise ConfigError([f"{files.certificate}: is invalid or changed while it was read; check the files"])
+
+
 class Credentials:
-    """A certificate, its private key, and the CA that peers are verified against."""
+    """A certificate, its private key, and the CAs and policy that peers are verified against."""
 
-    identity: Identity
-    files: CertificateFiles
-    expires_ms: WallMs = NEVER_MS
-    """When the certificate expires, or NEVER_MS if unknown."""
-    _pem: tuple[bytes, bytes, bytes] = field(init=False, repr=False, compare=False)
+    def __init__(self, identity: Identity, files: CertificateFiles) -> None:
+        self.identity = identity
+        self.files = files
+        # By the time a channel opens, the files may be gone or the working directory may differ.
+        self.loaded = LoadedFiles.read(files)
+        self._paths = CertificateFiles(files.ca.absolute(), files.certificate.absolute(), files.key.absolute())
+        self.policy = Policy()
+        self._generation = 0
+        self._poll_at_s = time.monotonic() + POLL_S
 
-    def __post_init__(self) -> None:
-        # Read the files now: by the time a channel opens, they may be gone or the working directory may differ.
-        object.__setattr__(self, "_pem", tls.read_pem(self.files))
+    def __reduce__(self) -> tuple[type[Credentials], tuple[Identity, CertificateFiles]]:
+        return Credentials, (self.identity, self._paths)  # TLS contexts cannot be pickled.
+
+    @property
+    def expires_ms(self) -> WallMs:
+        """When the certificate expires."""
+        return WallMs(round(self.loaded.leaf.certificate.not_valid_after_utc.timestamp() * 1_000))
+
+    def reload(self) -> bool:
+        """Load the files if they have changed, and return whether they had. Raises ConfigError if they are unusable."""
+        if tls.read_pem(self._paths) == self.loaded.pem:
+            return False
+        loaded = load(self._paths, self.identity.cluster, self.identity.role, self.identity.id).loaded
+        if not is_trusted(loaded.leaf, loaded.bundle):
+            raise ConfigError([f"{self.files.certificate}: not signed by a CA in {self.files.ca}; replace both"])
+        self.loaded = loaded
+        self._generation += 1
+        return True
+
+    def generation(self) -> int:
+        """Return the number of reloads, after checking the files if that is due."""
+        if (now_s := time.monotonic()) >= self._poll_at_s:
+            self._poll_at_s = now_s + POLL_S
+            with suppress(ConfigError):
+                self.reload()
+        return self._generation
+
+    def stop_polling(self) -> None:
+        """Leave `reload` to the caller. A daemon must not read files on its event loop."""
+        self._poll_at_s = math.inf
+
+    def find_problem(self, peer: Peer) -> str:
+        """Return why a certificate that passed the TLS handshake is refused now, or ""."""
+        if self.policy.is_revoked(peer):
+            reason = "was revoked"
+        elif not is_trusted(peer, self.loaded.bundle):
+            reason = "is from a retired CA"
+        else:
+            return ""
+        advice = "join with a new token" if peer.enrolled_key else "replace it with `clusterctl certs issue`"
+        return f"the certificate of {peer.name} {reason}; {advice}"
 
     def for_channel(self) -> grpc.ChannelCredentials:
         """Return credentials for a gRPC channel."""
-        return grpc.ssl_channel_credentials(*self._pem)
+        return grpc.ssl_channel_credentials(*self.loaded.pem)
+
+    def for_server(self) -> grpc.ServerCredentials:
+        """Return gRPC server credentials that require a client certificate and follow reloads."""
+        served = self.loaded
+
+        def configuration() -> grpc.ServerCertificateConfiguration:
+            ca, key, certificate = served.pem
+            return grpc.ssl_server_certificate_configuration([(key, certificate)], ca)
+
+        def before_handshake() -> Any:
+            nonlocal served
+            before, served = served, self.loaded
+            return None if served is before else configuration()
+
+        _server_credentials.append(grpc.dynamic_ssl_server_credentials(configuration(), before_handshake, True))
+        return _server_credentials[-1]
 
     def server_context(self) -> ssl.SSLContext:
         """Return a TLS context for accepting peer connections."""
@@ -90,7 +180,7 @@ def add_port(server: aio.Server, address: str, credentials: Credentials | None) 
     try:
         if credentials is None:
             return server.add_insecure_port(address)
-        return server.add_secure_port(address, tls.server_credentials(credentials.files))
+        return server.add_secure_port(address, credentials.for_server())
     except RuntimeError:
         return 0
 
@@ -118,9 +208,7 @@ def load(files: CertificateFiles, cluster: str = "", role: Role | None = None, i
     if info.expires_soon(now):
         days = (info.valid_until - now).days
         _log.warning("%s expires in %d days; renew it with %s", files.certificate, days, renew)
-    # Building a context verifies that the files are readable PEM and that the key matches the certificate.
-    tls.client_context(files)
-    return Credentials(found, files, WallMs(round(info.valid_until.timestamp() * 1_000)))
+    return Credentials(found, files)
 
 
 def daemon_credentials(config: ClusterConfig, role: Role, daemon_id: str) -> Credentials | None:

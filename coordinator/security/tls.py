@@ -1,4 +1,4 @@
-"""Mutual TLS with name verification and a single trusted CA.
+"""Mutual TLS with name verification, trusting only the cluster's CA.
 
 Connections through Python's `ssl`, including the peer port, require TLS 1.3. gRPC prefers 1.3 but also accepts 1.2.
 """
@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Iterable, Mapping
-
-import grpc
 
 from coordinator.model.errors import ConfigError
 from coordinator.security.certificates import CertificateFiles, Identity, Role, parse_identity, role_dns_name
@@ -40,12 +38,6 @@ def _configure(context: ssl.SSLContext, files: CertificateFiles) -> ssl.SSLConte
     return context
 
 
-def server_credentials(files: CertificateFiles) -> grpc.ServerCredentials:
-    """Create gRPC server credentials that require a client certificate signed by the CA."""
-    ca, certificate, key = _read(files.ca), _read(files.certificate), _read(files.key)
-    return grpc.ssl_server_credentials([(key, certificate)], root_certificates=ca, require_client_auth=True)
-
-
 def read_pem(files: CertificateFiles) -> tuple[bytes, bytes, bytes]:
     """Read (CA, key, certificate), the argument order of `grpc.ssl_channel_credentials`. Raises ConfigError."""
     return _read(files.ca), _read(files.key), _read(files.certificate)
@@ -62,16 +54,6 @@ def peer_identity(certificate: Mapping[str, object] | None) -> Identity | None:
     names = certificate.get("subjectAltName", ()) if certificate else ()
     assert isinstance(names, tuple)
     return _single_identity(value for kind, value in names if kind == "URI")
-
-
-SUBJECT_NAMES = "x509_subject_alternative_name"
-"""The key of the caller's subject alternative names in gRPC's auth context."""
-
-
-def caller_identity(auth_context: Mapping[str, Iterable[bytes]]) -> Identity | None:
-    """Extract the identity from `ServicerContext.auth_context()`. Return None on a plaintext port."""
-    names = auth_context.get(SUBJECT_NAMES, ())
-    return _single_identity(name.decode("utf-8", "replace") for name in names)
 
 
 def _single_identity(names: Iterable[str]) -> Identity | None:

@@ -22,13 +22,15 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
 from coordinator import __version__
-from coordinator.api.v1 import cluster_pb2, cluster_pb2_grpc, session_pb2, session_pb2_grpc
+from coordinator.access import guard
+from coordinator.access.server import AccessService
+from coordinator.api.v1 import access_pb2_grpc, cluster_pb2, cluster_pb2_grpc, session_pb2, session_pb2_grpc
 from coordinator.client.channels import server_options
 from coordinator.config.loader import master_settings
 from coordinator.config.settings import ClusterConfig
 from coordinator.discovery import make_discovery
 from coordinator.discovery.interface import Registration
-from coordinator.model import NEVER_MS, Clock, SystemClock
+from coordinator.model import Clock, SystemClock
 from coordinator.model.errors import CoordinatorError
 from coordinator.placement import Planner
 from coordinator.raft.node import RaftNode
@@ -38,7 +40,6 @@ from coordinator.runtime.http import HttpServer, split_address
 from coordinator.runtime.lock import DirectoryLock
 from coordinator.security.certificates import Role
 from coordinator.security.credentials import add_port, daemon_credentials
-from coordinator.security.interceptor import AuthorizationInterceptor
 from coordinator.server.leader import LeaderDriver
 from coordinator.server.rpc.base import ClusterParts
 from coordinator.server.rpc.cluster import ClusterServicer
@@ -61,6 +62,7 @@ SERVICES = (
     cluster_pb2.DESCRIPTOR.services_by_name["ClusterService"].full_name,
     *(service.name for part in server_parts() for service in part.services),
     session_pb2.DESCRIPTOR.services_by_name["SessionService"].full_name,
+    guard.SERVICE_NAME,
 )
 
 _log = logging.getLogger(__name__)
@@ -99,9 +101,10 @@ class Master:
             started_ms=self._clock.wall_ms(),
             stopping=self._stopping,
             heartbeat=lambda node_id: self._driver.heartbeat(node_id),
-            certificate_expires_ms=self._credentials.expires_ms if self._credentials else NEVER_MS,
+            credentials=self._credentials,
             count_proposal=self._metrics.count_proposal,
         )
+        self._guard = guard.Guard(config, self_id, self._credentials, fetch=AccessService(self._master).GetAccessPolicy)
         self._discovery = make_discovery(config)
         self._event_log = EventLog(self._raft, self._stopping)
         self._driver: LeaderDriver = LeaderDriver(
@@ -147,6 +150,7 @@ class Master:
             self._lock.acquire()
             self._server = self._make_server()
             await self._http.start()
+            await self._guard.start()
             await self._raft.start()
             self._raft.fatal.add_done_callback(self._on_task_done)
             await self._server.start()
@@ -168,8 +172,7 @@ class Master:
 
     def _make_server(self) -> aio.Server:
         """Create the gRPC server and bind its port, without starting it."""
-        guards = () if self._credentials is None else (AuthorizationInterceptor(self._config.name),)
-        interceptors = (ErrorInterceptor(self._metrics.count_call), *guards)
+        interceptors = (ErrorInterceptor(self._metrics.count_call), self._guard.interceptor)
         server = aio.server(interceptors=interceptors, options=server_options())
         parts = ClusterParts(
             master=self._master,
@@ -187,6 +190,7 @@ class Master:
             for service in part.services:
                 service.add_to_server(service.servicer(self._master), generic)
         session_pb2_grpc.add_SessionServiceServicer_to_server(sessions, generic)
+        access_pb2_grpc.add_DaemonAccessServiceServicer_to_server(self._guard, generic)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, generic)
         reflection.enable_server_reflection((*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), server)
         address = self._settings.grpc_address
@@ -194,6 +198,11 @@ class Master:
         if add_port(server, address, self._credentials) == 0:
             raise CoordinatorError(_bind_error(address, "gRPC cannot bind it"))
         return server
+
+    async def reload(self, config: ClusterConfig) -> None:
+        """Load the certificate files and apply a new Consul token. Raises ConfigError."""
+        await self._guard.reload()
+        self._discovery.reload(config)
 
     async def wait_failed(self) -> None:
         """Wait for a fatal error and raise it."""
@@ -232,6 +241,7 @@ class Master:
         if self._server is not None:
             await self._server.stop(GRACE_S)
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._guard.stop()
         await self._channels.close()
         await self._http.stop()
         await self._raft.stop()

@@ -12,6 +12,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -23,6 +24,7 @@ from coordinator.config.settings import ClusterConfig
 from coordinator.model.errors import CoordinatorError
 from coordinator.runtime import logs, signals
 from coordinator.runtime.open_files import raise_open_file_limit
+from coordinator.runtime.reload import Reloader
 
 if TYPE_CHECKING:
     from coordinator.server.daemon import Master
@@ -57,7 +59,7 @@ def main(config_path: Path, master_id: str) -> None:
     """Run one master of a cluster. The masters (usually three or five) replicate state with Raft.
 
     SIGTERM or Ctrl-C starts a clean shutdown, in which a leader first transfers leadership. A second signal exits
-    immediately.
+    immediately. SIGHUP reloads the certificates, the Consul token and the log level.
     """
     try:
         config = load(config_path)
@@ -65,7 +67,7 @@ def main(config_path: Path, master_id: str) -> None:
         logs.configure(config.logging, master_id)
         raise_open_file_limit()
         with asyncio.Runner(loop_factory=_loop_factory()) as runner:
-            runner.run(_run(config, master_id))
+            runner.run(_run(config, master_id, partial(load, config_path)))
             _exit_process()
     except (CoordinatorError, OSError) as error:
         _fail(str(error))
@@ -74,8 +76,9 @@ def main(config_path: Path, master_id: str) -> None:
         _fail(f"internal error: {type(error).__name__}: {error}")
 
 
-async def _run(config: ClusterConfig, master_id: str) -> None:
+async def _run(config: ClusterConfig, master_id: str, load_config: Callable[[], ClusterConfig]) -> None:
     """Run the master until a signal or a fatal error."""
+    reloader = Reloader(load_config)
     # Imported here: `--version`, `--help` and a faulty configuration should not wait for gRPC.
     from coordinator.server.daemon import Master
 
@@ -85,6 +88,7 @@ async def _run(config: ClusterConfig, master_id: str) -> None:
     await master.start()
     _shorten_collections()
     collecting = asyncio.create_task(_collect_all(master))
+    reloading = asyncio.create_task(reloader.run(master.reload))
     failed = asyncio.create_task(master.wait_failed())
     signalled = asyncio.create_task(stop_requested.wait())
     try:
@@ -92,6 +96,7 @@ async def _run(config: ClusterConfig, master_id: str) -> None:
         _log.info("stopping")
     finally:
         signalled.cancel()
+        reloading.cancel()
         collecting.cancel()
         await master.stop()
     if failed.done():

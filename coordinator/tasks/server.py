@@ -7,6 +7,8 @@ import operator
 from coordinator.api.v1 import catalog_pb2, cluster_pb2, command_pb2
 from coordinator.api.v1.catalog_pb2_grpc import CatalogServiceServicer, add_CatalogServiceServicer_to_server
 from coordinator.machine.state import State
+from coordinator.model.errors import Forbidden
+from coordinator.security.interceptor import caller_of
 from coordinator.serving import Call, Master, ServerPart, Service
 from coordinator.tasks import catalog
 
@@ -37,6 +39,8 @@ class CatalogService(CatalogServiceServicer):
     ) -> catalog_pb2.RegisterAppResponse:
         """Record what an instance offers."""
         catalog.check_registration(request)  # Keeps oversized requests out of the log.
+        if (caller := caller_of(context)) and caller.id != request.instance.id:
+            raise Forbidden(f"{caller.uri} may not register an app for instance {request.instance.id!r}")
         partitions = {name: self._master.config.tasks.pool(name).partitions for name in catalog.pool_names(request)}
         command = command_pb2.Command(register_app=catalog_pb2.RegisterApp(app=request, partitions=partitions))
         await self._master.submit(command, request.request_id, context)

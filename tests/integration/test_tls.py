@@ -202,7 +202,7 @@ async def failure_of(channel: Any, method: str) -> aio.AioRpcError | None:
 @pytest.mark.parametrize("role", list(Role))
 async def test_the_whole_table_over_the_wire(cluster: LocalCluster, tmp_path: Path, role: Role) -> None:
     """Shows for one role and every call that who serves it refuses it exactly where the table says so."""
-    shown = certified(cluster, tmp_path, role, "somebody")
+    shown = certified(cluster, tmp_path, role, "w2" if role is Role.WORKER else "somebody")
     places = {
         Role.MASTER: cluster.config.masters[0].grpc_address,
         Role.WORKER: cluster.client().nodes.list().nodes[0].node.grpc_address,

@@ -178,6 +178,11 @@ class WorkerSession:
         """The lease expiry; minus infinity without a lease."""
         return self._lease.until
 
+    @property
+    def cluster_id(self) -> str:
+        """The cluster that this worker's data belongs to; empty before its first session."""
+        return self._cluster_id
+
     def has_lease(self, now: Monotonic) -> bool:
         """Return whether the session lease is valid."""
         return self._lease.holds(now)

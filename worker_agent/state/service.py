@@ -18,7 +18,9 @@ from coordinator.client.workers import SHARD_METADATA, WorkerLinks
 from coordinator.config.settings import StateSettings
 from coordinator.model.errors import InvalidRequest, Overloaded, TimedOut
 from coordinator.runtime.grpc_handlers import generic_handlers_only
+from coordinator.security.certificates import Role
 from coordinator.security.credentials import Credentials
+from coordinator.security.interceptor import caller_of
 from worker_agent.state.core import StateCore
 from worker_agent.state.interface import ShardHost
 from worker_agent.state.operations import (
@@ -73,14 +75,17 @@ class StateService(state_pb2_grpc.StateServiceServicer):
 
     async def Write(self, request: state_pb2.WriteRequest, context: Context) -> state_pb2.WriteResponse:
         """Apply one user's mutations atomically."""
+        request.include_hidden = request.include_hidden and _may_reach_hidden(context)
         return await self.core.write(request, await self._admit(request, context))
 
     async def Read(self, request: state_pb2.ReadRequest, context: Context) -> state_pb2.ReadResponse:
         """Read keys of one user."""
+        request.include_hidden = request.include_hidden and _may_reach_hidden(context)
         return await self.core.read(request, await self._admit(request, context))
 
     async def Scan(self, request: state_pb2.ScanRequest, context: Context) -> state_pb2.ScanResponse:
         """Return a page of one user's keys."""
+        request.include_hidden = request.include_hidden and _may_reach_hidden(context)
         return await self.core.scan(request, await self._admit(request, context))
 
     async def DescribeUser(
@@ -128,6 +133,8 @@ class StateService(state_pb2_grpc.StateServiceServicer):
             raise InvalidRequest(f"too many operations: {count}; send at most {OPERATIONS_MAX} per call")
         deadline_s = request_deadline_s(context.time_remaining())
         self.core.admission.admit_call(deadline_s, is_batch=True)
+        if not _may_reach_hidden(context):
+            _exclude_hidden(request.operations)
         started = await self._start_all(request, deadline_s)
         # Slow-path operations run concurrently, each in its own task.
         tasks = {
@@ -157,6 +164,8 @@ class StateService(state_pb2_grpc.StateServiceServicer):
         self, request_iterator: AsyncIterator[state_pb2.PipelineRequest], context: Context
     ) -> None:
         """Run a stream of operations, responding to each as it completes."""
+        if not _may_reach_hidden(context):
+            request_iterator = _without_hidden(request_iterator)
         pipeline = Pipeline(self._operations)
         if self._is_closed:
             pipeline.stop()
@@ -185,6 +194,26 @@ class StateService(state_pb2_grpc.StateServiceServicer):
             read_bytes += result.ByteSize() if isinstance(result, Outcome) else 0
             started.append(result)
         return started
+
+
+def _may_reach_hidden(context: Context) -> bool:
+    """Return whether to honor `include_hidden`. Decide it here, because a forwarded request has the worker's role."""
+    caller = caller_of(context)
+    return caller is None or caller.role in (Role.WORKER, Role.OPERATOR)
+
+
+def _exclude_hidden(operations: Iterable[state_pb2.Operation]) -> None:
+    for operation in operations:
+        if (kind := operation.WhichOneof("operation")) in ("write", "read", "scan"):
+            getattr(operation, kind).include_hidden = False
+
+
+async def _without_hidden(
+    requests: AsyncIterator[state_pb2.PipelineRequest],
+) -> AsyncIterator[state_pb2.PipelineRequest]:
+    async for request in requests:
+        _exclude_hidden(numbered.operation for numbered in request.operations)
+        yield request
 
 
 def _call_scope(request: Request, context: Context) -> Scope:

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n(coordinator/api/v1/enrolment_types.proto\x12\x12\x63oordinator.api.v1\"n\n\x0fJoinTokenRecord\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\npublic_key\x18\x02 \x01(\x0c\x12\x0f\n\x07node_id\x18\x03 \x01(\t\x12\x11\n\tuses_left\x18\x04 \x01(\r\x12\x17\n\x0f\x65xpires_unix_ms\x18\x05 \x01(\x03\"@\n\tEnrolment\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x10\n\x08key_hash\x18\x02 \x01(\x0c\x12\x10\n\x08token_id\x18\x03 \x01(\t\"S\n\x0f\x43reateJoinToken\x12\x12\n\npublic_key\x18\x01 \x01(\x0c\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x0c\n\x04uses\x18\x03 \x01(\r\x12\r\n\x05ttl_s\x18\x04 \x01(\x01\"\x1d\n\x0fRevokeJoinToken\x12\n\n\x02id\x18\x01 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n(coordinator/api/v1/enrolment_types.proto\x12\x12\x63oordinator.api.v1\"n\n\x0fJoinTokenRecord\x12\n\n\x02id\x18\x01 \x01(\t\x12\x12\n\npublic_key\x18\x02 \x01(\x0c\x12\x0f\n\x07node_id\x18\x03 \x01(\t\x12\x11\n\tuses_left\x18\x04 \x01(\r\x12\x17\n\x0f\x65xpires_unix_ms\x18\x05 \x01(\x03\"U\n\tEnrolment\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x10\n\x08key_hash\x18\x02 \x01(\x0c\x12\x10\n\x08token_id\x18\x03 \x01(\t\x12\x13\n\nis_revoked\x18\xe6\x01 \x01(\x08\"S\n\x0f\x43reateJoinToken\x12\x12\n\npublic_key\x18\x01 \x01(\x0c\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x0c\n\x04uses\x18\x03 \x01(\r\x12\r\n\x05ttl_s\x18\x04 \x01(\x01\"\x1d\n\x0fRevokeJoinToken\x12\n\n\x02id\x18\x01 \x01(\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,9 +34,9 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_JOINTOKENRECORD']._serialized_start=64
   _globals['_JOINTOKENRECORD']._serialized_end=174
   _globals['_ENROLMENT']._serialized_start=176
-  _globals['_ENROLMENT']._serialized_end=240
-  _globals['_CREATEJOINTOKEN']._serialized_start=242
-  _globals['_CREATEJOINTOKEN']._serialized_end=325
-  _globals['_REVOKEJOINTOKEN']._serialized_start=327
-  _globals['_REVOKEJOINTOKEN']._serialized_end=356
+  _globals['_ENROLMENT']._serialized_end=261
+  _globals['_CREATEJOINTOKEN']._serialized_start=263
+  _globals['_CREATEJOINTOKEN']._serialized_end=346
+  _globals['_REVOKEJOINTOKEN']._serialized_start=348
+  _globals['_REVOKEJOINTOKEN']._serialized_end=377
 # @@protoc_insertion_point(module_scope)

@@ -63,22 +63,26 @@ class Enrolment(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     KEY_HASH_FIELD_NUMBER: _builtins.int
     TOKEN_ID_FIELD_NUMBER: _builtins.int
+    IS_REVOKED_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The worker."""
     key_hash: _builtins.bytes
     """SHA-256 of the worker's public key, as DER SubjectPublicKeyInfo."""
     token_id: _builtins.str
     """The token that admitted it."""
+    is_revoked: _builtins.bool
+    """The key is refused, and a token made for this worker may replace it."""
     def __init__(
         self,
         *,
         node_id: _builtins.str = ...,
         key_hash: _builtins.bytes = ...,
         token_id: _builtins.str = ...,
+        is_revoked: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key_hash", b"key_hash", "node_id", b"node_id", "token_id", b"token_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_revoked", b"is_revoked", "key_hash", b"key_hash", "node_id", b"node_id", "token_id", b"token_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

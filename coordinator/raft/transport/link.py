@@ -91,6 +91,8 @@ class Link(asyncio.Protocol):
         self._pending_bytes = 0
         self._hello_timer: asyncio.TimerHandle | None = None
         self.peer: Node | None = None
+        self.certificate = b""
+        """The peer's certificate as DER; empty without TLS."""
         self.hello_timed_out = False
         """Whether the peer failed to send its hello in time, perhaps because it is stalled."""
         self.transport: asyncio.Transport | None = None
@@ -119,6 +121,8 @@ class Link(asyncio.Protocol):
         self.transport = cast("asyncio.Transport", transport)
         self.transport.set_write_buffer_limits(high=SEND_BYTES_MAX)
         self.received_at = self.sent_at = self._owner.loop.time()
+        if tls := transport.get_extra_info("ssl_object"):
+            self.certificate = tls.getpeercert(binary_form=True)
         self._owner.socket_opened(self)
         if refusal := self._owner.admit(self):
             self.reject(refusal)

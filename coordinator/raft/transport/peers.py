@@ -44,8 +44,10 @@ from coordinator.raft.transport.frames import KEEP_ALIVE, PROTOCOL_VERSION, Mess
 from coordinator.raft.transport.link import HELLO_S_MAX, NO_HELLO, SEND_BYTES_MAX, Link
 from coordinator.raft.transport.listener import listen
 from coordinator.runtime.backoff import Backoff
+from coordinator.security import audit
 from coordinator.security.certificates import Identity
 from coordinator.security.credentials import Credentials
+from coordinator.security.policy import parse_peer
 from coordinator.security.tls import reason_of
 
 CONGESTED_BYTES = 2 << 20
@@ -106,8 +108,6 @@ class PeerTransport(Transport):  # type: ignore[misc]
         self._idle_s = idle_s
         self._incarnation = uuid.uuid4().hex
         self._credentials = credentials
-        self._ssl_server = credentials.server_context() if credentials else None
-        self._ssl_client = credentials.client_context() if credentials else None
         self._listeners: list[socket.socket] = []
         self._acceptors: list[asyncio.Task[None]] = []
         self._handshakes: dict[asyncio.Task[None], socket.socket] = {}
@@ -193,9 +193,10 @@ class PeerTransport(Transport):  # type: ignore[misc]
     async def _handshake(self, connection: socket.socket, address: str) -> None:
         """Wrap an accepted socket in a link, after the TLS handshake if enabled. The loop closes it on failure."""
         link = Link(self, "")
+        context = self._credentials.loaded.server_context if self._credentials else None
         try:
             async with asyncio.timeout(HELLO_S_MAX):
-                await self.loop.connect_accepted_socket(lambda: link, connection, ssl=self._ssl_server)
+                await self.loop.connect_accepted_socket(lambda: link, connection, ssl=context)
         except TimeoutError:
             problem = f"no TLS handshake within {HELLO_S_MAX:g} s"
             log.warning("%s: closed the connection to %s: %s", self.self_id, address, problem)
@@ -227,7 +228,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
                         make,
                         address.host,
                         address.port,
-                        ssl=self._ssl_client,
+                        ssl=self._credentials.loaded.client_context if self._credentials else None,
                         server_hostname=self._credentials.peer_name(peer.id) if self._credentials else None,
                     )
             except (OSError, TimeoutError, ValueError) as error:
@@ -254,17 +255,28 @@ class PeerTransport(Transport):  # type: ignore[misc]
             await asyncio.sleep(backoff.next_s())
 
     def check(self, now: float) -> None:
-        """Close idle links and send keepalives. Call several times per `idle_s`."""
+        """Close idle or revoked links and send keepalives. Call several times per `idle_s`."""
         if now - self._checked_at > self._idle_s / 2:
             # This process was stalled, so the silence says nothing about the peers.
             for link in self._links.values():
                 link.received_at = now
         self._checked_at = now
         for link in list(self._links.values()):
-            if now - link.received_at > self._idle_s:
+            if problem := self._check_certificate(link):
+                link.reject(problem)
+            elif now - link.received_at > self._idle_s:
                 link.reject(f"nothing received for {self._idle_s:g} s")
             elif now - link.sent_at > self._idle_s / 4:
                 link.write(KEEP_ALIVE)
+
+    def _check_certificate(self, link: Link) -> str:
+        """Return why the peer's certificate is no longer accepted, or ""."""
+        if self._credentials is None or not link.certificate:
+            return ""
+        peer = parse_peer(link.certificate)
+        if problem := self._credentials.find_problem(peer):
+            audit.refused(peer.name, "Raft", problem, link.name)
+        return problem
 
     # LinkOwner interface
 
@@ -297,6 +309,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
             raise ProtocolViolation(f"peer identifies as {hello.from_id!r}, expected {expected}")
         if self._credentials is not None and certified != self._credentials.peer(hello.from_id):
             subject = certified.uri if certified is not None else "an unknown identity"
+            audit.refused(subject, "Raft", f"it identifies as master {hello.from_id}")
             raise ProtocolViolation(f"peer identifies as {hello.from_id!r}, but its certificate is for {subject}")
         self.check_peer(hello)
         self.hellos[hello.from_id] = hello
@@ -316,6 +329,8 @@ class PeerTransport(Transport):  # type: ignore[misc]
             return "this master is shutting down"
         if len(self._unidentified) >= UNIDENTIFIED_MAX:
             return "too many unidentified connections"
+        if problem := self._check_certificate(link):
+            return problem
         self._unidentified.add(link)
         return ""
 

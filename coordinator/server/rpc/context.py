@@ -31,6 +31,7 @@ from coordinator.model.errors import (
 )
 from coordinator.raft.node import RaftNode
 from coordinator.raft.protocol.proposals import check_size
+from coordinator.security.credentials import Credentials
 from coordinator.serving import Call, Master
 
 T = TypeVar("T")
@@ -59,8 +60,7 @@ class MasterContext:
     started_ms: WallMs
     stopping: asyncio.Event
     """Set when shutdown begins, which ends all streams."""
-    certificate_expires_ms: WallMs = NEVER_MS
-    """When this master's certificate expires; NEVER_MS without TLS."""
+    credentials: Credentials | None = None
     heartbeat: Callable[[str], session_pb2.NodeMetrics | None] = lambda node_id: None
     """See `Master.heartbeat`."""
     count_proposal: Callable[[str, str, int], None] = lambda source, outcome, count: None
@@ -73,6 +73,11 @@ class MasterContext:
             self._shared[create] = create(self)
         instance: T = self._shared[create]
         return instance
+
+    @property
+    def certificate_expires_ms(self) -> WallMs:
+        """When this master's certificate expires; NEVER_MS without TLS."""
+        return self.credentials.expires_ms if self.credentials else NEVER_MS
 
     @property
     def me(self) -> MasterSettings:

@@ -39,6 +39,9 @@ class MasterChannels:
         self._credentials = credentials
         self._addresses = {master.id: master.grpc_address for master in config.masters}
         self._channels: dict[str, aio.Channel] = {}
+        self._generation = 0
+        self._retired: list[aio.Channel] = []
+        """Connections with an earlier certificate. They stay open for the calls in progress."""
 
     def address(self, master_id: str) -> str:
         """Return a master's gRPC host:port, or an empty string for an unknown id."""
@@ -50,6 +53,9 @@ class MasterChannels:
 
     def channel(self, master_id: str) -> aio.Channel:
         """Return the channel to a master."""
+        if self._credentials and (generation := self._credentials.generation()) != self._generation:
+            self._retired += self._channels.values()
+            self._channels, self._generation = {}, generation
         channel = self._channels.get(master_id)
         if channel is None:
             channel = open_channel(self._addresses[master_id], channel_options(), self._credentials)
@@ -58,7 +64,7 @@ class MasterChannels:
 
     async def close(self) -> None:
         """Close all channels."""
-        channels = list(self._channels.values())
+        channels, self._retired = [*self._channels.values(), *self._retired], []
         self._channels.clear()
         await asyncio.gather(*(channel.close() for channel in channels))
 

@@ -383,7 +383,7 @@ def _certificate_problems(state: State, inputs: StatusInputs) -> list[str]:
     which = f"certificate of {names} expires" if len(soon) == 1 else f"certificates of {names} expire, the first"
     return [
         f"the {which} {when}; connections will then fail; run `clusterctl certs issue --role {role} --id {name}`, "
-        "copy the files to its host, and restart it"
+        "and copy the files to its host; `clusterctl certs status` shows why it was not renewed"
     ]
 
 

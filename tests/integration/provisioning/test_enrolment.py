@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from coordinator.alerts.settings import ChannelSettings
 from coordinator.api.v1.enrolment_pb2 import JoinResponse
 from coordinator.cli.main import run
 from coordinator.config.settings import ClusterConfig, WorkerSettings
@@ -38,6 +39,7 @@ def configure(config: ClusterConfig) -> ClusterConfig:
         config,
         placement=replace(config.placement, shards=1, replicas=1),
         cron=replace(config.cron, jobs=(job,)),
+        alerts=replace(config.alerts, channels=(ChannelSettings("hook", "json://127.0.0.1:1/only-for-masters"),)),
         provisioner=replace(config.provisioner, environment=SECRET),
         workers=(WorkerSettings(id="listed", zone="north"),),
     )

@@ -14,6 +14,7 @@ from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
 from coordinator.api.v1 import (
+    access_pb2,
     alert_pb2,
     bottleneck_pb2,
     catalog_pb2,
@@ -189,6 +190,7 @@ def services() -> list[ServiceDescriptor]:
     own = (cluster_pb2, cron_pb2, session_pb2, state_pb2, replication_pb2, launch_pb2, enrolment_pb2, provisioning_pb2)
     modules = (
         *own,
+        access_pb2,
         bottleneck_pb2,
         scaling_pb2,
         alert_pb2,
@@ -215,6 +217,7 @@ def test_the_whole_table() -> None:
     changes = {"DrainNode", "UndrainNode", "RemoveNode", "SetNodeWeight", "SplitShard", "MergeShards"}
     changes |= {"CreateJoinToken", "ListJoinTokens", "RevokeJoinToken", "ReplaceInstance"}
     changes |= {"ReleaseShard", "DiscardCopies", "RecoverShard", "ReadOutput", "SetQuota", "GetLatestFrames"}
+    changes |= {"RevokeCertificates", "SetTrustBundle", "InstallCaKey", "ListAuditRecords"}
     changes |= {"SetPoolSize", "SetScalingPaused"}
     changes |= {"ChangeAlertRules", "CreateSilence", "DeleteSilence", "TestAlertChannels"}
     changes |= {"ChangeSettings", "AbortMove", "ApplyJobs", "DeleteJob", "SetJobPaused", "TransferLeadership", "Backup"}

@@ -14,8 +14,17 @@ from aiohttp import web
 from pydantic import ValidationError
 
 from coordinator.api.v1 import task_pb2
-from coordinator.model.errors import CoordinatorError, InvalidArguments, InvalidRequest, PayloadTooLarge, QuotaExceeded
+from coordinator.model.errors import (
+    CoordinatorError,
+    Forbidden,
+    InvalidArguments,
+    InvalidRequest,
+    PayloadTooLarge,
+    QuotaExceeded,
+    Unauthenticated,
+)
 from coordinator.quotas.client import AsyncQuotasClient
+from coordinator.security import audit
 from coordinator.tasks.model import parse_priority
 from coordinator.tasks.router import TaskRouter
 from coordinator.tokens.verifier import TokenVerifier
@@ -23,7 +32,7 @@ from worker_agent.tasks.gateway import schema
 from worker_agent.tasks.gateway.openapi import openapi_document
 from worker_agent.tasks.gateway.responses import describe_error, encode_event, json_response
 
-KEEPALIVE_S = 10.0
+KEEPALIVE_S = 2.0
 """Interval at which a stream sends a comment, so that proxies keep it open, and checks its token again."""
 EVENT_STREAM = "text/event-stream"
 TRACE_HEADERS = ("traceparent", "tracestate", "baggage")
@@ -103,7 +112,12 @@ class TaskRoutes:
 
     async def _authorize(self, request: web.Request, method: str) -> None:
         authorization = request.headers.get("Authorization", "")
-        await self._verifier.authorize(authorization, f"/coordinator.api.v1.TaskService/{method}")
+        try:
+            await self._verifier.authorize(authorization, f"/coordinator.api.v1.TaskService/{method}")
+        except (Forbidden, Unauthenticated) as error:
+            caller = "token" if isinstance(error, Forbidden) else "anonymous"
+            audit.refused(caller, f"HTTP/{method}", str(error), request.remote or "")
+            raise
 
     async def _check_quota(self, user: str) -> None:
         """Count a submission if a limit applies to it. Raises QuotaExceeded."""

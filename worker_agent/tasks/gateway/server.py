@@ -122,4 +122,6 @@ def _tls_context(credentials: Credentials | None) -> ssl.SSLContext:
     context = credentials.server_context()
     context.verify_mode = ssl.CERT_NONE  # Callers authenticate with tokens.
     context.minimum_version = ssl.TLSVersion.TLSv1_2  # Windows 10 has no TLS 1.3.
+    # Runs in every handshake, and swaps only the certificate, so that a renewed one takes effect.
+    context.sni_callback = lambda connection, *_: setattr(connection, "context", credentials.loaded.server_context)
     return context

@@ -202,7 +202,8 @@ def test_certificates_that_end_soon() -> None:
     }
     assert problems(whole_cluster(), replace(ALL_WELL, masters=masters, metrics=metrics)) == [
         "the certificates of worker w1, master m2 expire, the first in 48 h; connections will then fail; run "
-        "`clusterctl certs issue --role worker --id w1`, copy the files to its host, and restart it"
+        "`clusterctl certs issue --role worker --id w1`, and copy the files to its host; "
+        "`clusterctl certs status` shows why it was not renewed"
     ]
 
 

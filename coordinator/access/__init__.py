@@ -1,0 +1,1 @@
+"""Certificate revocation and renewal, CA rotation, and access to the audit log."""

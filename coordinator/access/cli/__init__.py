@@ -1,0 +1,1 @@
+"""The clusterctl commands that manage access to a running cluster."""

@@ -1,0 +1,47 @@
+"""Fuzz a real HTTP gateway with schemathesis, from the OpenAPI document that it serves."""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from coordinator.dev.daemons import program
+from tests.support.access import clusterctl
+from tests.support.gateway import gateway_address, gateway_cluster
+
+CONFIG = """
+seed = 1
+[generation]
+max-examples = 50
+# Generated tasks may never finish, so nothing may wait for one for long.
+[parameters]
+"query.wait_s" = 0.02
+[phases.stateful]
+enabled = false
+# The schema cannot express every rule, such as the format of a task id.
+[checks.positive_data_acceptance]
+enabled = false
+"""
+
+
+@pytest.mark.full
+def test_generated_requests(tmp_path: Path) -> None:
+    """No request causes a server error or bypasses authentication, and every response matches the document."""
+    (tmp_path / "schemathesis.toml").write_text(CONFIG)
+    with gateway_cluster(tmp_path / "cluster", {}) as cluster:
+        token, url = cluster.client().tokens.create("fuzz"), f"http://{gateway_address(cluster, 'w1')}/v1/openapi.json"
+        command = [
+            str(program("schemathesis")),
+            "run",
+            url,
+            "--header",
+            f"Authorization: Bearer {token}",
+            "--no-shrink",
+        ]
+        result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+        (tmp_path / "report.txt").write_text(result.stdout)
+        assert result.returncode == 0, result.stdout + result.stderr
+        assert "internal error" not in cluster.process("w1").log.read_text()
+        refusals = clusterctl(cluster, "audit --kind refusals")
+        assert "anonymous  HTTP/" in refusals
+        assert token not in refusals
