@@ -76,6 +76,7 @@ class Guard(DaemonAccessServiceServicer):
         self._audit = AuditLog(directory / "audit", daemon_id)
         self._path = directory / POLICY_FILE
         self._saved_digest = b""
+        self._installed_bundle = b""
         self._is_current = True
         """Whether the last fetch succeeded."""
         self._fetch_wanted = asyncio.Event()
@@ -206,9 +207,13 @@ class Guard(DaemonAccessServiceServicer):
 
     async def _install_bundle(self, credentials: Credentials) -> None:
         policy, loaded = credentials.policy.message, credentials.loaded
+        # Install each bundle once, or daemons that share a directory would undo each other's updates.
+        if not policy.digest or policy.trust_bundle in (b"", self._installed_bundle):
+            return
         # A backup that was restored with a new CA still names the old one.
-        if policy.digest and policy.trust_bundle and is_trusted(loaded.leaf, policy.trust_bundle):
+        if is_trusted(loaded.leaf, policy.trust_bundle):
             await in_thread(certificates.install_bundle, credentials.files.ca.parent, policy.trust_bundle)
+            self._installed_bundle = policy.trust_bundle
 
     async def _renew(self, credentials: Credentials) -> None:
         loaded = credentials.loaded

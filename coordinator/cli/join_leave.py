@@ -108,7 +108,7 @@ def join(
         try:
             if cluster.security.mode != PLAINTEXT and not masters:
                 certificates = session.find_certificates() or Path(cluster.security.directory)
-                worker.ensure_certificate(cluster.name, certificates)
+                worker.ensure_certificate(cluster.name, certificates, is_member=view is not None)
             worker.save_config(config)
             if options["app"]:
                 worker.save_app_directory()

@@ -80,11 +80,12 @@ class LocalWorker:
         header = f"# Written by `clusterctl nodes join` for worker {self.id}.\n\n"
         write_durably(self.config, (header + render(config)).encode())
 
-    def ensure_certificate(self, cluster_name: str, source: Path) -> None:
+    def ensure_certificate(self, cluster_name: str, source: Path, *, is_member: bool = True) -> None:
         """Keep a valid certificate, or issue one with the CA in `source`. Raises LocalError without the CA key."""
         identity, now = Identity(cluster_name, Role.WORKER, self.id), datetime.datetime.now(datetime.UTC)
-        if not has_valid_certificate(self.certificates, identity, now):
-            key = ca_files(source)[1]
+        key = ca_files(source)[1]
+        # Removing a worker revokes its certificate, so replace that of a non-member if possible.
+        if not has_valid_certificate(self.certificates, identity, now) or (not is_member and key.is_file()):
             if not key.is_file():
                 certificate = leaf_files(self.certificates, Role.WORKER, self.id).certificate
                 raise LocalError(

@@ -28,10 +28,10 @@ def certify(cluster: LocalCluster, directory: Path, role: Role, name: str, days:
     return Credentials(identity, issue(cluster.certificates, identity, now, days, directory))
 
 
-def clusterctl(cluster: LocalCluster, command: str) -> str:
-    """Run a command and return its output. Errors propagate as exceptions."""
+def clusterctl(cluster: LocalCluster, command: str, exit_code: int = 0) -> str:
+    """Run a command and return its output."""
     result = CliRunner().invoke(cli, ["--config", str(cluster.config_path), *command.split()], catch_exceptions=False)
-    assert result.exit_code == 0, result.output
+    assert result.exit_code == exit_code, result.output
     return result.output
 
 

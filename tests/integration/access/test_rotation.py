@@ -15,7 +15,7 @@ from coordinator.client import ClusterClient
 from coordinator.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.enrolment.join import join_cluster
-from coordinator.model.errors import Forbidden, InvalidRequest, Unreachable
+from coordinator.model.errors import Forbidden, Unreachable
 from coordinator.security.certificates import Role
 from tests.support.access import WAIT_S, certify, clusterctl, served_certificate
 from tests.support.gateway import gateway_address
@@ -67,8 +67,7 @@ def test_rotation_under_load(cluster: LocalCluster, tmp_path: Path) -> None:
         try:
             for step in ("start", "start"):
                 clusterctl(cluster, f"certs rotate {step}")
-            with pytest.raises(InvalidRequest, match="rotate switch"):
-                clusterctl(cluster, "certs rotate finish")
+            assert "rotate switch" in clusterctl(cluster, "certs rotate finish", exit_code=1)
             clusterctl(cluster, f"--certificate-directory {tmp_path / 'web'} certs refresh")
             for step in ("switch", "switch", "finish", "finish"):
                 clusterctl(cluster, f"certs rotate {step}")
