@@ -94,7 +94,8 @@ class Guard(DaemonAccessServiceServicer):
             return
         credentials.stop_polling()
         try:
-            saved = api.AccessPolicy.FromString(await in_thread(read_if_exists, self._path) or b"")
+            content = await in_thread(read_if_exists, self._path)
+            saved = api.AccessPolicy.FromString(content or b"")
             self._saved_digest = saved.digest
             saved.digest = b""  # Fetch it again, in case the file is damaged.
             credentials.policy = Policy(saved)

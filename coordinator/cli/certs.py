@@ -197,7 +197,11 @@ def _warnings(found: Sequence[tuple[Path, CertificateInfo]], now: datetime.datet
         if not info.expires_soon(now):
             continue
         when = f"expires in {_days_left(info, now)} days" if info.valid_until > now else "has expired"
-        advice = "replace it with `clusterctl certs rotate`"
+        advice = (
+            "run `clusterctl certs rotate`"
+            if info.valid_until > now
+            else "create a new CA and reissue all certificates"
+        )
         if info.identity is not None:
             advice = f"`clusterctl certs issue --role {info.identity.role.value} --id {info.identity.id}` renews it"
         lines.append(f"warning: {path.name} {when}; {advice}")

@@ -186,7 +186,7 @@ def install_bundle(directory: Path, bundle: bytes) -> None:
         write_public(path, bundle)
     with suppress(ConfigError, FileNotFoundError):  # There is no next key, or another process has just moved it.
         if _load_key(directory / NEXT_CA_KEY).public_key() == x509.load_pem_x509_certificate(bundle).public_key():
-            (directory / NEXT_CA_KEY).replace(key_path)
+            replace_file(directory / NEXT_CA_KEY, key_path)
 
 
 def install_next_key(directory: Path, pem: bytes) -> None:
@@ -196,7 +196,7 @@ def install_next_key(directory: Path, pem: bytes) -> None:
         key = serialization.load_pem_private_key(pem, password=None)
         if any(ca.public_key() == key.public_key() for ca in x509.load_pem_x509_certificates(path.read_bytes())):
             if key_path.exists():
-                _write(directory / NEXT_CA_KEY, pem, 0o600)
+                _write(directory / NEXT_CA_KEY, pem, PRIVATE_FILE_MODE)
             return
     raise InvalidRequest("the key does not belong to a trusted CA; use `clusterctl certs rotate start`")
 
@@ -500,7 +500,7 @@ def _write_key(path: Path, key: ec.EllipticCurvePrivateKey) -> None:
 
 def _write(path: Path, data: bytes, mode: int) -> None:
     """Replace a file atomically. Its permissions never exceed `mode`, even briefly."""
-    temporary = path.with_name(f"{path.name}.{os.getpid()}.new")  # Daemons can share a directory.
+    temporary = path.with_name(f".{os.getpid()}.{path.name}.new")  # Daemons can share a directory.
     temporary.unlink(missing_ok=True)
     if mode == PRIVATE_FILE_MODE:
         touch_private(temporary, exist_ok=False)

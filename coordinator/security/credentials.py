@@ -73,12 +73,15 @@ class LoadedFiles:
         raise ConfigError([f"{files.certificate}: is invalid or changed while it was read; check the files"])
 
 
+@dataclass
 class Credentials:
     """A certificate, its private key, and the CAs and policy that peers are verified against."""
 
-    def __init__(self, identity: Identity, files: CertificateFiles) -> None:
-        self.identity = identity
-        self.files = files
+    identity: Identity
+    files: CertificateFiles
+
+    def __post_init__(self) -> None:
+        files = self.files
         # By the time a channel opens, the files may be gone or the working directory may differ.
         self.loaded = LoadedFiles.read(files)
         self._paths = CertificateFiles(files.ca.absolute(), files.certificate.absolute(), files.key.absolute())
