@@ -29,6 +29,7 @@ from coordinator.model.errors import CoordinatorError
 from coordinator.runtime import logs, signals
 from coordinator.runtime.open_files import raise_open_file_limit
 from coordinator.runtime.reload import Reloader
+from coordinator.runtime.stalls import StallMonitor
 from worker_agent.session.interface import End
 
 EXIT_TIMEOUT_S = 3.0
@@ -167,7 +168,8 @@ async def _run_agent(
     for number in (signal.SIGTERM, signal.SIGINT):
         signals.add_handler(number, on_signal)
     reloading = asyncio.create_task(reloader.run(agent.reload))
-    end = await agent.run()
+    with StallMonitor(config.session.suspect_s / 3):
+        end = await agent.run()
     reloading.cancel()
     _schedule_forced_exit(end)
     return end

@@ -20,6 +20,7 @@ import grpc
 from grpc import aio
 
 from coordinator.api.v1 import cluster_pb2, cluster_pb2_grpc
+from coordinator.client.call_batcher import CallBatcher
 from coordinator.client.channels import channel_options
 from coordinator.client.errors import CLOSED, translate_rpc_errors
 from coordinator.client.retry import WAIT_S_FIRST, WAIT_S_MAX, RetryBudget, may_retry
@@ -28,6 +29,7 @@ from coordinator.model.errors import (
     IndefiniteError,
     InvalidRequest,
     NotLeader,
+    Overloaded,
     TimedOut,
     Unreachable,
 )
@@ -138,7 +140,7 @@ class Masters:
     @staticmethod
     async def _attempt(method: Method[Request, Response], link: Link, request: Request, timeout_s: float) -> Response:
         with translate_rpc_errors(link.address):
-            return await method(link)(request, timeout=timeout_s)
+            return await link.stub(CallBatcher).call(method(link), request, timeout_s)
 
     async def connect(self, address: str, timeout_s: float) -> Link:
         """Connect to one master. Raise Unreachable if that fails or exceeds CONNECT_TIMEOUT_S."""
@@ -150,6 +152,8 @@ class Masters:
             channel = open_channel(address, channel_options(), self._credentials)
             link = Link(address, channel, cluster_pb2_grpc.ClusterServiceStub(channel))
             self._links[address] = link
+        if link.channel.get_state() is grpc.ChannelConnectivity.READY:
+            return link
         try:
             async with asyncio.timeout(min(CONNECT_TIMEOUT_S, max(timeout_s, 0.001))):
                 while (state := link.channel.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
@@ -221,6 +225,13 @@ class CallAttempts:
             self._hint = error.leader_address
         if self.time_left_s(loop.time()) <= 0:
             raise self._final()
+        if isinstance(error, Overloaded) and error.retry_after_s:
+            # Wait even if other masters are untried: they would pass most calls on to the same leader.
+            wait_s = error.retry_after_s + self._backoff.next_s()
+            if wait_s >= self.time_left_s(loop.time()):
+                raise self._final()
+            await asyncio.sleep(wait_s)
+            return
         if self._todo or (self._hint and self._masters.take_retry(loop.time())):
             return
         if self._best_error is None and loop.time() - self._started_at_s >= UNREACHABLE_AFTER_S:

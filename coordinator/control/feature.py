@@ -11,6 +11,7 @@ from typing import Protocol
 from coordinator.api.v1 import session_pb2
 from coordinator.config.settings import ClusterConfig
 from coordinator.control.interface import Controller, Event, Tokens
+from coordinator.control.planning import Planning
 from coordinator.features import load_parts
 from coordinator.machine.state import Change, State
 from coordinator.model import ClusterSettings, Monotonic, WallMs
@@ -27,6 +28,7 @@ class LeaderContext:
     now: Monotonic
     wall: WallMs
     rng: random.Random
+    planning: Planning
 
 
 @dataclass(frozen=True, eq=False)

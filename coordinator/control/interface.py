@@ -109,6 +109,11 @@ class ProposalEnded:
     error: CoordinatorError | None
 
 
+@dataclass(frozen=True, slots=True)
+class PlanReady:
+    """A computation that was submitted to `Planning` has finished."""
+
+
 Event = (
     Applied
     | SessionOpened
@@ -120,6 +125,7 @@ Event = (
     | LaunchReported
     | DiscoveryReported
     | ProposalEnded
+    | PlanReady
 )
 
 

@@ -29,6 +29,7 @@ from coordinator.control.interface import (
     GoodbyeReceived,
     HeartbeatReceived,
     LaunchReported,
+    PlanReady,
     ProposalEnded,
     ReplicasReported,
     SendAssignment,
@@ -40,6 +41,7 @@ from coordinator.control.interface import (
 )
 from coordinator.control.liveness import NodeLive
 from coordinator.control.membership import Membership
+from coordinator.control.planning import InlinePlanning, Planning
 from coordinator.control.shards.balance import BalanceControl
 from coordinator.control.shards.copies import CopyControl
 from coordinator.control.shards.memory_pressure import MemoryPressureControl
@@ -54,6 +56,7 @@ from coordinator.control.timers import earliest
 from coordinator.machine.state import State
 from coordinator.model import Monotonic, Move, Shard, WallMs
 from coordinator.placement.plan import Plan
+from coordinator.placement.planner import Planner
 
 BYTES_PER_SUCCESSOR = 256
 """A successor hint takes at most 75 bytes, so all hints fit in a third of the maximum command size."""
@@ -82,6 +85,7 @@ class LeaderControl:
         *,
         leader_id: str = "",
         term: int = 0,
+        planning: Planning | None = None,
     ) -> None:
         self._state = state
         self._now = now
@@ -99,6 +103,8 @@ class LeaderControl:
             leader_id=leader_id,
             term=term,
         )
+        planning = planning or InlinePlanning(Planner(config.placement))
+        is_damped = self._membership.damping.is_active
         stalls = Stalls()
         memory_pressure = MemoryPressureControl(
             state, config.placement, self._stats, self._membership.metrics, self._reports, tokens, now, stalls
@@ -109,9 +115,11 @@ class LeaderControl:
             config.placement,
             tokens,
             now,
+            planning,
             crowded=memory_pressure.crowded,
             stalls=stalls,
             throttle=self._throttle,
+            is_damped=is_damped,
         )
         self._replicas = ReplicaControl(
             state,
@@ -125,14 +133,14 @@ class LeaderControl:
         self.copies = CopyControl(
             state, self._reports, tokens, self._membership.responsive, config.placement.replica_wait_s
         )
-        self._split_merge = SplitMergeControl(state, config.placement, self._stats, tokens)
-        context = LeaderContext(state, config, tokens, now, wall, rng)
+        self._split_merge = SplitMergeControl(state, config.placement, self._stats, tokens, is_damped)
+        context = LeaderContext(state, config, tokens, now, wall, rng, planning)
         self._subscriptions = (
             Subscription(BootstrapControl(state, config, tokens, rng), (Applied, ProposalEnded)),
             Subscription(self._replicas, _SHARD_EVENTS, self._replicas.problems),
             Subscription(self.copies, (Applied, ProposalEnded, SessionOpened, ReplicasReported, StatsReported)),
             Subscription(MoveControl(state, config.moves, self._reports, tokens, now, stalls), _SHARD_EVENTS),
-            Subscription(self._balance, _SHARD_EVENTS, lambda: self._throttle.problems(self._now)),
+            Subscription(self._balance, (*_SHARD_EVENTS, PlanReady), lambda: self._throttle.problems(self._now)),
             Subscription(self._split_merge, _SHARD_EVENTS, self._split_merge.problems),
             Subscription(memory_pressure, (Applied, ProposalEnded)),
             *(subscription for part in control_parts() for subscription in part.controllers(context)),
@@ -172,7 +180,8 @@ class LeaderControl:
 
     def problems(self) -> tuple[str, ...]:
         """Return the controllers' warnings for `clusterctl status`."""
-        return tuple(problem for subscription in self._subscriptions for problem in subscription.problems())
+        found = (problem for subscription in self._subscriptions for problem in subscription.problems())
+        return (*self._membership.damping.problems(self._now), *found)
 
     def shard_stats(self, shard: Shard) -> session_pb2.ShardStats | None:
         """Return a shard's statistics, or None if its primary has not reported any."""

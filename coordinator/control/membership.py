@@ -12,6 +12,7 @@ Invariants
    waiting unread, so it suspends failure detection for `suspect_s / 2`.
 4. Discovery gates admission but never evicts. With Consul, a JOINING worker waits until Consul is reachable and reports
    it healthy. After admission, only the session matters.
+5. Overload is not failure. While many workers are late at once, both timeouts are longer (damping.py).
 
 If two processes use one id, the newest Hello wins, so restarts take effect immediately. The exception is an older
 process that is still responsive at a different gRPC address. That is a misconfiguration, so the newcomer is refused and
@@ -28,6 +29,7 @@ from __future__ import annotations
 from coordinator.api.v1 import command_pb2, session_pb2
 from coordinator.config.settings import SessionSettings
 from coordinator.control.assignment import AssignmentIndex
+from coordinator.control.damping import SLOWDOWN, Damping
 from coordinator.control.interface import (
     Action,
     Applied,
@@ -97,6 +99,7 @@ class Membership:
         self._timers = Timers[str]()
         self._planned_wake: Monotonic | None = None
         self._detection_resumes_at = now
+        self.damping = Damping(settings, self.responsive)
         for node_id in state.nodes:
             self._timers.set(node_id, now)
 
@@ -287,7 +290,9 @@ class Membership:
             liveness.is_expiring = False
         actions = self._update_session(liveness, record)
         command, due = self._decide(now, record, liveness)
-        if command is not None:
+        if command is not None and (retry_at := self._throttle_failover(now, node_id, command)) is not None:
+            due = retry_at
+        elif command is not None:
             actions += self._propose(now, node_id, liveness, command)
             due = earliest(due, self._proposals.free_at(now, self._state.index, node_id))
         self._timers.set(node_id, due)
@@ -296,6 +301,17 @@ class Membership:
             self._proposals.forget(node_id)
         return actions
 
+    def _throttle_failover(self, now: Monotonic, node_id: str, command: command_pb2.Command) -> Monotonic | None:
+        """Return when to try again if the command is a failover that exceeds the rate limit."""
+        is_loss = command.WhichOneof("operation") in ("suspect_node", "expire_node")
+        if (
+            is_loss
+            and not self._index.holds_nothing(node_id)
+            and self._proposals.is_free(now, self._state.index, node_id)
+        ):
+            return self.damping.reserve_failover(now)
+        return None
+
     def _propose(
         self, now: Monotonic, node_id: str, liveness: LivenessRecord | None, command: command_pb2.Command
     ) -> list[Action]:
@@ -303,7 +319,8 @@ class Membership:
             return []
         is_fault = liveness is None or liveness.goodbye is None
         held = self._index.shards_of(node_id)
-        self._losses.fill(command, self._state, held, node_id, self.responsive(now), is_fault=is_fault)
+        responsive = self.responsive(now) if held else frozenset()
+        self._losses.fill(command, self._state, held, node_id, responsive, is_fault=is_fault)
         proposed = self._proposals.propose(now, self._state.index, node_id, command)
         if proposed and liveness is not None:
             liveness.is_registering = command.HasField("register_node")
@@ -366,23 +383,31 @@ class Membership:
             return not self._needs_discovery or (self._healthy is not None and record.id in self._healthy)
         return record.is_suspect
 
-    def _deadlines(self, record: Node, liveness: LivenessRecord | None) -> tuple[Monotonic, Monotonic]:
+    def _deadlines(
+        self, record: Node, liveness: LivenessRecord | None, slowdown: int = 1
+    ) -> tuple[Monotonic, Monotonic]:
         """Return the times at which a worker that stays silent becomes suspect and expires."""
         settings = self._settings
-        suspect_at = self._elected_at + 2 * settings.suspect_s
+        suspect_at = self._elected_at + 2 * slowdown * settings.suspect_s
         leased_at: float = self._elected_at
         if liveness is not None:
             if liveness.is_record_of(record):
-                suspect_at = liveness.last_seen_at + settings.suspect_s
+                suspect_at = liveness.last_seen_at + slowdown * settings.suspect_s
                 leased_at = max(leased_at, liveness.last_seen_at)
             leased_at = max(leased_at, liveness.granted_at or leased_at)
-        expire_at = leased_at + settings.session_lease_s * settings.lease_margin
+        expire_at = leased_at + slowdown * settings.session_lease_s * settings.lease_margin
         suspect_at = max(suspect_at, self._detection_resumes_at)
         return Monotonic(suspect_at), Monotonic(max(expire_at, suspect_at))
 
     def _detect_failure(self, now: Monotonic, record: Node, liveness: LivenessRecord | None) -> Decision:
         """Suspect or expire a worker whose deadline has passed."""
         suspect_at, expire_at = self._deadlines(record, liveness)
+        if now >= suspect_at:
+            self.damping.check(now, self._state)
+            if self.damping.is_active(now):
+                # Check again before damping ends, so that it lasts for as long as its cause does.
+                recheck_at = Monotonic(now + self._settings.suspect_s)
+                suspect_at, expire_at = (min(at, recheck_at) for at in self._deadlines(record, liveness, SLOWDOWN))
         silence = describe_silence(now, self._elected_at, record, liveness)
         if now >= expire_at:
             return _expire(record, f"session lease expired; {silence}"), None

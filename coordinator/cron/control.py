@@ -11,6 +11,7 @@ from coordinator.control.interface import (
     Applied,
     HeartbeatReceived,
     LaunchReported,
+    PlanReady,
     ProposalEnded,
     SessionClosed,
     SessionOpened,
@@ -25,7 +26,8 @@ def _controllers(leader: LeaderContext) -> Iterator[Subscription]:
     state, config, tokens = leader.state, leader.config, leader.tokens
     config_jobs = ConfigJobsControl(state, config.cron.jobs, tokens)
     yield Subscription(config_jobs, (Applied, ProposalEnded), config_jobs.problems)
-    yield Subscription(OwnershipControl(state, config.placement, tokens, leader.now), (Applied, ProposalEnded))
+    ownership = OwnershipControl(state, config.placement, tokens, leader.now, leader.planning)
+    yield Subscription(ownership, (Applied, ProposalEnded, PlanReady))
     scheduler = CronControl(state, config.cron, tokens, leader.now, leader.wall)
     yield Subscription(
         scheduler,

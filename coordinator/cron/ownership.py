@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from concurrent.futures import Future
 
 from coordinator.api.v1 import command_pb2, session_pb2
 from coordinator.config.settings import PlacementSettings
 from coordinator.control.interface import Applied, Event, ProposalEnded, Step, Tokens
+from coordinator.control.planning import InlinePlanning, Planning
 from coordinator.control.proposals import Outcome, Proposals
 from coordinator.control.timers import earliest
 from coordinator.cron.machine.tables import JOBS, JobChanged
 from coordinator.cron.model import CronJob
-from coordinator.cron.placement import place_jobs
+from coordinator.cron.placement import JobAssignment, place_jobs
 from coordinator.machine.state import Change, NodeChanged, SettingsChanged, State
 from coordinator.model import Monotonic, WallMs
 from coordinator.placement.planner import Planner, placement_inputs
@@ -29,9 +31,17 @@ class OwnershipControl:
     In a new cluster it waits until all shards are assigned, so that workers that start together share the jobs.
     """
 
-    def __init__(self, state: State, settings: PlacementSettings, tokens: Tokens, now: Monotonic) -> None:
+    def __init__(
+        self,
+        state: State,
+        settings: PlacementSettings,
+        tokens: Tokens,
+        now: Monotonic,
+        planning: Planning | None = None,
+    ) -> None:
         self._state = state
-        self._planner = Planner(settings)
+        self._planning = planning or InlinePlanning(Planner(settings))
+        self._round: Future[list[JobAssignment]] | None = None
         self._proposals = Proposals("jobs", tokens)
         self._due: Monotonic | None = now
         self._shards_assigned = False
@@ -51,6 +61,11 @@ class OwnershipControl:
     def on_advance(self, now: Monotonic, wall: WallMs) -> Step:
         """Run a placement round if one is due and the previous proposal has ended."""
         state = self._state
+        if self._round is not None:
+            return self._finish_round(now, self._round)
+        if not JOBS.of(state):
+            self._due = None
+            return Step()
         if not self._shards_assigned:
             self._shards_assigned = bool(state.shards) and all(shard.epoch for shard in state.shards.values())
         if self._due is None or not self._shards_assigned:
@@ -60,14 +75,22 @@ class OwnershipControl:
         if not self._proposals.is_free(now, state.index, _SUBJECT):
             return Step((), self._proposals.next_free(now))
         self._due = None
+        self._round = self._planning.submit(place_jobs, state, tables=[JOBS.name])
+        return self._finish_round(now, self._round)
+
+    def _finish_round(self, now: Monotonic, placed: Future[list[JobAssignment]]) -> Step:
+        """Propose a round's result once it is ready. Any change since it started has scheduled the next round."""
+        if not placed.done():
+            return Step()
+        self._round = None
         assignments = [
             command_pb2.AssignJobs.Assignment(job_id=job_id, owner=owner, backups=backups)
-            for job_id, owner, backups in place_jobs(self._planner, state)[:ASSIGNMENTS_MAX]
+            for job_id, owner, backups in placed.result()[:ASSIGNMENTS_MAX]
         ]
         if not assignments:
-            return Step()
+            return Step((), self._due)
         command = command_pb2.Command(assign_jobs=command_pb2.AssignJobs(assignments=assignments))
-        return Step(self._proposals.propose(now, state.index, _SUBJECT, command))
+        return Step(self._proposals.propose(now, self._state.index, _SUBJECT, command))
 
     def _schedule(self, now: Monotonic) -> None:
         self._due = earliest(self._due, Monotonic(now + DEBOUNCE_S))

@@ -33,6 +33,7 @@ from immutables import Map
 from coordinator.api.v1 import snapshot_pb2
 from coordinator.machine.draft import Draft
 from coordinator.machine.feature import machine_parts
+from coordinator.machine.shard_index import build_index
 from coordinator.machine.snapshot import decode_snapshot, encode_snapshot
 from coordinator.machine.state import State
 from coordinator.model import Shard
@@ -152,6 +153,7 @@ def restored_state(backup: Backup, cluster_id: str, options: RestoreOptions = DE
         cluster_id=cluster_id,
         index=state.index + INDEX_LEAP,
         shards=Map(shards),
+        shard_index=build_index(shards.values()),
         masters=Map(),
         next_shard_id=state.next_shard_id + ID_LEAP,
         next_move_id=state.next_move_id + ID_LEAP,
@@ -182,6 +184,7 @@ def _replace_shards(state: State, backup_ids: dict[int, str]) -> State:
     return replace(
         state,
         shards=Map(shards),
+        shard_index=build_index(shards.values()),
         next_shard_id=first_id + len(backup_ids),
         moves=Map({move.id: move for move in state.moves.values() if move.shard_id in shards}),
         move_of_shard=Map({id: move_id for id, move_id in state.move_of_shard.items() if id in shards}),

@@ -11,6 +11,7 @@ from dataclasses import fields, replace
 from operator import attrgetter
 from typing import cast
 
+from coordinator.machine.shard_index import update_index
 from coordinator.machine.state import Change, MoveChanged, NodeChanged, SettingsChanged, ShardChanged, State
 from coordinator.model import ClusterSettings, LogRecord, Move, MovePhase, Node, Shard, WallMs
 from coordinator.model.errors import RefusalReason, Refused
@@ -42,6 +43,7 @@ class Draft:
         self.result_order = state.result_order
         self.next_result_position = state.next_result_position
         self.move_of_shard = state.move_of_shard
+        self.shard_index = state.shard_index
         self.next_shard_id = state.next_shard_id
         self.next_move_id = state.next_move_id
         self.changes: list[Change] = []
@@ -105,7 +107,9 @@ class Draft:
         before = self.shards.get(shard.id)
         if shard == before:
             return shard
-        shard = replace(shard, generation=self.index)
+        if shard.generation != self.index:
+            shard = replace(shard, generation=self.index)
+        self.shard_index = update_index(self.shard_index, shard.id, before, shard)
         self.shards = self.shards.set(shard.id, shard)
         self.changes.append(ShardChanged(before, shard))
         return shard
@@ -122,6 +126,7 @@ class Draft:
 
     def drop_shard(self, shard: Shard) -> None:
         """Delete a shard."""
+        self.shard_index = update_index(self.shard_index, shard.id, self.shards[shard.id], None)
         self.shards = self.shards.delete(shard.id)
         self.changes.append(ShardChanged(shard, None))
 

@@ -37,6 +37,7 @@ from coordinator.api.v1 import command_pb2
 from coordinator.machine.draft import Draft
 from coordinator.machine.moves import end_move, precondition, require_epoch, roll_back, with_name, without_name
 from coordinator.machine.quarantine import count_loss
+from coordinator.machine.shard_index import shards_naming
 from coordinator.model import Move, MoveKind, MovePhase, Shard
 
 
@@ -62,7 +63,7 @@ def lose_replicas(draft: Draft, loss: Loss) -> None:
     """
     if not loss.is_counted:
         count_loss(draft, loss.node_id, loss.rules)
-    for shard in sorted(draft.shards.values(), key=lambda shard: shard.id):
+    for shard in shards_naming(draft, loss.node_id):
         if loss.node_id in shard.joining:
             _lose_joining(draft, shard, loss)
         elif loss.node_id in shard.in_sync:

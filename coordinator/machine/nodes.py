@@ -16,6 +16,7 @@ from coordinator.machine.feature import machine_parts
 from coordinator.machine.losses import Loss, lose_replicas, skip_reserved_epochs
 from coordinator.machine.moves import without_name
 from coordinator.machine.quarantine import retract_loss
+from coordinator.machine.shard_index import shards_naming
 from coordinator.model import NEVER_MS, LostPrimary, Node, NodeState
 from coordinator.model.errors import RefusalReason, Refused
 
@@ -90,7 +91,7 @@ def register_node(draft: Draft, command: command_pb2.RegisterNode) -> None:
         )
     )
     if reported.min_in_sync < before.min_in_sync:
-        for shard in sorted(draft.shards.values(), key=lambda shard: shard.id):
+        for shard in shards_naming(draft, reported.id):
             draft.put_shard(shard)  # Ends eligibility where the shard is writable now.
     if not keeps_state:
         draft.record("node", reported.id, "registered again" + (" after a restart" if restarted else ""))
@@ -172,7 +173,7 @@ def leave_node(draft: Draft, command: command_pb2.LeaveNode) -> None:
     node = _require_incarnation(draft, command.node_id, command.incarnation)
     if node.state is NodeState.LEFT:
         return
-    held = sorted(shard.id for shard in draft.shards.values() if node.id in shard.replicas)
+    held = [shard.id for shard in shards_naming(draft, node.id) if node.id in shard.replicas]
     if held:
         raise Refused(
             RefusalReason.PRECONDITION,
@@ -192,7 +193,7 @@ def remove_node(draft: Draft, command: command_pb2.RemoveNode) -> None:
             f"worker {node.id} is {node.state.name.lower()}; only one that is down or has left can be removed: "
             f"drain it and stop it first",
         )
-    held = sorted(shard.id for shard in draft.shards.values() if node.id in shard.replicas)
+    held = [shard.id for shard in shards_naming(draft, node.id) if node.id in shard.replicas]
     if quarantined := [shard_id for shard_id in held if draft.shard(shard_id).quarantine]:
         raise Refused(
             RefusalReason.PRECONDITION,
@@ -213,6 +214,6 @@ def remove_node(draft: Draft, command: command_pb2.RemoveNode) -> None:
 
 
 def _clear_shard_references(draft: Draft, node_id: str) -> None:
-    for shard in sorted(draft.shards.values(), key=lambda shard: shard.id):
+    for shard in shards_naming(draft, node_id):
         # The worker stays eligible: if it rejoins with its disk, it may have the only complete copy.
         draft.put_shard(replace(shard, absent=without_name(shard.absent, node_id)))

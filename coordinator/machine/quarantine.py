@@ -20,6 +20,7 @@ from dataclasses import replace
 
 from coordinator.api.v1 import command_pb2
 from coordinator.machine.draft import Draft
+from coordinator.machine.shard_index import shards_naming
 from coordinator.model import LostPrimary, Shard
 
 LOSSES_KEPT = 16
@@ -57,14 +58,16 @@ def _latest(losses: Collection[LostPrimary]) -> list[LostPrimary]:
 
 def count_loss(draft: Draft, node_id: str, rules: command_pb2.LossRules) -> None:
     """Record a worker's loss on each of its primary shards, and quarantine one if it is the culprit."""
-    held = [shard for shard in draft.shards.values() if shard.primary == node_id]
+    held = [shard for shard in shards_naming(draft, node_id) if shard.primary == node_id]
     if not rules.quarantine_workers or any(shard.quarantine for shard in held):
         return
     new = LostPrimary(node_id, draft.time_ms)
     since_ms = draft.time_ms - rules.quarantine_window_ms
-    for shard in sorted(held, key=lambda shard: shard.id):
+    for shard in held:
         recent = [lost for lost in shard.lost_primaries if lost.at_ms >= since_ms and lost != new]
         draft.put_shard(replace(shard, lost_primaries=(*recent, new)[-LOSSES_KEPT:]))
+    if all(len(shard.lost_primaries) < rules.quarantine_workers for shard in shards_naming(draft, node_id)):
+        return  # None of its shards can be the culprit, so the others need no scan.
     losses = {
         shard.id: [lost for lost in shard.lost_primaries if lost.at_ms >= since_ms]
         for shard in draft.shards.values()
@@ -90,7 +93,7 @@ def _quarantine(draft: Draft, blamed: int, why: str) -> None:
 
 def retract_loss(draft: Draft, lost: LostPrimary) -> None:
     """Retract the loss of a suspect worker that responded again, and lift any quarantine that it caused."""
-    for shard in sorted(draft.shards.values(), key=lambda shard: shard.id):
+    for shard in shards_naming(draft, lost.node_id):
         if lost not in shard.lost_primaries:
             continue
         rest = tuple(other for other in shard.lost_primaries if other != lost)

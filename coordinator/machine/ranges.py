@@ -43,6 +43,7 @@ def bootstrap_cluster(draft: Draft, command: command_pb2.BootstrapCluster) -> No
                 id=draft.next_shard_id + number,
                 lo=HASH_SPACE * number // command.shards,
                 hi=HASH_SPACE * (number + 1) // command.shards,
+                generation=draft.index,
             )
         )
     draft.next_shard_id += command.shards

@@ -28,6 +28,7 @@ from coordinator.machine.codec import (
 )
 from coordinator.machine.feature import machine_parts
 from coordinator.machine.machine import require_supported
+from coordinator.machine.shard_index import build_index
 from coordinator.machine.state import CachedResult, State
 from coordinator.model import AdmittedMaster, WallMs
 from coordinator.model.errors import CorruptData
@@ -175,6 +176,7 @@ def _build(message: snapshot_pb2.Snapshot) -> State:
         AdmittedMaster(master.id, master.disk_id, master.peer_address, WallMs(master.admitted_unix_ms))
         for master in message.masters
     ]
+    shards = Map((shard.id, shard_from_proto(shard)) for shard in message.shards)
     return State(
         cluster_id=message.cluster_id,
         cluster_version=message.cluster_version or 1,
@@ -182,7 +184,8 @@ def _build(message: snapshot_pb2.Snapshot) -> State:
         time_ms=WallMs(message.time_unix_ms),
         settings=settings_from_proto(message.settings),
         nodes=Map((node.id, node_from_proto(node)) for node in message.nodes),
-        shards=Map((shard.id, shard_from_proto(shard)) for shard in message.shards),
+        shards=shards,
+        shard_index=build_index(shards.values()),
         moves=Map((move.id, move) for move in moves),
         ended_moves=Map((move.id, move_from_proto(move)) for move in message.ended_moves),
         events=Map((event.sequence, event_from_proto(event)) for event in message.events),

@@ -4,7 +4,7 @@ Each change creates a new `State` that shares structure with the old one, using 
 `immutables`. A failed command therefore cannot leave a partial change, and a snapshot can be written while later
 commands are applied.
 
-Map order differs between masters, so sort before iterating. `move_of_shard` is derived and is not saved in snapshots.
+Map order differs between masters, so sort before iterating. Derived fields are not saved in snapshots.
 Features keep their rows in `tables` (table.py).
 """
 
@@ -16,6 +16,7 @@ from typing import Any, Generic, TypeVar
 from immutables import Map
 
 from coordinator.api.v1 import command_pb2
+from coordinator.machine.shard_index import ShardIndex
 from coordinator.model import NEVER_MS, AdmittedMaster, ClusterSettings, LogRecord, Move, Node, Shard, WallMs
 
 Row = TypeVar("Row")
@@ -59,6 +60,8 @@ class State:
     next_event_sequence: int = 1
     move_of_shard: Map[int, int] = field(default_factory=Map)
     """Id of the move in progress, by shard id. Derived."""
+    shard_index: ShardIndex = field(default_factory=Map)
+    """Shard ids by worker. Derived."""
     cluster_version: int = 1
     """Commands introduced up to this version are enabled. Invariant: it never decreases."""
     tables: Map[str, Map[Any, Any]] = field(default_factory=Map)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from coordinator.machine.feature import machine_parts
+from coordinator.machine.shard_index import build_index
 from coordinator.machine.state import State
 from coordinator.model import HASH_SPACE, Move, MoveKind, MovePhase, NodeState, Shard
 
@@ -12,6 +13,7 @@ def validate(state: State) -> None:
     _check_ranges(state)
     for shard in state.shards.values():
         _check_shard(state, shard)
+    assert state.shard_index == build_index(state.shards.values()), "the index of shards by worker is out of date"
     _check_moves(state)
     _check_nodes(state)
     _check_features(state)

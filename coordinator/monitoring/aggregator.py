@@ -16,6 +16,7 @@ from typing import NamedTuple
 from coordinator.api.v1.metrics_pb2 import MetricSample
 from coordinator.api.v1.session_pb2 import Heartbeat
 from coordinator.config.settings import ClusterConfig
+from coordinator.machine.shard_summary import unserved_primaries
 from coordinator.machine.state import State
 from coordinator.model import NodeState
 from coordinator.monitoring.registry import CLUSTER, METRICS, SCOPES, Scope, Source, Subject, find_metric, parse_scope
@@ -212,10 +213,7 @@ class Aggregator:
         cluster["desired_instances"] = max(0, cluster["total_instances"] + missing)
         published = {name for values in self._published.values() for name in values}
         cluster |= combine([Sample(pool) for pool in pools], {"queue_depth_gpt", *published} - cluster.keys())
-        primaries = Counter(shard.primary for shard in state.shards.values())
-        cluster["shards_unavailable"] = sum(
-            count for name, count in primaries.items() if name not in state.nodes or not state.nodes[name].is_serving
-        )
+        cluster["shards_unavailable"] = sum(unserved_primaries(state).values())
 
 
 def _decode(messages: Iterable[MetricSample]) -> dict[Subject, Sample]:

@@ -23,6 +23,7 @@ from dataclasses import dataclass, field, replace
 from coordinator.api.v1.provisioning_types_pb2 import UpdateInstances
 from coordinator.api.v1.session_pb2 import NodeMetrics
 from coordinator.enrolment.machine import ENROLMENTS
+from coordinator.machine.shard_index import shards_naming
 from coordinator.machine.state import State
 from coordinator.model import Node, NodeState
 from coordinator.provisioning.machine import MANAGED_INSTANCES, get_pool
@@ -149,7 +150,7 @@ class _Round:
 
     def _holds_shards(self, name: str) -> bool:
         """Detect a worker whose start command dropped the stateless setting."""
-        node, shards = self._member(name), self._state.shards.values()
+        node, shards = self._member(name), shards_naming(self._state, name)
         return node is not None and not node.is_stateless and any(name in shard.replicas for shard in shards)
 
     def _advance(self, row: Instance) -> None:

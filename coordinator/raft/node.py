@@ -14,7 +14,6 @@ import asyncio
 import contextlib
 import logging
 import random
-import time
 from collections.abc import Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
 from dataclasses import dataclass
@@ -33,7 +32,6 @@ from coordinator.raft.protocol.entry import COMMAND_BYTES_LIMIT
 from coordinator.raft.protocol.leader_transfer import transfer_leadership
 from coordinator.raft.protocol.proposals import Proposals
 from coordinator.raft.protocol.voter_identity import VoterIdentity
-from coordinator.raft.stalls import StallDetector
 from coordinator.raft.stats import RaftStats
 from coordinator.raft.storage.files import DiskFailed
 from coordinator.raft.storage.identity import Identity
@@ -131,7 +129,6 @@ class RaftNode:
         self._closing: asyncio.Task[None] | None = None
         self._is_step_scheduled = False
         self._is_batching = False
-        self._stalls = StallDetector(settings.heartbeat_interval_s / 2, settings.election_timeout_s_min)
         self._proposals = Proposals(self_id, settings, self._proposed)
         self._leadership_lost = asyncio.Event()
         self._leader_term: int | None = None
@@ -280,6 +277,10 @@ class RaftNode:
         """The id of the cluster that owns the data directory, or "" if not yet known."""
         return self._components.voter_identity.identity.cluster_id if self._components else ""
 
+    def sync_s(self) -> float:
+        """Return the total time that the event loop has spent syncing the journal."""
+        return self._components.journal.syncs.sum_s if self._components else 0.0
+
     def peer_progress(self, id: str) -> PeerProgress | None:
         """Return the leader's view of a peer, or None if the peer is disconnected."""
         return self._components.voter_identity.peer_progress(id) if self._components else None
@@ -399,9 +400,7 @@ class RaftNode:
         if self._consensus is None:
             return
         self._timer = self._loop.call_later(self._settings.heartbeat_interval_s / 2, self._tick)
-        synced_s = self._components.journal.syncs.sum_s if self._components else 0.0
-        stall = self._stalls.on_tick(self._loop.time(), synced_s, time.process_time())
-        for line in filter(None, (stall, self._consensus.elections.clock_guard.clocks.poll_status_change(now_s()))):
+        if line := self._consensus.elections.clock_guard.clocks.poll_status_change(now_s()):
             log.warning("%s: %s", self.self_id, line)
         self._transport.check(self._loop.time())
         self._proposals.prune()

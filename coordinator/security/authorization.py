@@ -59,6 +59,8 @@ _CORE_ROLES: dict[str, frozenset[Role]] = {
     _STATE + "ListUsers": _STATE_CONTENTS,
     _STATE + "ExportUsers": frozenset({Role.OPERATOR}),
     _STATE + "ImportUsers": frozenset({Role.OPERATOR}),
+    # Each call in a batch is authorized separately.
+    "/coordinator.api.v1.BatchService/CallBatch": READERS,
     "/coordinator.api.v1.ReplicationService/Open": frozenset({Role.WORKER}),
     "/coordinator.api.v1.SessionService/Open": frozenset({Role.WORKER}),
     "/grpc.health.v1.Health/Check": _EVERYBODY,

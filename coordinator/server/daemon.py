@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from grpc import aio
+from grpc import ChannelConnectivity, aio
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
@@ -32,16 +32,18 @@ from coordinator.discovery import make_discovery
 from coordinator.discovery.interface import Registration
 from coordinator.model import Clock, SystemClock
 from coordinator.model.errors import CoordinatorError
-from coordinator.placement import Planner
 from coordinator.raft.node import RaftNode
 from coordinator.runtime.grpc_errors import ErrorInterceptor
 from coordinator.runtime.grpc_handlers import generic_handlers_only
 from coordinator.runtime.http import HttpServer, split_address
 from coordinator.runtime.lock import DirectoryLock
+from coordinator.runtime.stalls import StallMonitor
 from coordinator.security.certificates import Role
 from coordinator.security.credentials import add_port, daemon_credentials
 from coordinator.server.leader import LeaderDriver
+from coordinator.server.rpc.admission import AdmissionControl
 from coordinator.server.rpc.base import ClusterParts
+from coordinator.server.rpc.batch import BatchServicer
 from coordinator.server.rpc.cluster import ClusterServicer
 from coordinator.server.rpc.context import MasterContext
 from coordinator.server.rpc.forward import Forwarder, MasterChannels
@@ -57,9 +59,10 @@ TRANSFER_TIMEOUT_S = 1.0
 GRACE_S = 0.5
 """Grace period for in-flight calls at shutdown."""
 STOP_TIMEOUT_S = 3.0
+PROBE_TIMEOUT_S = 5.0
 
 SERVICES = (
-    cluster_pb2.DESCRIPTOR.services_by_name["ClusterService"].full_name,
+    *(service.full_name for service in cluster_pb2.DESCRIPTOR.services_by_name.values()),
     *(service.name for part in server_parts() for service in part.services),
     session_pb2.DESCRIPTOR.services_by_name["SessionService"].full_name,
     guard.SERVICE_NAME,
@@ -90,6 +93,7 @@ class Master:
         )
         self._stopping = asyncio.Event()
         self._hub = SessionHub()
+        self._admission = AdmissionControl(self_id)
         self._metrics = MasterMetrics(self_id, self._raft, self._hub)
         self._channels = MasterChannels(config, self._credentials)
         self._master = MasterContext(
@@ -155,7 +159,8 @@ class Master:
             self._raft.fatal.add_done_callback(self._on_task_done)
             await self._server.start()
             await self._discovery.start()
-            for work in (self._watch(), *(run(self._master) for part in server_parts() for run in part.tasks)):
+            own = (self._watch(), self._log_stalls(), self._admission.measure_queue(self._probe_own_port))
+            for work in (*own, *(run(self._master) for part in server_parts() for run in part.tasks)):
                 self._tasks.append(task := asyncio.create_task(work))
                 task.add_done_callback(self._on_task_done)
         except BaseException:
@@ -172,7 +177,7 @@ class Master:
 
     def _make_server(self) -> aio.Server:
         """Create the gRPC server and bind its port, without starting it."""
-        interceptors = (ErrorInterceptor(self._metrics.count_call), self._guard.interceptor)
+        interceptors = (ErrorInterceptor(self._metrics.count_call), self._guard.interceptor, self._admission)
         server = aio.server(interceptors=interceptors, options=server_options())
         parts = ClusterParts(
             master=self._master,
@@ -181,10 +186,14 @@ class Master:
             channels=self._channels,
             event_log=self._event_log,
             discovery=self._discovery,
-            planner=Planner(self._config.placement),
+            admission=self._admission,
         )
-        sessions = SessionServicer(self._hub, self._config.name, self._driver.redirect_unless_leading)
-        generic = generic_handlers_only(server)
+        sessions = SessionServicer(
+            self._hub, self._config.name, self._driver.redirect_unless_leading, self._master.budget
+        )
+        batches = BatchServicer(self._master, interceptors[1:], self._metrics.count_call)
+        generic = generic_handlers_only(server, batches.services)
+        cluster_pb2_grpc.add_BatchServiceServicer_to_server(batches, generic)
         cluster_pb2_grpc.add_ClusterServiceServicer_to_server(ClusterServicer(parts), generic)
         for part in server_parts():
             for service in part.services:
@@ -242,6 +251,7 @@ class Master:
             await self._server.stop(GRACE_S)
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await self._guard.stop()
+        await self._driver.planning.close()
         await self._channels.close()
         await self._http.stop()
         await self._raft.stop()
@@ -259,6 +269,19 @@ class Master:
         """Treat the failure of a background task as fatal."""
         if not work.cancelled() and (error := work.exception()) is not None:
             self._on_fatal(error)
+
+    # Load
+
+    async def _log_stalls(self) -> None:
+        with StallMonitor(self._config.raft.election_timeout_s_min / 2, self._raft.sync_s):
+            await self._stopping.wait()
+
+    async def _probe_own_port(self) -> None:
+        channel = self._channels.channel(self._settings.id)
+        # A master that cannot reach its own address must not mistake that for a long queue.
+        if channel.get_state(try_to_connect=True) is ChannelConnectivity.READY:
+            check: aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(f"/{health.SERVICE_NAME}/Check")
+            await check(b"", timeout=PROBE_TIMEOUT_S)
 
     # Health and discovery
 

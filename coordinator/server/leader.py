@@ -32,6 +32,7 @@ from coordinator.model import Monotonic
 from coordinator.model.errors import CoordinatorError
 from coordinator.server.cluster_version import raise_cluster_version
 from coordinator.server.initial_voters import admit_initial_voters
+from coordinator.server.planner_process import PlannerProcess
 from coordinator.server.rpc.context import LEADER_POLL_S, MasterContext
 from coordinator.server.rpc.forward import MasterChannels
 from coordinator.server.rpc.sessions import SessionHub
@@ -73,6 +74,7 @@ class LeaderDriver:
         self._discovery = discovery
         self._on_fatal = on_fatal
         self._heartbeat_observers = [create(master) for part in server_parts() for create in part.heartbeat_observers]
+        self.planning = PlannerProcess(master.config.placement, lambda: self.post(interface.PlanReady()))
         self.control: LeaderControl | None = None
         """The controllers, while they run."""
         self._term = 0
@@ -158,6 +160,7 @@ class LeaderDriver:
             random.Random(),
             leader_id=self._master.self_id,
             term=term,
+            planning=self.planning,
         )
         _log.info("started controllers for term %d at index %d", term, self._raft.state.index)
         self._hub.attach(self.post, self._build_assignment)

@@ -17,6 +17,7 @@ from coordinator.client import AsyncClusterClient
 from coordinator.client.channels import channel_options
 from coordinator.config.settings import ClusterConfig, SecuritySettings
 from coordinator.dev.local_cluster import make_config
+from coordinator.runtime.loop_budget import LoopBudget
 from coordinator.server.daemon import Master
 from coordinator.server.rpc.sessions import OUTGOING_MAX, Session
 
@@ -206,6 +207,6 @@ async def test_assignments_that_wait_become_one() -> None:
     for _ in range(10):
         session.put_assignment()
     session.end(None, drop_queued=False)
-    await session.pump(write, build)
+    await session.pump(write, build, LoopBudget())
     assert built == ["w1"]
     assert [message.assignment.generation for message in sent] == [1]

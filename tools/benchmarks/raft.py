@@ -2,6 +2,8 @@
 
 - `commit_ms`: one client, one write after the other, through the leader and through a follower.
 - `commits_per_s`: with 64 and 256 clients at work through the leader; and in calls that carry many commands.
+  The plain rows make one gRPC call per commit in both systems. With `shared client`, our client library batches the
+  concurrent calls, which separate client processes cannot do, and etcd still gets one call per commit.
 - `leader_failover_s`: from kill -9 of the leader to the next acknowledged write.
 - `clean_stop_s`: around SIGTERM of the leader: the longest time without an acknowledged write, and the process' end.
 - `memory_mib`: resident memory of the leader, new and with the log filled.
@@ -96,6 +98,8 @@ async def _measure_load(emit: Emit, load: Load, size: Size) -> None:
     for clients in (64, 256):
         rate = await load.commits_per_s(leader, clients, size.load_s)
         emit(name, "commits_per_s", rate, "1/s", {"clients": clients, "through": "leader"})
+        rate = await load.commits_per_s(leader, clients, size.load_s, library=True)
+        emit(name, "commits_per_s", rate, "1/s", {"clients": clients, "through": "leader", "call": "shared client"})
     for clients in (1, 8):
         rate = await load.batched_per_s(leader, clients, size.load_s)
         emit(name, "commits_per_s", rate, "1/s", {"clients": clients, "through": "leader", "call": "batch"})

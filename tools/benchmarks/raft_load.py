@@ -165,12 +165,13 @@ class Load:
                 taken.append((time.perf_counter() - begun_s) * 1_000)
         return taken
 
-    async def commits_per_s(self, member_id: str, clients: int, seconds: float) -> float:
+    async def commits_per_s(self, member_id: str, clients: int, seconds: float, *, library: bool = False) -> float:
         """With so many clients at work through the member."""
         writer = self._writers[member_id]
+        write = getattr(writer, "write_with_library", writer.write) if library else writer.write
 
         async def one() -> int:
-            await writer.write(self._next(), WRITE_TIMEOUT_S)
+            await write(self._next(), WRITE_TIMEOUT_S)
             return 1
 
         return await _rate(one, clients, seconds)

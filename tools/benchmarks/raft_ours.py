@@ -45,6 +45,10 @@ def is_pause(number: int) -> bool:
     return number // JOBS % 2 == 0
 
 
+def _pause_request(number: int) -> cron_pb2.SetJobPausedRequest:
+    return cron_pb2.SetJobPausedRequest(job_id=job_id(number), paused=is_pause(number), request_id=uuid.uuid4().hex)
+
+
 class OurMember:
     """A client's connection to one master."""
 
@@ -55,10 +59,13 @@ class OurMember:
 
     async def write(self, number: int, timeout_s: float) -> None:
         """Pauses or resumes a job."""
-        request = cron_pb2.SetJobPausedRequest(
-            job_id=job_id(number), paused=is_pause(number), request_id=uuid.uuid4().hex
+        await self._cron.SetJobPaused(_pause_request(number), timeout=timeout_s)
+
+    async def write_with_library(self, number: int, timeout_s: float) -> None:
+        """Pause or resume a job through the client library, which batches concurrent calls."""
+        await self._masters.call(
+            lambda link: link.stub(CronServiceStub).SetJobPaused, _pause_request(number), timeout_s
         )
-        await self._cron.SetJobPaused(request, timeout=timeout_s)
 
     async def write_many(self, number: int, timeout_s: float) -> int:
         """Changes the definition of all jobs in one call."""

@@ -16,6 +16,9 @@ To find the leader, the worker tries each master once per round without delay, s
 a failed round it backs off (50 ms doubling to 1 s, with jitter). Only a lease grant resets the backoff, so a master
 that accepts and immediately disconnects cannot cause a busy loop.
 
+A leader that is busy with many new sessions needs more time, and each abandoned handshake adds to its load. The connect
+and Welcome timeouts therefore grow after a timeout, unless that could keep the worker from finding a healthy master.
+
     phase        waits for                   transitions
     WAITING      the end of the backoff      timeout -> DISCOVERING
     DISCOVERING  master addresses            MastersFound or timeout -> DIALING, or WAITING if there are none
@@ -34,6 +37,7 @@ that accepts and immediately disconnects cannot cause a busy loop.
 from __future__ import annotations
 
 import random
+from collections import Counter
 from collections.abc import Sequence
 from typing import assert_never
 
@@ -70,6 +74,7 @@ from worker_agent.session.interface import (
 from worker_agent.session.transit import DelayEstimator
 
 PROTOCOL_VERSION = 1
+TIMEOUT_FACTOR_MAX = 8
 NO_LEASE = Monotonic(float("-inf"))
 
 
@@ -141,6 +146,9 @@ class WorkerSession:
         self._tried: set[str] = set()
         self._hint = ""
         self._failed_rounds = 0
+        self._timeouts: Counter[str] = Counter()
+        """Connect and Welcome timeouts since the last lease grant, by address."""
+        self._timeout_factor = 1
         self._stream = 0
         self._address = ""
         self._was_granted = False
@@ -241,9 +249,9 @@ class WorkerSession:
                 case Phase.DISCOVERING:
                     self._begin_round(now)
                 case Phase.DIALING:
-                    self._fail(now, f"no connection to {self._address} within {self._times.connect_s:g} s")
+                    self._time_out(now, f"no connection to {self._address}", self._times.connect_s)
                 case Phase.HANDSHAKING:
-                    self._fail(now, f"master {self._address} did not respond within {self._times.welcome_s:g} s")
+                    self._time_out(now, f"master {self._address} did not respond", self._times.welcome_s)
                 case Phase.OPEN:
                     self._send_heartbeat(now)
                 case Phase.LEAVING:
@@ -292,7 +300,9 @@ class WorkerSession:
         self._address = address
         self._was_granted = False
         self._phase = Phase.DIALING
-        self._deadline = _after(now, self._times.connect_s)
+        is_best_choice = address == hint or all(self._timeouts[master] > 1 for master in self._masters)
+        self._timeout_factor = min(1 + self._timeouts[address], TIMEOUT_FACTOR_MAX) if is_best_choice else 1
+        self._deadline = _after(now, self._timeout_factor * self._times.connect_s)
         self._actions.append(Dial(self._stream, address))
 
     def _send_hello(self, now: Monotonic, launches: Sequence[session_pb2.LaunchReport]) -> None:
@@ -304,8 +314,12 @@ class WorkerSession:
             launches=launches,
         )
         self._phase = Phase.HANDSHAKING
-        self._deadline = _after(now, self._times.welcome_s)
+        self._deadline = _after(now, self._timeout_factor * self._times.welcome_s)
         self._send(session_pb2.OpenRequest(hello=hello))
+
+    def _time_out(self, now: Monotonic, problem: str, timeout_s: float) -> None:
+        self._timeouts[self._address] += 1
+        self._fail(now, f"{problem} within {self._timeout_factor * timeout_s:g} s")
 
     def _fail(self, now: Monotonic, problem: str) -> None:
         """Close the stream and try the next master."""
@@ -402,6 +416,7 @@ class WorkerSession:
         self._lease.renew(now, sent_at, self._lease_s)
         self._sent = {number: at for number, at in self._sent.items() if number > sequence}
         self._failed_rounds = 0
+        self._timeouts.clear()
         self._was_granted = True
         if self.has_lease(now):
             self._actions.extend(Launch(dispatch) for dispatch in self._held_dispatches)

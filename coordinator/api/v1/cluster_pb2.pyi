@@ -50,6 +50,86 @@ CONSISTENCY_STALE: Consistency.ValueType  # 2
 Global___Consistency: _TypeAlias = Consistency  # noqa: Y015
 
 @_typing.final
+class CallBatchRequest(_message.Message):
+    """Calls to one method."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    METHOD_FIELD_NUMBER: _builtins.int
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    method: _builtins.str
+    """"/package.Service/Method". Its request must have a request_id field."""
+    @_builtins.property
+    def requests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Up to 64 serialized requests of at most 4 KiB each."""
+
+    def __init__(
+        self,
+        *,
+        method: _builtins.str = ...,
+        requests: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["method", b"method", "requests", b"requests"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CallBatchRequest: _TypeAlias = CallBatchRequest  # noqa: Y015
+
+@_typing.final
+class CallBatchResponse(_message.Message):
+    """The results of a batch."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RESULTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___CallResult]:
+        """One per request, in the same order."""
+
+    def __init__(
+        self,
+        *,
+        results: _abc.Iterable[Global___CallResult] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["results", b"results"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CallBatchResponse: _TypeAlias = CallBatchResponse  # noqa: Y015
+
+@_typing.final
+class CallResult(_message.Message):
+    """The result of one call in a batch."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RESPONSE_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    response: _builtins.bytes
+    """The serialized response, unless the call failed."""
+    @_builtins.property
+    def error(self) -> Global___ErrorDetail:
+        """Set if the call failed."""
+
+    def __init__(
+        self,
+        *,
+        response: _builtins.bytes = ...,
+        error: Global___ErrorDetail | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "response", b"response"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CallResult: _TypeAlias = CallResult  # noqa: Y015
+
+@_typing.final
 class ErrorDetail(_message.Message):
     """What a failed call carries in the trailing metadata `coordinator-error-bin`."""
 
@@ -144,6 +224,7 @@ class Master(_message.Message):
     CERTIFICATE_EXPIRES_UNIX_MS_FIELD_NUMBER: _builtins.int
     SETTINGS_DIGEST_FIELD_NUMBER: _builtins.int
     CLUSTER_VERSION_MAX_FIELD_NUMBER: _builtins.int
+    REJECTED_PER_S_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Its id, for example "m1"."""
     grpc_address: _builtins.str
@@ -188,6 +269,8 @@ class Master(_message.Message):
     """Digest of the startup settings that must match on all masters, including the configured cron jobs."""
     cluster_version_max: _builtins.int
     """Highest cluster version that its software supports; 0 if unknown."""
+    rejected_per_s: _builtins.float
+    """Calls per second that admission control recently rejected or dropped as expired."""
     @_builtins.property
     def connected_peers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Ids of its connected peers."""
@@ -218,10 +301,11 @@ class Master(_message.Message):
         certificate_expires_unix_ms: _builtins.int = ...,
         settings_digest: _builtins.str = ...,
         cluster_version_max: _builtins.int = ...,
+        rejected_per_s: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_is_skewed", b"clock_is_skewed", "clock_offset_ms", b"clock_offset_ms", "clocks_known", b"clocks_known", "cluster_id", b"cluster_id", "cluster_version_max", b"cluster_version_max", "commit_index", b"commit_index", "connected_peers", b"connected_peers", "grpc_address", b"grpc_address", "http_address", b"http_address", "id", b"id", "leader_id", b"leader_id", "log_bytes", b"log_bytes", "log_entries", b"log_entries", "peer_address", b"peer_address", "problem", b"problem", "refuses_to_lead", b"refuses_to_lead", "role", b"role", "settings_digest", b"settings_digest", "started_unix_ms", b"started_unix_ms", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "certificate_expires_unix_ms", b"certificate_expires_unix_ms", "clock_is_skewed", b"clock_is_skewed", "clock_offset_ms", b"clock_offset_ms", "clocks_known", b"clocks_known", "cluster_id", b"cluster_id", "cluster_version_max", b"cluster_version_max", "commit_index", b"commit_index", "connected_peers", b"connected_peers", "grpc_address", b"grpc_address", "http_address", b"http_address", "id", b"id", "leader_id", b"leader_id", "log_bytes", b"log_bytes", "log_entries", b"log_entries", "peer_address", b"peer_address", "problem", b"problem", "refuses_to_lead", b"refuses_to_lead", "rejected_per_s", b"rejected_per_s", "role", b"role", "settings_digest", b"settings_digest", "started_unix_ms", b"started_unix_ms", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

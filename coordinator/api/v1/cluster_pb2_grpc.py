@@ -1111,3 +1111,79 @@ class ClusterService:
             timeout,
             metadata,
             _registered_method=True)
+
+
+class BatchServiceStub:
+    """Served by every master. Shares the cost of one gRPC call among concurrent changes.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.CallBatch = channel.unary_unary(
+                '/coordinator.api.v1.BatchService/CallBatch',
+                request_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.CallBatchRequest.SerializeToString,
+                response_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.CallBatchResponse.FromString,
+                _registered_method=True)
+
+
+class BatchServiceServicer:
+    """Served by every master. Shares the cost of one gRPC call among concurrent changes.
+    """
+
+    def CallBatch(self, request, context):
+        """Calls one method several times, concurrently. Each call is authorized, and succeeds or fails, on its own.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_BatchServiceServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'CallBatch': grpc.unary_unary_rpc_method_handler(
+                    servicer.CallBatch,
+                    request_deserializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.CallBatchRequest.FromString,
+                    response_serializer=coordinator_dot_api_dot_v1_dot_cluster__pb2.CallBatchResponse.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'coordinator.api.v1.BatchService', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('coordinator.api.v1.BatchService', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class BatchService:
+    """Served by every master. Shares the cost of one gRPC call among concurrent changes.
+    """
+
+    @staticmethod
+    def CallBatch(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/coordinator.api.v1.BatchService/CallBatch',
+            coordinator_dot_api_dot_v1_dot_cluster__pb2.CallBatchRequest.SerializeToString,
+            coordinator_dot_api_dot_v1_dot_cluster__pb2.CallBatchResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)

@@ -336,3 +336,34 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         """Streams the masters' state as a masters-only backup file. User state comes from StateService.ExportUsers."""
 
 def add_ClusterServiceServicer_to_server(servicer: ClusterServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
+
+class BatchServiceStub:
+    """Served by every master. Shares the cost of one gRPC call among concurrent changes."""
+
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> BatchServiceAsyncStub: ...
+    CallBatch: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.CallBatchRequest, _cluster_pb2.CallBatchResponse]
+    """Calls one method several times, concurrently. Each call is authorized, and succeeds or fails, on its own."""
+
+@_typing.type_check_only
+class BatchServiceAsyncStub(BatchServiceStub):
+    """Served by every master. Shares the cost of one gRPC call among concurrent changes."""
+
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    CallBatch: _aio.UnaryUnaryMultiCallable[_cluster_pb2.CallBatchRequest, _cluster_pb2.CallBatchResponse]  # type: ignore[assignment]
+    """Calls one method several times, concurrently. Each call is authorized, and succeeds or fails, on its own."""
+
+class BatchServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Served by every master. Shares the cost of one gRPC call among concurrent changes."""
+
+    @_abc_1.abstractmethod
+    def CallBatch(
+        self,
+        request: _cluster_pb2.CallBatchRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.CallBatchResponse, _abc.Awaitable[_cluster_pb2.CallBatchResponse]]:
+        """Calls one method several times, concurrently. Each call is authorized, and succeeds or fails, on its own."""
+
+def add_BatchServiceServicer_to_server(servicer: BatchServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

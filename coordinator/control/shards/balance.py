@@ -11,6 +11,10 @@ Planning takes time proportional to the number of shards, so it runs only when n
 No plan is made while proposals from the last one are pending. The state would not reflect them yet, so the limits would
 be spent twice.
 
+The state may change while a plan is computed. A change of the settings or exclusions discards the plan. Otherwise, only
+the moves whose shard or workers changed are dropped, so that repairs make progress in a cluster that is never still.
+While failure detection is damped (control/damping.py), only repairs and drains start.
+
 A poor initial assignment is expensive to correct. It therefore waits until there are enough workers for the replica
 count and none has joined for `SETTLE_QUIET_S`, but at most `SETTLE_S_MAX` after the first joined. Workers that start
 together then share the load from the beginning.
@@ -19,23 +23,28 @@ together then share the load from the beginning.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence, Set
+from concurrent.futures import Future
+from dataclasses import dataclass
 
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.config.settings import PlacementSettings
 from coordinator.control.interface import Action, Applied, Event, ProposalEnded, Step, Tokens
+from coordinator.control.planning import InlinePlanning, Planning
 from coordinator.control.proposals import Outcome, Proposals
 from coordinator.control.shards.stalls import Stalls
 from coordinator.control.shards.throttle import RECHECK_S, MoveThrottle
 from coordinator.control.timers import earliest
 from coordinator.machine.state import MoveChanged, NodeChanged, SettingsChanged, ShardChanged, State
-from coordinator.model import Monotonic, MovePhase, WallMs
+from coordinator.model import Monotonic, MoveKind, MovePhase, WallMs
 from coordinator.placement.plan import Exclusions, Plan, PlannedMove, within_budgets
 from coordinator.placement.planner import Planner, placement_inputs
 
 SETTLE_QUIET_S = 1.0
 SETTLE_S_MAX = 5.0
-ASSIGNMENTS_PER_COMMAND = 2_000
-"""At 80 bytes per assignment (two 30-byte ids) a command is 160 kB, below the 1 MiB limit."""
+SETTLE_S_PER_WORKER = 0.1
+"""Extends both waits for a large fleet, which takes longer to connect."""
+ASSIGNMENTS_PER_COMMAND = 500
+"""Applying a command blocks the event loop for about 50 us per shard, so they are proposed one at a time."""
 DEBOUNCE_S = 0.02
 """Delay that coalesces a burst of changes into one plan."""
 PLAN_INTERVAL_S_MIN = 0.1
@@ -47,6 +56,13 @@ WAITING_S = 1.0
 """Delay before replanning after a plan with moves or a refused proposal."""
 
 
+@dataclass(frozen=True, slots=True)
+class _PendingPlan:
+    result: Future[Plan]
+    state: State
+    now_ms: WallMs
+
+
 class BalanceControl:
     """Runs the planner and proposes its assignments and moves."""
 
@@ -56,14 +72,18 @@ class BalanceControl:
         settings: PlacementSettings,
         tokens: Tokens,
         now: Monotonic,
-        planner: Planner | None = None,
+        planning: Planning | None = None,
         crowded: Callable[[], frozenset[str]] = frozenset,
         stalls: Stalls | None = None,
         throttle: MoveThrottle | None = None,
+        is_damped: Callable[[Monotonic], bool] = lambda now: False,
     ) -> None:
         self._state = state
         self._settings = settings
-        self._planner = planner or Planner(settings)
+        self._planning = planning or InlinePlanning(Planner(settings))
+        self._is_damped = is_damped
+        self._pending_plan: _PendingPlan | None = None
+        self._initial_plan: Future[list[tuple[int, tuple[str, ...]]]] | None = None
         self._crowded = crowded
         self._stalls = stalls if stalls is not None else Stalls()
         self._throttle = throttle if throttle is not None else MoveThrottle(settings)
@@ -157,7 +177,9 @@ class BalanceControl:
             self._schedule_plan(now)
 
     def _on_proposal_ended(self, now: Monotonic, event: ProposalEnded) -> None:
-        self._initial.end(now, event)
+        assigned = self._initial.end(now, event)
+        if assigned is not None and (assigned.outcome is not Outcome.APPLIED or not self._unassigned):
+            self._initial_plan = None
         started = self._starts.end(now, event)
         if started is not None and started.outcome is not Outcome.APPLIED:
             self._schedule_plan(now, 0.0 if started.outcome is Outcome.STALE else WAITING_S)
@@ -180,7 +202,9 @@ class BalanceControl:
         if self._unassigned and not is_waiting:
             actions += self._assign_initial(now)
         if not self._unassigned and not len(self._starts):
-            if self._plan_due is not None and now >= self._plan_due:
+            if self._pending_plan is not None:
+                actions += self._finish_plan(now, self._pending_plan)
+            elif self._plan_due is not None and now >= self._plan_due:
                 actions += self._make_plan(now, wall)
             elif self._waiting_due is not None and now >= self._waiting_due:
                 actions += self._start_moves(now, self._waiting)
@@ -190,10 +214,11 @@ class BalanceControl:
         """Return when the initial assignment may start, or None if there are no workers."""
         if self._first_joined_at is None:
             return None
-        latest = self._first_joined_at + SETTLE_S_MAX
+        latest = self._first_joined_at + max(SETTLE_S_MAX, SETTLE_S_PER_WORKER * len(self._receivers))
         if len(self._receivers) < self._state.settings.replicas:
             return Monotonic(latest)
-        return Monotonic(min(latest, self._last_joined_at + SETTLE_QUIET_S))
+        quiet_s = min(SETTLE_S_MAX, max(SETTLE_QUIET_S, SETTLE_S_PER_WORKER * len(self._receivers)))
+        return Monotonic(min(latest, self._last_joined_at + quiet_s))
 
     def _next_wake(self, now: Monotonic, settled_at: Monotonic | None) -> Monotonic | None:
         times = [settled_at]
@@ -207,30 +232,49 @@ class BalanceControl:
 
     def _assign_initial(self, now: Monotonic) -> Iterator[Action]:
         """Plan all unassigned shards at once, and propose the assignments in chunks."""
-        if len(self._initial) or now < self._initial_due:
+        if len(self._initial):
+            return
+        if self._initial_plan is None and now >= self._initial_due:
+            self._initial_plan = self._planning.submit(Planner.assign_initial, self._state)
+        if self._initial_plan is None or not self._initial_plan.done():
             return
         self._initial_due = Monotonic(now + WAITING_S)
+        remaining = [entry for entry in self._initial_plan.result() if entry[0] in self._unassigned and entry[1]]
         assignments = [
             command_pb2.AssignShards.Assignment(shard_id=shard_id, replicas=replicas)
-            for shard_id, replicas in self._planner.assign_initial(self._state)
-            if replicas
+            for shard_id, replicas in remaining[:ASSIGNMENTS_PER_COMMAND]
         ]
-        for start in range(0, len(assignments), ASSIGNMENTS_PER_COMMAND):
-            part = command_pb2.AssignShards(assignments=assignments[start : start + ASSIGNMENTS_PER_COMMAND])
-            command = command_pb2.Command(assign_shards=part)
-            yield from self._initial.propose(now, self._state.index, str(start), command)
+        if not assignments:
+            self._initial_plan = None
+            return
+        command = command_pb2.Command(assign_shards=command_pb2.AssignShards(assignments=assignments))
+        yield from self._initial.propose(now, self._state.index, str(assignments[0].shard_id), command)
 
     def _make_plan(self, now: Monotonic, wall: WallMs) -> Iterator[Action]:
-        """Compute a plan and start its first moves."""
+        """Submit a plan, and start its first moves if it is ready at once."""
         self._planned_at = now
         now_ms = max(wall, self._state.time_ms)
         self._planned_exclusions = self._exclusions(now)
-        self._plan = plan = self._planner.plan(self._state, now_ms, self._planned_exclusions)
-        self._plan_due = self._next_plan_at(now, now_ms, plan)
-        return self._start_moves(now, plan.moves)
+        self._plan_due = None
+        result = self._planning.submit(Planner.plan, self._state, now_ms, self._planned_exclusions)
+        self._pending_plan = _PendingPlan(result, self._state, now_ms)
+        return self._finish_plan(now, self._pending_plan)
+
+    def _finish_plan(self, now: Monotonic, pending: _PendingPlan) -> Iterator[Action]:
+        if not pending.result.done():
+            return
+        self._pending_plan = None
+        self._plan = plan = pending.result.result()
+        if self._plan_due is not None:  # It may have passed during the computation, and must get a new timer.
+            self._plan_due = max(self._plan_due, Monotonic(now + DEBOUNCE_S))
+        self._plan_due = earliest(self._plan_due, self._next_plan_at(now, pending.now_ms, plan))
+        if pending.state.settings == self._state.settings and self._exclusions(now) == self._planned_exclusions:
+            yield from self._start_moves(now, _still_valid(plan.moves, pending.state, self._state))
 
     def _start_moves(self, now: Monotonic, moves: Sequence[PlannedMove]) -> Iterator[Action]:
         """Propose the moves that the limits and the throttle allow, and queue the rest."""
+        if self._is_damped(now):
+            moves = [move for move in moves if move.kind in (MoveKind.REPAIR, MoveKind.DRAIN)]
         admission = self._throttle.begin_round(now, self._state)
         moves = within_budgets(moves, self._state, self._settings, admission.may_start)
         self._waiting = tuple(move for move in moves if not move.within_budget)[:WAITING_MAX]
@@ -250,6 +294,24 @@ class BalanceControl:
         if plan.wake_ms is not None:
             waits_s.append(max((plan.wake_ms - now_ms) / 1_000, WAITING_S))
         return Monotonic(now + max(min(waits_s), self.plan_interval_s)) if waits_s else None
+
+
+def _still_valid(moves: Sequence[PlannedMove], planned: State, current: State) -> Sequence[PlannedMove]:
+    """Return the moves whose shard and workers have not changed since they were planned."""
+    if planned is current:
+        return moves
+    changed = {
+        name
+        for name, node in planned.nodes.items()
+        if placement_inputs(node) != placement_inputs(current.nodes.get(name))
+    }
+    return [
+        move
+        for move in moves
+        if (shard := planned.shards[move.shard_id]) is current.shards.get(move.shard_id)
+        and move.shard_id not in current.move_of_shard
+        and changed.isdisjoint((move.target, *shard.replicas))
+    ]
 
 
 def _start_move(move: PlannedMove) -> command_pb2.StartMove:

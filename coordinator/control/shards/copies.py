@@ -109,6 +109,14 @@ class CopyControl:
                         found[shard.id].eligible_node_id = copy.node_id
         return list(found.values())
 
+    def notable_health(self) -> list[cluster_pb2.ShardHealth]:
+        """Return the health of the shards for which the workers' reports add something to the replicated state."""
+        shard_ids = self._reports.doubtful_shards()
+        shard_ids.update(
+            shard.id for copies in self._copies.values() for copy in copies for shard in self._overlapping(copy)
+        )
+        return self.health([shard for shard_id in sorted(shard_ids) if (shard := self._state.shards.get(shard_id))])
+
     def plan_recovery(self, now: Monotonic, shard: Shard, node_id: str) -> command_pb2.RecoverShard:
         """Return the command that recovers a shard from a worker's newest copy, or empty if `node_id` is empty.
 
@@ -228,7 +236,7 @@ class CopyControl:
     def _unavailable_reason(self, shard: Shard) -> str:
         if not shard.is_initialized:
             return "it is not initialized yet"
-        if not self._state.nodes[shard.primary].is_serving:
+        if (primary := self._state.nodes.get(shard.primary)) is None or not primary.is_serving:
             return f"its primary {shard.primary} is not running"
         report = self._reports.loss(shard.primary, shard) or self._reports.of(shard.primary, shard)
         if report is not None and report.progress == LOST:

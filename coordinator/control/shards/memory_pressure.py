@@ -24,6 +24,7 @@ from coordinator.control.proposals import Proposals
 from coordinator.control.shards.reports import Reports
 from coordinator.control.shards.stalls import Stalls
 from coordinator.control.shards.stats import StatsTracker
+from coordinator.machine.shard_index import shards_naming
 from coordinator.machine.state import State
 from coordinator.model import Monotonic, MoveKind, Node, Shard, WallMs
 
@@ -190,4 +191,4 @@ class MemoryPressureControl:
             stats = self._stats.of(shard)
             return stats.bytes if stats is not None else 0, -shard.id
 
-        return max(filter(fits, self._state.shards.values()), key=size, default=None)
+        return max(filter(fits, shards_naming(self._state, name)), key=size, default=None)

@@ -29,6 +29,7 @@ from coordinator.control.interface import Action, Applied, Event, ProposalEnded,
 from coordinator.control.proposals import Proposals
 from coordinator.control.shards.reports import LOST, Reports
 from coordinator.control.timers import earliest
+from coordinator.machine.shard_index import shards_naming
 from coordinator.machine.state import NodeChanged, ShardChanged, State
 from coordinator.model import Monotonic, Shard, WallMs
 
@@ -36,8 +37,8 @@ BATCH_DELAY_S = 0.02
 """Delay that coalesces a burst of reports into one command."""
 BATCH_INTERVAL_S = 0.2
 """Minimum interval between InitializeShards commands. Reports for 256 new stores arrive over several seconds."""
-INITIALIZED_PER_COMMAND = 5_000
-"""75 kB at 15 bytes per shard, far below the command size limit."""
+INITIALIZED_PER_COMMAND = 500
+"""Applying a command blocks the event loop for about 50 us per shard."""
 SUCCESSOR_POLL_S = 0.2
 """Polling interval while waiting for a responsive replica to take over."""
 INITIALIZE = "initialize"
@@ -125,8 +126,10 @@ class ReplicaControl:
                 if (gone := change.before) and (change.after is None or change.after.incarnation != gone.incarnation):
                     self._hold_ends.pop((gone.id, gone.incarnation), None)
                 if change.after is not None and not change.after.is_serving:
-                    self._failing |= {shard.id for shard in event.state.shards.values() if self._needs_failover(shard)}
-                affected |= self._failing
+                    held = shards_naming(event.state, change.after.id)
+                    self._failing |= {shard.id for shard in held if self._needs_failover(shard)}
+                if change.after is not None:
+                    affected |= self._failing.intersection(event.state.shard_index.get(change.after.id, ()))
         return affected
 
     def _on_shard_changed(self, now: Monotonic, change: ShardChanged) -> None:

@@ -85,6 +85,15 @@ class Reports:
         epoch_min = shard.recovery.epoch if shard.recovery is not None else 0
         return status if status is not None and status.progress == LOST and status.epoch >= epoch_min else None
 
+    def doubtful_shards(self) -> set[int]:
+        """Return the ids of the shards with a replica that was last reported as lost or unconfirmed."""
+        return {
+            shard_id
+            for by_shard in self._statuses.values()
+            for shard_id, status in by_shard.items()
+            if status.is_unconfirmed or status.progress == LOST
+        }
+
     def of_successor(self, node_id: str, shard: Shard) -> ReplicaStatus | None:
         """Return a successor's report for its reserved epoch, or None before the handoff."""
         status = self._statuses.get(node_id, {}).get(shard.id)

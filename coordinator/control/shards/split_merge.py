@@ -14,7 +14,7 @@ lower shard's workers.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.config.settings import PlacementSettings
@@ -35,13 +35,24 @@ BACKOFF_S = 60.0
 BACKOFF_S_MAX = 3600.0
 CHECK_S = 5.0
 """Polling interval for pending splits and merges."""
+CANDIDATES_PER_EVENT_MAX = 256
+CHECK_S_PER_CANDIDATE = 0.000_1
+"""A check sorts all candidates. With many of them, it runs at intervals instead of after every report."""
 ALIGN_REASON = "preparing to merge with shard"
 
 
 class SplitMergeControl:
     """Proposes automatic splits and merges."""
 
-    def __init__(self, state: State, settings: PlacementSettings, stats: StatsTracker, tokens: Tokens) -> None:
+    def __init__(
+        self,
+        state: State,
+        settings: PlacementSettings,
+        stats: StatsTracker,
+        tokens: Tokens,
+        is_damped: Callable[[Monotonic], bool] = lambda now: False,
+    ) -> None:
+        self._is_damped = is_damped
         self._state = state
         self._settings = settings
         self._stats = stats
@@ -49,6 +60,9 @@ class SplitMergeControl:
         self._by_lo = {shard.lo: shard.id for shard in state.shards.values()}
         self._by_hi = {shard.hi: shard.id for shard in state.shards.values()}
         self._large: set[int] = set()
+        self._oversized: set[int] = set()
+        """Shards that were last reported with more than SPLIT_MERGE_BYTES_MAX."""
+        self._next_check_at = Monotonic(float("-inf"))
         self._small_since: dict[tuple[int, int], Monotonic] = {}
         """When each pair of adjacent shards became small enough to merge."""
         self._backoffs: dict[int, tuple[Monotonic, int]] = {}
@@ -59,8 +73,9 @@ class SplitMergeControl:
         """Return a warning if shards exceed `users_max` but are too large to split automatically."""
         large = sorted(
             (-users, shard.id, self._bytes(shard) >> 20)
-            for shard in self._state.shards.values()
-            if self._bytes(shard) > SPLIT_MERGE_BYTES_MAX
+            for shard_id in self._oversized
+            if (shard := self._state.shards.get(shard_id))
+            and self._bytes(shard) > SPLIT_MERGE_BYTES_MAX
             and (users := self._users(shard) or 0) > self._settings.users_max
         )
         if not large:
@@ -109,6 +124,7 @@ class SplitMergeControl:
                 if ends.get(at) == before.id:
                     del ends[at]
             self._large.discard(before.id)
+            self._oversized.discard(before.id)
             self._backoffs.pop(before.id, None)
             for pair in [pair for pair in self._small_since if before.id in pair]:
                 del self._small_since[pair]
@@ -131,6 +147,13 @@ class SplitMergeControl:
             self._large.add(shard_id)
         else:
             self._large.discard(shard_id)
+        if self._bytes(shard) > SPLIT_MERGE_BYTES_MAX:
+            self._oversized.add(shard_id)
+        else:
+            self._oversized.discard(shard_id)
+        if len(self._state.shards) <= self._settings.shards:
+            self._small_since.clear()  # No merge is allowed.
+            return
         for lower_id, upper_id in ((self._by_hi.get(shard.lo), shard_id), (shard_id, self._by_lo.get(shard.hi))):
             if lower_id is None or upper_id is None:
                 continue
@@ -154,11 +177,16 @@ class SplitMergeControl:
     # Decisions
 
     def _step(self, now: Monotonic) -> Step:
+        if now < self._next_check_at:
+            self._wake_at = self._next_check_at
+            return Step((), self._wake_at)
+        if (candidates := len(self._large) + len(self._small_since)) > CANDIDATES_PER_EVENT_MAX:
+            self._next_check_at = Monotonic(now + candidates * CHECK_S_PER_CANDIDATE)
         self._wake_at = None
         if not self._large and not self._small_since:
             return Step()
         actions: list[Action] = []
-        if not self._state.settings.rebalance_paused:
+        if not self._state.settings.rebalance_paused and not self._is_damped(now):
             actions += self._split(now)
             actions += self._merge(now)
         merge_times = [Monotonic(since + self._settings.merge_after_s) for since in self._small_since.values()]

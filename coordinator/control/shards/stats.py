@@ -97,10 +97,10 @@ class StatsTracker:
         """Return the corrupt last replicas that are still serving, sorted by shard id."""
         found = [
             CorruptCopy(shard_id, node_id, stats.corruption)
-            for shard_id, (node_id, stats) in sorted(self._stats.items())
+            for shard_id, (node_id, stats) in self._stats.items()
             if stats.corruption and (shard := state.shards.get(shard_id)) is not None and shard.primary == node_id
         ]
-        return tuple(found)
+        return tuple(sorted(found, key=lambda copy: copy.shard_id))
 
     def progress(self, state: State, move: Move) -> CopyProgress | None:
         """Return a move's copy progress, or None if it is not copying or has not reported."""

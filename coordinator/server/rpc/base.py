@@ -8,9 +8,9 @@ from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.control.shards.stats import CopyProgress
 from coordinator.discovery.interface import Discovery
 from coordinator.model.errors import RefusalReason, Refused
-from coordinator.placement import Planner
 from coordinator.placement.plan import PlannedMove
 from coordinator.server.leader import LeaderDriver
+from coordinator.server.rpc.admission import AdmissionControl
 from coordinator.server.rpc.context import MasterContext
 from coordinator.server.rpc.forward import Forwarder, MasterChannels
 from coordinator.server.telemetry.event_log import EventLog
@@ -26,7 +26,7 @@ class ClusterParts:
     channels: MasterChannels
     event_log: EventLog
     discovery: Discovery
-    planner: Planner
+    admission: AdmissionControl
 
 
 def planned_move_to_proto(move: PlannedMove) -> cluster_pb2.PlannedMove:

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
@@ -23,6 +24,7 @@ from coordinator.model import NEVER_MS, Clock, WallMs
 from coordinator.model.errors import (
     CoordinatorError,
     DefiniteError,
+    Expired,
     InvalidRequest,
     NoLeader,
     OutcomeUnknown,
@@ -31,6 +33,7 @@ from coordinator.model.errors import (
 )
 from coordinator.raft.node import RaftNode
 from coordinator.raft.protocol.proposals import check_size
+from coordinator.runtime.loop_budget import LoopBudget
 from coordinator.security.credentials import Credentials
 from coordinator.serving import Call, Master
 
@@ -46,6 +49,14 @@ LEADER_WAIT_S = 3.0
 VERSION_WAIT_S = 2.0
 """A new cluster starts at version 1 and is raised once its first leader has reached every master."""
 REQUEST_ID_BYTES_MAX = 200
+
+
+@dataclass(slots=True)
+class _CommandGroup:
+    """The commands that the calls of one batch submitted in this event loop iteration."""
+
+    commands: list[command_pb2.Command] = field(default_factory=list)
+    results: asyncio.Task[list[command_pb2.CommandResult]] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +76,10 @@ class MasterContext:
     """See `Master.heartbeat`."""
     count_proposal: Callable[[str, str, int], None] = lambda source, outcome, count: None
     """Metrics callback for finished proposals: (source, outcome, count)."""
+    budget: LoopBudget = field(default_factory=LoopBudget)
+    """Shared by all bulk work on the Raft loop."""
+    _groups: dict[int, _CommandGroup] = field(default_factory=dict, compare=False, repr=False)
+    """By `id` of the batch's call."""
     _shared: dict[object, Any] = field(default_factory=dict, compare=False, repr=False)
 
     def shared(self, create: Callable[[Master], T]) -> T:
@@ -101,6 +116,8 @@ class MasterContext:
         if consistency != cluster_pb2.CONSISTENCY_STALE:
             await self.wait_for_leader(min(LEADER_WAIT_S, time_left_s(call)))
             await self.raft.read_barrier(time_left_s(call))
+        if call is not None:
+            await self.budget.wait()  # One barrier can release hundreds of reads.
         return self.raft.state
 
     async def submit(self, command: command_pb2.Command, request_id: str, call: Call | None) -> command_pb2.Applied:
@@ -129,23 +146,50 @@ class MasterContext:
             command.request_id = request_id or uuid.uuid4().hex
             command.cause = command.cause or command.request_id
             check_size(command.ByteSize(), self.config.raft.command_bytes_max)
-        await self.wait_for_leader(min(LEADER_WAIT_S, time_left_s(call)))
-        for command, _ in requests:
+        if not self.leader_id:
+            await self.wait_for_leader(min(LEADER_WAIT_S, time_left_s(call)))
+        commands = [command for command, _ in requests]
+        for command in commands:
             if refusal_if_disabled(command, self.raft.state.cluster_version):
                 await self._wait_until_enabled(command, call)
+        if (group := self._groups.get(id(call))) is None:
+            results = await self._commit(commands, call)
+        else:
+            start = len(group.commands)
+            group.commands += commands
+            group.results = group.results or asyncio.create_task(self._commit_group(group, call))
+            results = (await group.results)[start : start + len(commands)]
+        for result in results:
+            if result.HasField("refusal"):
+                raise Refused(RefusalReason(result.refusal.code), result.refusal.message)
+        return [result.applied for result in results]
+
+    @contextmanager
+    def grouping_commands(self, call: Call) -> Iterator[None]:
+        """Let concurrent submissions of one call share log entries. They share its deadline and cancellation."""
+        self._groups[id(call)] = _CommandGroup()
+        try:
+            yield
+        finally:
+            del self._groups[id(call)]
+
+    async def _commit_group(self, group: _CommandGroup, call: Call | None) -> list[command_pb2.CommandResult]:
+        commands, group.commands, group.results = group.commands, [], None
+        return await self._commit(commands, call)
+
+    async def _commit(
+        self, commands: Sequence[command_pb2.Command], call: Call | None
+    ) -> list[command_pb2.CommandResult]:
         results: list[command_pb2.CommandResult] = []
-        for entry, count in batches([command for command, _ in requests], self.config.raft.command_bytes_max):
+        for entry, count in batches(commands, self.config.raft.command_bytes_max):
             try:
                 results += await self._propose(entry, count, call)
             except DefiniteError as error:
                 if not results:
                     raise
-                done = f"only {len(results)} of {len(requests)} changes were applied"
+                done = f"only {len(results)} of {len(commands)} changes were applied"
                 raise OutcomeUnknown(f"{done}: {error}; retry with the same request id") from None
-        for result in results:
-            if result.HasField("refusal"):
-                raise Refused(RefusalReason(result.refusal.code), result.refusal.message)
-        return [result.applied for result in results]
+        return results
 
     async def _wait_until_enabled(self, command: command_pb2.Command, call: Call | None) -> None:
         """Wait briefly for the cluster version that a command needs. Raises Refused if it stays too low."""
@@ -164,7 +208,12 @@ class MasterContext:
         failure: CoordinatorError | None = None
         results: list[command_pb2.CommandResult | None] = [None] * count
         try:
-            result = await self.raft.propose(entry, min(time_left_s(call), self.config.raft.propose_timeout_s))
+            if not (left_s := time_left_s(call)):
+                raise Expired("too little time is left to commit the change; retry with a longer timeout")
+            # A batch gains little from waiting for more proposals.
+            result = await self.raft.propose(
+                entry, min(left_s, self.config.raft.propose_timeout_s), is_urgent=count > 1
+            )
             answered = results_of(result, count)
             results[:] = answered
         except CoordinatorError as error:

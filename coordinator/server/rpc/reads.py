@@ -7,10 +7,7 @@ the caller requests a stale read. All other calls read the local state.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Mapping
-
-from immutables import Map
+from collections.abc import AsyncIterator
 
 from coordinator import __version__
 from coordinator.api.v1 import cluster_pb2, session_pb2
@@ -18,13 +15,15 @@ from coordinator.config.loader import shared_digest
 from coordinator.control.shards.stats import CorruptCopy
 from coordinator.machine.codec import event_to_proto, move_to_proto, node_to_proto, settings_to_proto, shard_to_proto
 from coordinator.machine.machine import supported_version
+from coordinator.machine.shard_index import shards_naming
 from coordinator.machine.state import State
 from coordinator.model import Node, Shard, key_hash
 from coordinator.model.errors import CoordinatorError, InvalidRequest
-from coordinator.placement import ShardMap
+from coordinator.placement import Planner, ShardMap
 from coordinator.placement.plan import Plan
 from coordinator.raft.protocol.clocks import ClockStatus
 from coordinator.server.rpc.base import ClusterParts, not_found, planned_move_to_proto, progress_to_proto
+from coordinator.server.rpc.shard_listing import ShardListing
 from coordinator.server.telemetry.status import StatusInputs, fill_status
 from coordinator.serving import Call, server_parts
 
@@ -41,8 +40,9 @@ class ClusterReads:
         self._parts = parts
         self._master = parts.master
         self._settings_digest = shared_digest(parts.master.config)
-        self._mapped_shards: Map[int, Shard] | None = None
+        self._mapped_next_id = 0
         self._shard_map = ShardMap(())
+        self._listing = ShardListing(parts.master.budget)
 
     # The cluster and its masters
 
@@ -65,7 +65,7 @@ class ClusterReads:
         corrupt_copies: tuple[CorruptCopy, ...] = ()
         metrics: dict[str, session_pb2.NodeMetrics] = {}
         if control is not None:
-            shard_health, corrupt_copies = control.copies.health(list(state.shards.values())), control.corrupt_copies()
+            shard_health, corrupt_copies = control.copies.notable_health(), control.corrupt_copies()
             refusals = control.problems()
             connected = frozenset(node_id for node_id, live in control.sessions().items() if live.connected)
             reported = ((node_id, control.metrics(node_id)) for node_id in state.nodes)
@@ -90,6 +90,7 @@ class ClusterReads:
             corrupt_copies=corrupt_copies,
             metrics=metrics,
         )
+        await self._master.budget.wait()
         fill_status(response, state, inputs)
         return response
 
@@ -152,6 +153,7 @@ class ClusterReads:
             refuses_to_lead=clock.refuses_to_lead,
             certificate_expires_unix_ms=self._master.certificate_expires_ms,
             settings_digest=self._settings_digest,
+            rejected_per_s=self._parts.admission.rejected_per_s,
         )
 
     # Workers
@@ -161,28 +163,29 @@ class ClusterReads:
             state = await self._master.read(request.consistency, context)
             if request.node_id and request.node_id not in state.nodes:
                 raise not_found(f"worker {request.node_id!r}", "see `clusterctl nodes list`")
-            return cluster_pb2.ListNodesResponse(nodes=self._node_views(state, request.node_id))
+            return cluster_pb2.ListNodesResponse(nodes=await self._node_views(state, request.node_id))
 
         if request.consistency == STALE:
             return await handle_locally()
         return await self._parts.forwarder.answer(context, handle_locally, "ListNodes", request)
 
-    def _node_views(self, state: State, only: str) -> list[cluster_pb2.NodeView]:
-        loads = _loads(state)
+    async def _node_views(self, state: State, only: str) -> list[cluster_pb2.NodeView]:
         nodes = [state.nodes[only]] if only else sorted(state.nodes.values(), key=lambda node: node.id)
-        views = [self._node_view(node, loads) for node in nodes]
+        views: list[cluster_pb2.NodeView] = []
+        async for some in self._master.budget.slices(nodes):
+            views += [self._node_view(node, shards_naming(state, node.id)) for node in some]
         for part in server_parts():
             part.fill_nodes(views, state)
         return views
 
-    def _node_view(self, node: Node, loads: Mapping[str, Counter[str]]) -> cluster_pb2.NodeView:
-        load = loads[node.id]
+    def _node_view(self, node: Node, shards: list[Shard]) -> cluster_pb2.NodeView:
+        served = [shard.key_share for shard in shards if shard.primary == node.id]
         view = cluster_pb2.NodeView(
             node=node_to_proto(node),
-            primaries=load["primaries"],
-            replicas=load["replicas"],
-            joining=load["joining"],
-            key_share=load["hashes"] / (1 << 64),
+            primaries=len(served),
+            replicas=sum(node.id in shard.in_sync for shard in shards),
+            joining=sum(node.id in shard.joining for shard in shards),
+            key_share=sum(served),
             heartbeat_age_ms=-1,
         )
         control = self._parts.driver.control
@@ -198,14 +201,14 @@ class ClusterReads:
 
     async def ListShards(self, request: cluster_pb2.ListShardsRequest, context: Call) -> cluster_pb2.ListShardsResponse:
         async def handle_locally() -> cluster_pb2.ListShardsResponse:
-            return self._shards(await self._master.read(request.consistency, context), request)
+            return await self._shards(await self._master.read(request.consistency, context), request)
 
         if request.consistency == STALE or not request.with_stats:
             return await handle_locally()
         return await self._parts.forwarder.answer(context, handle_locally, "ListShards", request)
 
-    def _shards(self, state: State, request: cluster_pb2.ListShardsRequest) -> cluster_pb2.ListShardsResponse:
-        shards = state.shards.values()
+    async def _shards(self, state: State, request: cluster_pb2.ListShardsRequest) -> cluster_pb2.ListShardsResponse:
+        shards = shards_naming(state, request.node_id) if request.node_id else state.shards.values()
         if request.shard_ids:
             missing = [shard_id for shard_id in request.shard_ids if shard_id not in state.shards]
             if missing:
@@ -215,64 +218,67 @@ class ClusterReads:
             shards = [state.shards[shard_id] for shard_id in dict.fromkeys(request.shard_ids)]
         if request.node_id:
             shards = [shard for shard in shards if request.node_id in shard.replicas]
-        in_order = sorted(shards, key=lambda shard: shard.lo)
-        response = cluster_pb2.ListShardsResponse(
-            shards=[shard_to_proto(shard) for shard in in_order], generation=state.index
-        )
+        if request.shard_ids or request.node_id:
+            response = cluster_pb2.ListShardsResponse()
+            async for some in self._master.budget.slices(sorted(shards, key=lambda shard: shard.lo)):
+                response.shards.extend(map(shard_to_proto, some))
+        else:
+            response = await self._listing.response(state.shards)
+        response.generation = state.index
         control = self._parts.driver.control
         if request.with_stats and control is not None:
-            found = (control.shard_stats(shard) for shard in in_order)
-            response.stats.extend(stats for stats in found if stats is not None)
-            response.health.extend(control.copies.health(in_order))
+            async for some in self._master.budget.slices(sorted(shards, key=lambda shard: shard.lo)):
+                response.stats.extend(stats for shard in some if (stats := control.shard_stats(shard)) is not None)
+                response.health.extend(control.copies.health(some))
         return response
 
     async def LocateKeys(self, request: cluster_pb2.LocateKeysRequest, context: Call) -> cluster_pb2.LocateKeysResponse:
         if len(request.keys) > KEYS_MAX:
             raise InvalidRequest(f"{len(request.keys)} keys in one request; ask for at most {KEYS_MAX}")
         state = await self._master.read(request.consistency, context)
-        shards = self._map_of(state).locate_many(request.keys)
+        shards = [state.shards[shard.id] for shard in self._map_of(state).locate_many(request.keys)]
         response = cluster_pb2.LocateKeysResponse(generation=state.index)
-        addresses = {node.id: node.grpc_address for node in state.nodes.values()}
         for key, shard in zip(request.keys, shards, strict=True):
             response.locations.add(
                 key=key,
                 key_hash=key_hash(key),
                 shard_id=shard.id,
                 primary=shard.primary,
-                primary_address=addresses.get(shard.primary, ""),
+                primary_address=state.nodes[shard.primary].grpc_address if shard.primary else "",
                 in_sync=shard.in_sync,
                 epoch=shard.epoch,
             )
         return response
 
     def _map_of(self, state: State) -> ShardMap:
-        """Return the state's shard map, cached until a shard changes."""
-        # The maps of a state are immutable, so the same object means the same shards.
-        if self._mapped_shards is not state.shards:
+        """Return a map with the state's shard ids and key ranges. The other fields of its shards may be stale."""
+        # A shard's range never changes, and new shards always take new ids.
+        if self._mapped_next_id != state.next_shard_id:
             self._shard_map = ShardMap(state.shards.values())
-            self._mapped_shards = state.shards
+            self._mapped_next_id = state.next_shard_id
         return self._shard_map
 
     async def PlanRebalance(
         self, request: cluster_pb2.PlanRebalanceRequest, context: Call
     ) -> cluster_pb2.PlanRebalanceResponse:
         async def handle_locally() -> cluster_pb2.PlanRebalanceResponse:
-            return self._plan(await self._master.read(request.consistency, context))
+            return await self._plan(await self._master.read(request.consistency, context))
 
         if request.consistency == STALE:
             return await handle_locally()
         return await self._parts.forwarder.answer(context, handle_locally, "PlanRebalance", request)
 
-    def _plan(self, state: State) -> cluster_pb2.PlanRebalanceResponse:
-        plan = self._parts.planner.plan(state, self._master.clock.wall_ms())
+    async def _plan(self, state: State) -> cluster_pb2.PlanRebalanceResponse:
+        plan = await self._parts.driver.planning.dry_run(Planner.plan, state, self._master.clock.wall_ms())
         response = cluster_pb2.PlanRebalanceResponse(
-            moves=[planned_move_to_proto(move) for move in plan.moves],
             refusals=plan.refusals,
             peak_to_average_before=plan.peak_to_average_before,
             peak_to_average_after=plan.peak_to_average_after,
             key_share_moved=plan.key_share_moved,
             paused=state.settings.rebalance_paused,
         )
+        async for moves in self._master.budget.slices(plan.moves):
+            response.moves.extend(map(planned_move_to_proto, moves))
         for load in plan.loads:
             response.loads.add(
                 node_id=load.node_id,
@@ -319,17 +325,3 @@ class ClusterReads:
         )
         async for records in batches:
             yield cluster_pb2.StreamEventsResponse(events=[event_to_proto(record) for record in records])
-
-
-def _loads(state: State) -> Mapping[str, Counter[str]]:
-    """Count each worker's primaries, in-sync replicas, joining replicas, and key hashes served as primary."""
-    loads: defaultdict[str, Counter[str]] = defaultdict(Counter)
-    for shard in state.shards.values():
-        for node_id in shard.in_sync:
-            loads[node_id]["replicas"] += 1
-        for node_id in shard.joining:
-            loads[node_id]["joining"] += 1
-        if shard.primary:
-            loads[shard.primary]["primaries"] += 1
-            loads[shard.primary]["hashes"] += shard.hi - shard.lo
-    return loads

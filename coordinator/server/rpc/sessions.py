@@ -24,6 +24,7 @@ from grpc import aio
 from coordinator.api.v1 import session_pb2, session_pb2_grpc
 from coordinator.control import interface
 from coordinator.model.errors import Forbidden, InvalidRequest, Overloaded
+from coordinator.runtime.loop_budget import LoopBudget
 from coordinator.runtime.send_queue import SendQueue
 from coordinator.security.interceptor import caller_of
 
@@ -87,11 +88,17 @@ class Session:
             self._outgoing.put(last, is_bulk=True)
         self._wake.set()
 
-    async def pump(self, write: Callable[[session_pb2.OpenResponse], Awaitable[None]], build: AssignmentOf) -> None:
+    async def pump(
+        self, write: Callable[[session_pb2.OpenResponse], Awaitable[None]], build: AssignmentOf, budget: LoopBudget
+    ) -> None:
         """Send queued messages until the session ends."""
         while True:
             self._wake.clear()
             while self._outgoing:
+                if None in self._outgoing.control:
+                    await budget.wait()  # One log entry can change the assignment of every worker.
+                    if not self._outgoing:
+                        break
                 message = self._outgoing.pop()
                 if message is None:
                     message = session_pb2.OpenResponse(assignment=build(self.node_id))
@@ -210,8 +217,10 @@ class SessionServicer(session_pb2_grpc.SessionServiceServicer):
         hub: SessionHub,
         cluster_name: str,
         redirect_unless_leading: Callable[[], Awaitable[session_pb2.Redirect | None]],
+        budget: LoopBudget,
     ) -> None:
         self._hub = hub
+        self._budget = budget
         self._cluster_name = cluster_name
         self._redirect_unless_leading = redirect_unless_leading
 
@@ -267,7 +276,7 @@ class SessionServicer(session_pb2_grpc.SessionServiceServicer):
         context: aio.ServicerContext[session_pb2.OpenRequest, session_pb2.OpenResponse],
     ) -> None:
         """Relay messages in both directions until either side ends the stream."""
-        writer = asyncio.create_task(session.pump(context.write, self._hub.assignment))
+        writer = asyncio.create_task(session.pump(context.write, self._hub.assignment, self._budget))
         reader = asyncio.create_task(self._read(session, request_iterator))
         overflowed = asyncio.create_task(session.overflowed.wait())
         tasks: tuple[asyncio.Task[Any], ...] = (writer, reader, overflowed)
@@ -291,6 +300,7 @@ class SessionServicer(session_pb2_grpc.SessionServiceServicer):
             event = _to_event(session, request)
             if event is not None:
                 self._hub.report(session, event)
+            await self._budget.wait()
 
 
 async def _read_hello(request_iterator: AsyncIterator[session_pb2.OpenRequest]) -> session_pb2.Hello:

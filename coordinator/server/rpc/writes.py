@@ -14,6 +14,7 @@ from coordinator.api.v1 import cluster_pb2, command_pb2
 from coordinator.machine.codec import settings_to_proto
 from coordinator.model import MovePhase
 from coordinator.model.errors import RefusalReason, Refused, TimedOut
+from coordinator.placement import Planner
 from coordinator.server.rpc.base import ClusterParts, not_found, planned_move_to_proto
 from coordinator.server.rpc.context import time_left_s
 from coordinator.serving import Call, server_parts
@@ -45,7 +46,8 @@ class ClusterWrites:
         node = state.nodes.get(request.node_id)
         if node is None:
             raise not_found(f"worker {request.node_id!r}", "see `clusterctl nodes list`")
-        check = self._parts.planner.drain_check(state, request.node_id, self._master.clock.wall_ms())
+        planning = self._parts.driver.planning
+        check = await planning.dry_run(Planner.drain_check, state, node.id, self._master.clock.wall_ms())
         problems = list(check.problems)
         for part in server_parts():
             problems += part.drain_problems(state, node.id)

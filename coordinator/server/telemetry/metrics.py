@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter as Tally
 from collections.abc import Iterable
+from functools import cache
 
 from prometheus_client import CollectorRegistry, Counter, Histogram
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
@@ -15,12 +16,13 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
+from coordinator.machine.shard_summary import summarize_shards, unserved_primaries
 from coordinator.machine.state import Transition
 from coordinator.model import NodeState
 from coordinator.raft.node import RaftNode
 from coordinator.server.rpc.sessions import SessionHub
 from coordinator.server.telemetry.raft_metrics import RaftMetrics
-from coordinator.server.telemetry.status import is_unavailable, is_under_replicated
+from coordinator.server.telemetry.status import is_under_replicated
 
 CALL_SECONDS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 """Call latency buckets, in seconds. A commit on a single host is near the low end."""
@@ -61,6 +63,8 @@ class MasterMetrics:
             buckets=CALL_SECONDS,
             registry=self.registry,
         )
+        # Resolving labels costs more than recording a value.
+        self._calls_of, self._call_seconds_of = cache(self._calls.labels), cache(self._call_seconds.labels)
         self.registry.register(_StateCollector(raft, hub))
         self.registry.register(RaftMetrics(raft))
         ProcessCollector(registry=self.registry)
@@ -69,9 +73,9 @@ class MasterMetrics:
     def count_call(self, method: str, status: str, seconds: float) -> None:
         """Record a completed call. `method` is "/package.Service/Method"."""
         name = method.rpartition(".")[2]
-        self._calls.labels(name, status).inc()
+        self._calls_of(name, status).inc()
         if name.rpartition("/")[2] not in STREAMS:
-            self._call_seconds.labels(name).observe(seconds)
+            self._call_seconds_of(name).observe(seconds)
 
     def count_proposal(self, source: str, outcome: str, count: int) -> None:
         """Count finished proposals. `source` is "api" or "control"; `outcome` is "applied", "refusal" or an error."""
@@ -112,11 +116,10 @@ class _StateCollector(Collector):
 
     def _state_metrics(self) -> Iterable[Metric]:
         state = self._raft.state
-        shards = list(state.shards.values())
-        yield _gauge("shards", "Shards.", len(shards))
-        short = sum(is_under_replicated(shard, state) for shard in shards)
+        yield _gauge("shards", "Shards.", len(state.shards))
+        short = sum(is_under_replicated(shard, state) for shard in summarize_shards(state).impaired)
         yield _gauge("shards_short_of_replicas", "Shards with too few in-sync replicas.", short)
-        unavailable = sum(is_unavailable(shard, state) for shard in shards)
+        unavailable = sum(unserved_primaries(state).values())
         yield _gauge("shards_unavailable", "Shards without a serving primary.", unavailable)
         yield _gauge("moves_in_progress", "Moves in progress.", len(state.moves))
         yield _gauge("cluster_version", "Replicated cluster version.", state.cluster_version)

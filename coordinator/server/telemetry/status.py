@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 from coordinator.api.v1 import cluster_pb2, session_pb2, types_pb2
 from coordinator.control.shards.stats import CorruptCopy
+from coordinator.machine.shard_summary import shards_with_problems, summarize_shards
 from coordinator.machine.state import State
 from coordinator.model import Node, NodeState, Shard, WallMs
 from coordinator.model.clock import format_offset
@@ -64,20 +65,22 @@ def is_unavailable(shard: Shard, state: State) -> bool:
 
 def fill_status(response: cluster_pb2.GetStatusResponse, state: State, inputs: StatusInputs) -> None:
     """Fill in the counts and problems of a status response."""
-    shards = list(state.shards.values())
+    shards = shards_with_problems(state)
     response.cluster_id = state.cluster_id
     response.index = state.index
     response.time_unix_ms = state.time_ms
     response.masters.extend(inputs.masters)
     for node in state.nodes.values():
         response.nodes_by_state[node.state.name.lower()] += 1
-    response.shards = len(shards)
+    response.shards = len(state.shards)
     response.shards_short_of_replicas = sum(is_under_replicated(shard, state) for shard in shards)
     unserved = {health.shard_id for health in inputs.shard_health if health.unavailable_reason}
-    response.shards_unavailable = sum(
-        is_unavailable(shard, state) or not shard.is_initialized or bool(shard.restoring_from) or shard.id in unserved
+    unserved.update(
+        shard.id
         for shard in shards
+        if not shard.is_initialized or shard.restoring_from or shard.recovery or is_unavailable(shard, state)
     )
+    response.shards_unavailable = len(unserved)
     response.moves = len(state.moves)
     response.cluster_version = state.cluster_version
     for part in server_parts():
@@ -102,6 +105,7 @@ def problems(state: State, inputs: StatusInputs) -> list[str]:
     return [
         *_master_problems(inputs.masters, is_bootstrapped=True),
         *_config_problems(inputs.masters),
+        *_overload_problems(state, inputs),
         *_copy_problems(inputs.shard_health),
         *_corruption_problems(inputs.corrupt_copies),
         *_restore_problems(state),
@@ -141,6 +145,29 @@ def _master_problems(masters: Sequence[cluster_pb2.Master], *, is_bootstrapped: 
             advice = "; restart the unreachable masters" if unreachable else ""
             found.append(f"one more master failure will lose quorum{advice}")
     return [*found, *(message for master in masters if (message := clock_problem(master)))]
+
+
+def _overload_problems(state: State, inputs: StatusInputs) -> list[str]:
+    found = [
+        f"master {master.id} is overloaded and rejects {master.rejected_per_s:g} calls per second; "
+        "coordinator_grpc_calls_total in its /metrics shows which calls to reduce"
+        for master in inputs.masters
+        if master.rejected_per_s
+    ]
+    rates = {
+        name: metrics.rejected_per_s
+        for name, metrics in inputs.metrics.items()
+        if metrics.rejected_per_s and name in state.nodes and state.nodes[name].is_serving
+    }
+    if rates:
+        names = format_names(sorted(rates))
+        who = (
+            f"worker {names} is overloaded and rejects"
+            if len(rates) == 1
+            else f"workers {names} are overloaded and reject"
+        )
+        found.append(f"{who} {sum(rates.values()):g} requests per second; reduce the load or add workers")
+    return found
 
 
 def _config_problems(masters: Sequence[cluster_pb2.Master]) -> list[str]:
@@ -246,7 +273,9 @@ def _corruption_problems(corrupt_copies: Sequence[CorruptCopy]) -> list[str]:
 
 def _restore_problems(state: State) -> list[str]:
     by_backup: dict[str, list[Shard]] = {}
-    for shard in sorted((one for one in state.shards.values() if one.restoring_from), key=lambda one: one.id):
+    for shard in sorted(
+        (one for one in summarize_shards(state).impaired if one.restoring_from), key=lambda one: one.id
+    ):
         by_backup.setdefault(shard.restoring_from, []).append(shard)
     return [
         f"{_count(shards, 'shard')} unavailable until backup {backup_id} is loaded: {_ids(shards)}; "
@@ -256,7 +285,7 @@ def _restore_problems(state: State) -> list[str]:
 
 
 def _shard_problems(state: State) -> list[str]:
-    shards = sorted(state.shards.values(), key=lambda shard: shard.id)
+    shards = shards_with_problems(state)
     never_assigned = [shard for shard in shards if not shard.in_sync]
     quarantined = [shard for shard in shards if shard.quarantine]
     initializing = [
@@ -301,7 +330,7 @@ def _shard_problems(state: State) -> list[str]:
 
 
 def _node_problems(state: State, inputs: StatusInputs) -> list[str]:
-    holders = {name for shard in state.shards.values() for name in shard.in_sync}
+    holders = summarize_shards(state).holders
     found = []
     for node in sorted(state.nodes.values(), key=lambda node: node.id):
         message = _node_problem(node, inputs, has_shards=node.id in holders)

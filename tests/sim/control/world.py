@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import heapq
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
-from typing import assert_never
+from typing import Any, assert_never
 
 from coordinator.api.v1 import command_pb2, session_pb2, types_pb2
 from coordinator.config.settings import ClusterConfig
@@ -24,6 +25,7 @@ from coordinator.machine.state import State
 from coordinator.machine.validate import validate, validate_step
 from coordinator.model import Monotonic, WallMs
 from coordinator.model.errors import NoLeader, OutcomeUnknown
+from coordinator.placement.planner import Planner
 from tests.sim.control.worker import FakeWorker
 
 START_WALL_MS = 1_700_000_000_000
@@ -105,8 +107,22 @@ class World:
             self.rng,
             leader_id=f"m{self.term % 3 + 1}",
             term=self.term,
+            planning=self if self.seed % 2 else None,
         )
         self._advance(self.control)
+
+    def submit(
+        self, function: Callable[..., Any], state: State, *arguments: object, tables: Sequence[str] = ()
+    ) -> Future[Any]:
+        """Deliver a plan late, as the planner process does. Implements `Planning` for odd seeds."""
+        future = Future[Any]()
+
+        def finish() -> None:
+            future.set_result(function(Planner(self.config.placement), state, *arguments))
+            self.tell(interface.PlanReady())
+
+        self.after(self.rng.uniform(0.001, 0.3), finish)
+        return future
 
     def depose(self) -> None:
         """The leader is gone; every stream breaks."""

@@ -249,8 +249,7 @@ class _EventLog(logging.Handler):
         self._world = world
 
     def emit(self, record: logging.LogRecord) -> None:
-        line = record.getMessage()
-        self._world.note(line.partition(" s: ")[0] if "stalled for" in line else line)
+        self._world.note(record.getMessage())
 
 
 @contextmanager

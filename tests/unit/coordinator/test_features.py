@@ -77,7 +77,7 @@ def test_a_field_missing_from_the_draft_is_an_error(name: str) -> None:
 def test_every_field_of_the_state_is_saved_or_derived() -> None:
     """A field added to the state needs a place in the snapshot."""
     saved = {name.replace("_unix", "") for name in snapshot_pb2.Snapshot.DESCRIPTOR.fields_by_name}
-    rebuilt = {"tables", "move_of_shard", "result_order", "next_result_position"}
+    rebuilt = {"tables", "move_of_shard", "shard_index", "result_order", "next_result_position"}
     assert {field.name for field in fields(State)} - saved == rebuilt
 
 

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from concurrent.futures import Future
+from typing import Any
+
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.config.settings import PlacementSettings
 from coordinator.control.interface import Action, Applied, Propose
+from coordinator.control.planning import InlinePlanning
 from coordinator.control.shards.balance import DEBOUNCE_S, SETTLE_QUIET_S, SETTLE_S_MAX, WAITING_S, BalanceControl
 from coordinator.control.shards.stalls import AVOID_S, Stalls
-from coordinator.machine.state import State
 from coordinator.model import MovePhase, WallMs
 from coordinator.model.errors import NoLeader
-from coordinator.placement.plan import Exclusions, Plan
 from coordinator.placement.planner import Planner
 from tests.support.control_driver import ControlDriver, heartbeat, only, operations
 from tests.support.machine_driver import MachineDriver
@@ -18,16 +20,16 @@ from tests.support.machine_driver import MachineDriver
 SETTINGS = PlacementSettings(shards=8, tokens_per_weight=32, repair_delay_s=30.0, move_cooldown_s=60.0, moves_max=2)
 
 
-class CountingPlanner(Planner):
+class CountingPlanner(InlinePlanning):
     """The planner, counting how often it is asked."""
 
     def __init__(self) -> None:
-        super().__init__(SETTINGS)
+        super().__init__(Planner(SETTINGS))
         self.plans = 0
 
-    def plan(self, state: State, now_ms: WallMs, exclusions: Exclusions = Exclusions()) -> Plan:  # noqa: B008 - frozen
-        self.plans += 1
-        return super().plan(state, now_ms, exclusions)
+    def submit(self, function: Any, *arguments: Any, **options: Any) -> Future[Any]:
+        self.plans += function is Planner.plan
+        return super().submit(function, *arguments, **options)
 
 
 class Scene(ControlDriver):
@@ -124,7 +126,7 @@ def test_a_large_map_is_assigned_in_parts() -> None:
     scene.come("w1")
     scene.come("w2")
     actions = scene.advance(SETTLE_QUIET_S)
-    assert operations(actions) == ["assign_shards"] * 3
+    assert operations(actions) == ["assign_shards"], "one part at a time"
     assert all(len(action.command.SerializeToString()) < 1 << 19 for action in only(actions, Propose))
     assert scene.advance(1.0) == []
     scene.settle(actions)

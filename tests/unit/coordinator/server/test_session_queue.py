@@ -1,6 +1,7 @@
 """The order in which the leader sends queued session messages."""
 
 from coordinator.api.v1 import session_pb2
+from coordinator.runtime.loop_budget import LoopBudget
 from coordinator.server.rpc.sessions import Session
 
 
@@ -16,5 +17,5 @@ async def test_lease_grants_overtake_dispatches() -> None:
     session.put_assignment()
     session.put(session_pb2.OpenResponse(lease_grant=session_pb2.LeaseGrant()))
     session.end(session_pb2.OpenResponse(farewell=session_pb2.Farewell()), drop_queued=False)
-    await session.pump(write, lambda node_id: session_pb2.Assignment())
+    await session.pump(write, lambda node_id: session_pb2.Assignment(), LoopBudget())
     assert sent == ["assignment", "lease_grant", "launch_dispatch", "farewell"]

@@ -628,3 +628,19 @@ def test_whatever_happens_the_invariants_hold_and_the_machine_never_sleeps(steps
         assert driver.session.lease_until <= last_sent_at + LEASE_S
         assert driver.step.next_wake is not None
         assert generations == sorted(set(generations))
+
+
+def test_a_slow_leader_gets_more_time() -> None:
+    """The timeouts grow only for a master that timed out and that another master still names as the leader."""
+    driver = Driver()
+    driver.greet()
+    driver.wake()
+    assert driver.step.next_wake == driver.now + TIMES.connect_s
+    for _ in MASTERS[1:]:
+        driver.feed(StreamOpened(driver.stream))
+        driver.say(redirect=session_pb2.Redirect(leader_address=MASTERS[0]))
+    driver.wake()
+    assert driver.feed(MastersFound(MASTERS)) == (Dial(driver.stream, MASTERS[0]),)
+    assert driver.step.next_wake == driver.now + 2 * TIMES.connect_s
+    driver.feed(StreamOpened(driver.stream))
+    assert driver.step.next_wake == driver.now + 2 * TIMES.welcome_s

@@ -1,0 +1,1 @@
+"""Masters under overload and in large clusters."""

@@ -1,0 +1,44 @@
+"""Bulk work yields the event loop, and stalls are logged with their cause."""
+
+import asyncio
+import time
+
+import pytest
+
+from coordinator.runtime.loop_budget import BUDGET_S, LoopBudget
+from coordinator.runtime.stalls import StallMonitor
+
+
+def block(seconds: float) -> None:
+    time.sleep(seconds)
+
+
+async def test_a_stall_names_the_blocking_code(caplog: pytest.LogCaptureFixture) -> None:
+    """The warning separates fsync from other waiting and shows the stack."""
+    sync_s = 0.0
+    with StallMonitor(0.02, lambda: sync_s):
+        block(0.3)
+        sync_s = 0.1
+        await asyncio.sleep(0.001)
+    message = caplog.messages[0]
+    assert "0.10 s in fsync" in message
+    assert "waiting for a CPU or a blocking call" in message
+    assert f"it was in {__name__}.block:" in message
+
+
+async def test_timers_run_between_tasks_that_became_ready_together() -> None:
+    """A due timer does not wait for the whole burst, and cancelled waiters block nobody."""
+    budget, order = LoopBudget(), list[str]()
+
+    async def work() -> None:
+        await budget.wait()
+        block(BUDGET_S)
+        order.append("work")
+
+    tasks = [asyncio.create_task(work()) for _ in range(200)]
+    asyncio.get_running_loop().call_later(BUDGET_S / 2, order.append, "timer")
+    await asyncio.sleep(0)
+    for task in tasks[3:-1]:
+        task.cancel()
+    await asyncio.wait(tasks)
+    assert order == ["work", "timer", "work", "work", "work"]

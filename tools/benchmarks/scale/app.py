@@ -1,0 +1,15 @@
+"""The app that the real instances of the scale benchmark run."""
+
+import asyncio
+
+from worker_agent import App, Context
+
+app = App()
+
+
+@app.task(serial=True)
+async def turn(ctx: Context) -> None:
+    """Read the user's state, wait as for a short model call, and write the state."""
+    turns = await ctx.state.get("turns", 0)
+    await asyncio.sleep(0.1)
+    await ctx.state.put("turns", turns + 1)
