@@ -34,8 +34,9 @@ from coordinator.config.settings import ClusterConfig, WorkerSettings
 from coordinator.discovery import make_discovery
 from coordinator.discovery.interface import Discovery, Registration
 from coordinator.model import NEVER_MS, Clock, SystemClock, WallMs
+from coordinator.runtime.endpoints import local_address, worker_endpoints
 from coordinator.runtime.files import read_if_exists
-from coordinator.runtime.http import HttpServer, join_address, local_ip_for, split_address
+from coordinator.runtime.http import HttpServer
 from coordinator.runtime.lock import DirectoryLock
 from coordinator.runtime.threads import in_thread
 from coordinator.security import certificates
@@ -66,8 +67,6 @@ if TYPE_CHECKING:
     from worker_agent.tasks.gateway.server import Gateway
 
 ASSIGNMENT_FILE = "assignment.bin"
-WILDCARD_HOSTS = frozenset({"0.0.0.0", "::"})
-"""Listen addresses that cannot be advertised to other nodes."""
 STORES_DIRECTORY = "shards"
 HANDOFF_TIMEOUT_S = 1.0
 """How long shutdown waits for primaries to finish their in-flight writes."""
@@ -159,6 +158,7 @@ class WorkerAgent:
     # Startup
 
     async def _start(self, stack: AsyncExitStack) -> None:
+        self._endpoints = await in_thread(worker_endpoints, self._settings, self._config.masters)
         lock = DirectoryLock(self._directory)
         await in_thread(lock.acquire)
         stack.callback(lock.release)
@@ -179,7 +179,8 @@ class WorkerAgent:
         node = self._build_components(discovery, stored, credentials)
         stack.push_async_callback(self._guard.stop)
         await self._guard.start()
-        self.grpc_address = node.grpc_address = await self._advertised_address(await self._server.start())
+        grpc_bound = await self._server.start()
+        self.grpc_address = node.grpc_address = self._endpoints["grpc"].advertised(grpc_bound)
         # Closed a second time, because calls can be forwarded until the server has stopped.
         stack.push_async_callback(self._state.close)
         stack.push_async_callback(self._quotas.close)
@@ -191,8 +192,9 @@ class WorkerAgent:
         stack.push_async_callback(self._state.close)
         registry = make_registry(self._status)
         registry.register(self._dispatchers.metrics)
-        http = HttpServer(self._settings.http_address, self._health, registry, health_parts(self._status))
-        self.http_address = node.http_address = await self._advertised_address(await http.start())
+        http = HttpServer(self._endpoints["http"].bind, self._health, registry, health_parts(self._status))
+        http_bound = await http.start()
+        self.http_address = node.http_address = self._endpoints["http"].advertised(http_bound)
         stack.push_async_callback(http.stop)
         gateway_address = await self._start_gateway(credentials)
         stack.push_async_callback(self._close_gateway)
@@ -208,13 +210,15 @@ class WorkerAgent:
         self._driver.start()
         stack.push_async_callback(self._driver.close)
         if self._probes is not None:
-            stack.push_async_callback(_start_tasks(self._probes.run(self.grpc_address, self.http_address)))
+            stack.push_async_callback(
+                _start_tasks(self._probes.run(local_address(grpc_bound), local_address(http_bound)))
+            )
         if self._executor is not None:
             self._executor.start(node.incarnation, gateway_address, self._settings.gateway_tls)
 
     async def _start_gateway(self, credentials: Credentials | None) -> str:
         """Start the HTTP gateway and return its address, or "" if this worker has none."""
-        if not (self._settings.app and self._settings.gateway_address):
+        if (endpoint := self._endpoints.get("gateway")) is None:
             return ""
         from worker_agent.tasks.gateway.server import Gateway
 
@@ -226,9 +230,9 @@ class WorkerAgent:
             health=lambda: self._health()[1]["status"],
             payload_bytes_max=self._config.tasks.payload_bytes_max,
         )
-        address = await self._gateway.start()
+        address = await self._gateway.start(endpoint.bind)
         _log.info("HTTP gateway listening on %s", address)
-        return address
+        return endpoint.advertised(address)
 
     async def _close_gateway(self) -> None:
         if self._gateway is not None:
@@ -299,7 +303,7 @@ class WorkerAgent:
         self._quotas = QuotaService(self._shards, self._cluster.quotas, self._clock, state.min_in_sync)
         self._guard = Guard(self._config, node.id, credentials, cluster_id=lambda: self._session.cluster_id)
         self._server = WorkerServer(
-            self._settings.grpc_address,
+            self._endpoints["grpc"].bind,
             credentials,
             self._state,
             self._replication,
@@ -339,14 +343,6 @@ class WorkerAgent:
             lease_grace_s=0.5 * session.session_lease_s * (session.lease_margin - 1.0),
             tasks=self._cluster.tasks,
         )
-
-    async def _advertised_address(self, bound: str) -> str:
-        """Return the address to advertise, replacing a wildcard host with the local IP that routes to a master."""
-        host, port = split_address(bound)
-        if host not in WILDCARD_HOSTS or not self._config.masters:
-            return bound
-        master = self._config.masters[0].grpc_address
-        return join_address(await in_thread(local_ip_for, master, host), port)
 
     def _registration(self) -> Registration:
         held = self._assignments.views

@@ -20,10 +20,9 @@ from pathlib import Path
 from typing import Any
 
 import click
-from click.core import ParameterSource
 
 from coordinator import __version__
-from coordinator.config.loader import load, worker_settings
+from coordinator.config.loader import find_daemon_config, load, worker_settings
 from coordinator.config.settings import ClusterConfig, WorkerSettings
 from coordinator.model.errors import CoordinatorError
 from coordinator.runtime import logs, signals
@@ -50,9 +49,7 @@ def _option(flag: str, *names: str, **attributes: Any) -> Callable[[Callable[...
     "--config",
     "config_path",
     type=click.Path(dir_okay=False, path_type=Path),
-    default=Path("cluster.toml"),
-    show_default=True,
-    help="Cluster configuration file, the same on all masters and workers.",
+    help="Configuration file. Defaults to $CLUSTER_CONFIG, then ./cluster.toml, then CLUSTER__* variables alone.",
 )
 @_option("--id", "worker_id", required=True, help="Name of this worker, for example w1.")
 @_option("--join", metavar="HOST:PORT,...", help="HTTP address of one or more masters. Replaces --config.")
@@ -78,7 +75,7 @@ def _option(flag: str, *names: str, **attributes: Any) -> Callable[[Callable[...
 )
 @click.version_option(__version__, prog_name="worker-agent")
 def main(
-    config_path: Path,
+    config_path: Path | None,
     worker_id: str,
     join: str | None,
     token: str,
@@ -99,10 +96,11 @@ def main(
     SIGTERM or Ctrl-C starts a graceful shutdown. A second signal exits immediately. SIGHUP reloads the certificates,
     the Consul token and the log level.
     """
-    if join and click.get_current_context().get_parameter_source("config_path") is not ParameterSource.DEFAULT:
+    if join and config_path:
         raise click.UsageError("--join gets the configuration from the masters; omit --config")
     if not join and (token or directory):
         raise click.UsageError("--token and --dir require --join")
+    config_path = find_daemon_config(config_path)
     # Must be set before gRPC is imported. Child processes always exec, so gRPC's fork handlers would only add noise to
     # standard error.
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")

@@ -31,10 +31,10 @@ from coordinator.api.v1 import (
     task_pb2_grpc,
 )
 from coordinator.client.channels import server_options
+from coordinator.config.addresses import join_address, split_address
 from coordinator.model.errors import CoordinatorError
 from coordinator.runtime.grpc_errors import ErrorInterceptor
 from coordinator.runtime.grpc_handlers import Continuation, generic_handlers_only, wrap_handler
-from coordinator.runtime.http import join_address, split_address
 from coordinator.security.credentials import Credentials, add_port
 from worker_agent.tasks.dispatcher.service import TaskService
 
@@ -100,7 +100,8 @@ class WorkerServer:
         if bound_port == 0:
             await self.stop()
             raise CoordinatorError(
-                f"gRPC address {self._address} cannot be used; free the port or configure another grpc_address"
+                f"gRPC address {self._address} cannot be used; "
+                "free the port or configure another grpc_address or grpc_bind"
             )
         await self._server.start()
         await self._health.set("", health_pb2.HealthCheckResponse.SERVING)

@@ -13,7 +13,6 @@ from coordinator.cli.formatting import NOTHING
 from coordinator.cli.session import Group, Session, pass_session
 from coordinator.cli.structure import Plain
 from coordinator.cli.table import Column, paragraph, table
-from coordinator.config.loader import load
 from coordinator.model.errors import ConfigError
 from coordinator.security.certificates import (
     CA_NAME,
@@ -49,8 +48,8 @@ def _directory(session: Session, named: Path | None) -> Path:
         return named
     if (found := session.find_certificates()) is not None:
         return found
-    path = session.find_config(offline=True)
-    return Path(load(path).security.directory) if path is not None else Path(DIRECTORY_NAME)
+    config = session.load_config(offline=True)
+    return Path(config.security.directory if config else DIRECTORY_NAME)
 
 
 _directory_option = click.option(
@@ -235,10 +234,10 @@ def _days_left(info: CertificateInfo, now: datetime.datetime) -> int:
 
 
 def _cluster_name(session: Session) -> str:
-    path = session.find_config(offline=True)
-    if path is None:
+    config = session.load_config(offline=True)
+    if config is None:
         raise ConfigError(["cannot determine the cluster name; use --name CLUSTER or --config FILE"])
-    return load(path).name
+    return config.name
 
 
 def _iso(moment: datetime.datetime) -> str:

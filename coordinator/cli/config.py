@@ -8,12 +8,12 @@ import click
 
 from coordinator.cli.session import Group, Session, pass_session
 from coordinator.cli.table import paragraph
-from coordinator.config.loader import load
+from coordinator.config.loader import find_daemon_config, load
 from coordinator.config.settings import ClusterConfig
 from coordinator.model.errors import ConfigError
 
 
-def summary(path: Path, config: ClusterConfig) -> str:
+def summary(path: str, config: ClusterConfig) -> str:
     """Summarize a valid configuration in one line."""
     masters = ", ".join(f"{master.id} at {master.grpc_address}" for master in config.masters)
     return (
@@ -29,18 +29,20 @@ def config() -> None:
 
 
 @config.command("check")
-@click.argument("file", type=click.Path(path_type=Path))
+@click.argument("file", type=click.Path(path_type=Path), required=False)
 @pass_session
-def check(session: Session, file: Path) -> int:
+def check(session: Session, file: Path | None) -> int:
     """Check a cluster.toml for unknown keys, invalid values and conflicting options.
 
     Applies CLUSTER__SECTION__KEY environment overrides and reports every error with its line or variable. Does not
-    contact the cluster.
+    contact the cluster. Without FILE, checks what a daemon started here would use, which may be variables alone.
 
     \b
     Example:
       clusterctl config check cluster.toml
     """
+    file = find_daemon_config(file or (Path(session.config_path) if session.config_path else None))
+    source = str(file or "environment")
     try:
         found, problems = load(file), []
     except ConfigError as error:
@@ -50,8 +52,8 @@ def check(session: Session, file: Path) -> int:
 
     def text() -> str:
         if found is not None:
-            return paragraph(summary(file, found))
+            return paragraph(summary(source, found))
         return "\n".join(f"error: {problem}" for problem in problems)
 
-    session.show({"file": str(file), "valid": found is not None, "problems": list(problems)}, text)
+    session.show({"file": source, "valid": found is not None, "problems": list(problems)}, text)
     return 0 if found is not None else 1

@@ -23,8 +23,8 @@ from coordinator.cli.session import Session, pass_session
 from coordinator.cli.status import status_text
 from coordinator.cli.table import paragraph
 from coordinator.client import LINEARIZABLE, STALE, ClusterClient
-from coordinator.client.locator import CONFIG_NAME, quickstart_config, state_directory
-from coordinator.config.loader import load
+from coordinator.client.locator import quickstart_config, state_directory
+from coordinator.config.loader import CONFIG_NAME, load
 from coordinator.dev import check, demo, quickstart
 from coordinator.dev.app import EXAMPLE_APP, Schemas, has_loop_task, inspect_app, submit_example
 from coordinator.dev.consul_agent import DEFAULT_PORTS, ConsulAgent

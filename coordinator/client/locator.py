@@ -3,6 +3,7 @@
 The configuration file is the first of: the argument, $CLUSTER_CONFIG, ./cluster.toml, this machine's quickstart.
 A running quickstart takes precedence over a ./cluster.toml that has no certificates, such as the checkout's reference
 file. It never overrides a usable file, which would send an operator's commands to the wrong cluster.
+If CLUSTER__MASTERS__* variables are set, no file is needed and the quickstart is ignored.
 
 The certificate directory is the first of: the argument, $CLUSTER_CERTIFICATES, the one in the configuration.
 """
@@ -15,14 +16,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from coordinator.config.loader import load
+from coordinator.config.environment import CONFIG_VARIABLE, defines_masters
+from coordinator.config.loader import CONFIG_NAME, load
+from coordinator.config.settings import ClusterConfig
 from coordinator.model.errors import ConfigError
 from coordinator.security.credentials import Credentials, client_credentials, load_credentials
 
 QUICKSTART_ADDRESSES = ("127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103")
-CONFIG_VARIABLE = "CLUSTER_CONFIG"
 CERTIFICATES_VARIABLE = "CLUSTER_CERTIFICATES"
-CONFIG_NAME = "cluster.toml"
 PROBE_TIMEOUT_S = 0.2
 
 StrPath = str | os.PathLike[str]
@@ -46,13 +47,18 @@ class ClusterLocator:
         if explicit := _explicit_path(self.config_path, CONFIG_VARIABLE):
             return explicit
         local, quickstart = Path(CONFIG_NAME), quickstart_config()
-        if not quickstart.is_file():
+        if defines_masters() or not quickstart.is_file():
             return local if local.is_file() else None
         if not local.is_file():
             return quickstart
         if offline or self.find_certificates() or not _lacks_certificates(local):
             return local
         return quickstart if _is_running(quickstart) else local
+
+    def load_config(self, *, offline: bool = False) -> ClusterConfig | None:
+        """Load the configuration from the file of `find_config` or from the environment, if there is one."""
+        path = self.find_config(offline=offline)
+        return load(path) if path is not None or defines_masters() else None
 
     def find_certificates(self) -> Path | None:
         """Return the certificate directory given as an argument or in the environment, if any."""
@@ -63,18 +69,18 @@ class ClusterLocator:
         if self.addresses:
             return self.addresses, "--address"
         path = self.find_config()
-        if path is None:
+        if path is None and not defines_masters():
             return QUICKSTART_ADDRESSES, "the quickstart's ports, because no configuration was found"
         config = load(path)
         if not config.masters:
             raise ConfigError([f"{path}: no masters configured; add a [masters.ID] table"])
-        return tuple(master.grpc_address for master in config.masters), str(path)
+        return tuple(master.grpc_address for master in config.masters), str(path or "the environment")
 
     def credentials(self) -> Credentials | None:
         """Load the client's credentials. Return None for a plaintext cluster."""
-        directory, path = self.find_certificates(), self.find_config()
-        if path is not None and not (directory is not None and self.addresses):
-            return client_credentials(load(path), self.identity_name, directory)
+        directory = self.find_certificates()
+        if not (directory is not None and self.addresses) and (config := self.load_config()):
+            return client_credentials(config, self.identity_name, directory)
         if directory is None:
             raise ConfigError(
                 [

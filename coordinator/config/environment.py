@@ -7,7 +7,13 @@ from coordinator.config.schema import Table
 from coordinator.config.toml import KeyPath
 
 PREFIX = "CLUSTER__"
+CONFIG_VARIABLE = "CLUSTER_CONFIG"
 CONSUL_TOKEN_VARIABLE = "CONSUL_HTTP_TOKEN"
+
+
+def defines_masters() -> bool:
+    """Return whether the environment names masters, which makes a configuration file optional."""
+    return any(name.upper().startswith(f"{PREFIX}MASTERS__") for name in os.environ)
 
 
 def override_values() -> set[str]:

@@ -12,7 +12,13 @@ import re
 import tomllib
 
 from coordinator.config.diagnostics import Report
-from coordinator.config.environment import CONSUL_TOKEN_VARIABLE, apply_overrides, override_values
+from coordinator.config.environment import (
+    CONFIG_VARIABLE,
+    CONSUL_TOKEN_VARIABLE,
+    apply_overrides,
+    defines_masters,
+    override_values,
+)
 from coordinator.config.reader import Reader
 from coordinator.config.rules import check_daemons
 from coordinator.config.schema import Table, format_table, list_options, to_table
@@ -21,13 +27,29 @@ from coordinator.config.settings import ClusterConfig, ConsulSettings, LoggingSe
 from coordinator.model.errors import ConfigError
 from coordinator.model.options import check_id
 
+CONFIG_NAME = "cluster.toml"
+
 # The plain options of ClusterConfig are in [cluster]; each of its other fields is a section.
 _CLUSTER_OPTIONS = [option for option in list_options(ClusterConfig) if not option.table_class]
 _SECTIONS = [option for option in list_options(ClusterConfig) if option.table_class]
 
 
-def load(path: pathlib.Path) -> ClusterConfig:
-    """Read a file, apply environment overrides and resolve directories relative to the file. Raises ConfigError."""
+def find_daemon_config(argument: pathlib.Path | None) -> pathlib.Path | None:
+    """Return `argument`, $CLUSTER_CONFIG or ./cluster.toml, or None if the environment replaces the file."""
+    if explicit := argument or os.environ.get(CONFIG_VARIABLE):
+        return pathlib.Path(os.path.expanduser(explicit))
+    return None if defines_masters() and not os.path.exists(CONFIG_NAME) else pathlib.Path(CONFIG_NAME)
+
+
+def load(path: pathlib.Path | None) -> ClusterConfig:
+    """Read a file, apply environment overrides and resolve directories relative to the file. Raises ConfigError.
+
+    With None, read only the environment, and resolve directories relative to the working directory.
+    """
+    if path is None:
+        document, report = Table(), Report("environment")
+        apply_overrides(document, report)
+        return _resolve_paths(_read(document, report), pathlib.Path.cwd())
     try:
         content = path.read_bytes()
     except FileNotFoundError:
@@ -41,8 +63,10 @@ def load(path: pathlib.Path) -> ClusterConfig:
         line = content.count(b"\n", 0, error.start) + 1
         byte = content[error.start]
         raise ConfigError([f"{path}:{line}: is not UTF-8: found the byte {byte:#04x}; save it as UTF-8"]) from None
-    config = parse(text, str(path), use_environment=True)
-    parent = path.parent.resolve()
+    return _resolve_paths(parse(text, str(path), use_environment=True), path.parent.resolve())
+
+
+def _resolve_paths(config: ClusterConfig, parent: pathlib.Path) -> ClusterConfig:
     key_file = config.llm.api_key_file
     return dataclasses.replace(
         config,

@@ -1,6 +1,6 @@
 """Rules that span daemons: unique ids and addresses, the number of masters, and plaintext only on loopback."""
 
-from coordinator.config.addresses import is_loopback
+from coordinator.config.addresses import is_loopback, is_wildcard
 from coordinator.config.diagnostics import Report
 from coordinator.config.settings import ClusterConfig
 from coordinator.config.toml import KeyPath
@@ -13,19 +13,21 @@ def check_daemons(config: ClusterConfig, report: Report) -> None:
     for table in (*daemons, ("worker",)):
         if config.security.mode == "plaintext" and report.values.get(tls := (*table, "gateway_tls")) is True:
             report.reject(tls, 'needs the worker\'s certificate; set security.mode = "mtls"')
-        for key in ("grpc_address", "peer_address", "http_address", "gateway_address"):
+        for key in ("grpc_address", "peer_address", "grpc_bind", "peer_bind"):
             path = (*table, key)
+            if config.security.mode == "plaintext" and report.is_valid(path) and not is_loopback(_text(report, path)):
+                risk = f"with {report.describe(path)} gives full access to anyone on the network"
+                report.reject(("security", "mode"), f'{risk}; use "mtls", or loopback addresses only')
+        for kind in ("grpc", "peer", "http", "gateway"):
+            path, bind = (*table, f"{kind}_address"), (*table, f"{kind}_bind")
             if not report.values.get(path) or not report.is_valid(path):
                 continue
             address = report.values[path]
-            if (
-                config.security.mode == "plaintext"
-                and key in ("grpc_address", "peer_address")
-                and not is_loopback(address)
-            ):
-                risk = f"with {report.describe(path)} gives full access to anyone on the network"
-                report.reject(("security", "mode"), f'{risk}; use "mtls", or loopback addresses only')
             host, _, port = address.lower().rpartition(":")
+            if int(port) and _text(report, bind).endswith(":0"):
+                report.reject(bind, f"needs a fixed port because {report.describe(path)} has one", path)
+            if is_wildcard(address):
+                host = str(table)  # It stands for a different address on each machine.
             # When workers are listed, [worker] only supplies their defaults.
             if int(port) and not (table == ("worker",) and config.workers):
                 first = listeners.setdefault(("127.0.0.1" if host == "localhost" else host, int(port)), path)
@@ -40,3 +42,7 @@ def check_daemons(config: ClusterConfig, report: Report) -> None:
             report.reject(daemon, f"has the same id as {report.describe(first)}; give every daemon a unique id")
     if len(config.masters) not in (1, 3, 5):
         report.reject(("masters",), f"has {len(config.masters)} entries; define 1, 3 or 5 [masters.ID] tables")
+
+
+def _text(report: Report, path: KeyPath) -> str:
+    return str(report.values.get(path, ""))

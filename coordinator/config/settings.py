@@ -36,8 +36,11 @@ from coordinator.provisioning.settings import ProvisionerSettings
 from coordinator.tasks.settings import TaskSettings
 
 ADDRESS = Check(check_address)
-WORKER_ADDRESS = Check(lambda address: check_address(address, port_min=0))
-GATEWAY_ADDRESS = Check(lambda address: check_address(address, port_min=0) if address else None)
+MASTER_BIND = Check(lambda address: check_address(address, allow_wildcard=True) if address else None)
+WORKER_ADDRESS = Check(lambda address: check_address(address, port_min=0, allow_wildcard=True))
+OPTIONAL_WORKER_ADDRESS = Check(lambda address: WORKER_ADDRESS.function(address) if address else None)
+AUTOMATIC_ADDRESS = "127.0.0.1:0"
+"""A free port on the interface that reaches the masters."""
 SERVICE_NAME = matches(
     r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?", "is not a service name; use 1 to 63 letters, digits and hyphens"
 )
@@ -54,6 +57,12 @@ class MasterSettings:
     """Raft address for the other masters."""
     http_address: Annotated[str, ADDRESS]
     """Address of /health and /metrics."""
+    grpc_bind: Annotated[str, MASTER_BIND] = ""
+    """Address to listen on, if it differs from grpc_address."""
+    peer_bind: Annotated[str, MASTER_BIND] = ""
+    """Address to listen on, if it differs from peer_address."""
+    http_bind: Annotated[str, MASTER_BIND] = ""
+    """Address to listen on, if it differs from http_address."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -261,12 +270,20 @@ class WorkerSettings:
     """Failure domain; empty for none. The replicas of a shard are spread across zones."""
     weight: Annotated[float, Range(0.01, 1000)] = 1.0
     """Share of the load relative to other workers."""
-    grpc_address: Annotated[str, WORKER_ADDRESS] = "127.0.0.1:0"
-    """gRPC address; port 0 picks a free port. Across machines, give each worker a reachable host and a fixed port."""
-    http_address: Annotated[str, WORKER_ADDRESS] = "127.0.0.1:0"
-    """Address of /health and /metrics, which are unauthenticated; port 0 picks a free port."""
-    gateway_address: Annotated[str, GATEWAY_ADDRESS] = "127.0.0.1:0"
-    """Address of the HTTP gateway, served by workers that run an app; port 0 picks a free port, and "" disables it."""
+    grpc_address: Annotated[str, WORKER_ADDRESS] = AUTOMATIC_ADDRESS
+    """Advertised gRPC address; port 0 picks a free port. If the masters are not on loopback, the default becomes the IP
+    address through which this machine reaches them. "0.0.0.0:PORT" advertises that IP address too, and listens on all
+    interfaces. The next two options work the same way."""
+    http_address: Annotated[str, WORKER_ADDRESS] = AUTOMATIC_ADDRESS
+    """Address of /health and /metrics, which are unauthenticated."""
+    gateway_address: Annotated[str, OPTIONAL_WORKER_ADDRESS] = AUTOMATIC_ADDRESS
+    """Address of the HTTP gateway, served by workers that run an app; "" disables it."""
+    grpc_bind: Annotated[str, OPTIONAL_WORKER_ADDRESS] = ""
+    """Address to listen on, if it differs from grpc_address, as with NAT or a published container port."""
+    http_bind: Annotated[str, OPTIONAL_WORKER_ADDRESS] = ""
+    """Address to listen on, if it differs from http_address."""
+    gateway_bind: Annotated[str, OPTIONAL_WORKER_ADDRESS] = ""
+    """Address to listen on, if it differs from gateway_address."""
     gateway_tls: bool = False
     """Serve the gateway over HTTPS with the worker's certificate."""
     labels: StringMap = ()

@@ -15,13 +15,13 @@ from typing import Any
 
 import psutil
 
-from coordinator.config.addresses import is_loopback
 from coordinator.config.loader import load, render, validate, worker_settings
 from coordinator.config.settings import ClusterConfig
 from coordinator.dev.daemons import STOP_TIMEOUT_S, program, running_with
 from coordinator.dev.errors import LocalError
 from coordinator.provisioning.provisioners.local import is_alive
 from coordinator.runtime import signals
+from coordinator.runtime.endpoints import worker_endpoints
 from coordinator.runtime.files import read_if_exists, write_durably
 from coordinator.security.certificates import Identity, Role, ca_files, issue, leaf_files
 from coordinator.security.provision import has_valid_certificate
@@ -48,7 +48,7 @@ class LocalWorker:
         return match[1] if match else None
 
     def build_config(self, cluster: ClusterConfig, **options: Any) -> ClusterConfig:
-        """Add this worker to the cluster's configuration. Raises ConfigError, LocalError.
+        """Add this worker to the cluster's configuration. Raises ConfigError.
 
         Each of JOIN_OPTIONS comes from `options` unless it is None, then from the cluster's entry for this worker. If
         there is no entry, it comes from an earlier join, then from the cluster's worker defaults.
@@ -69,9 +69,7 @@ class LocalWorker:
             workers=tuple(workers[name] for name in sorted(workers)),
         )
         validate(config)
-        address = workers[self.id].grpc_address
-        if is_loopback(address) and not all(is_loopback(master.grpc_address) for master in cluster.masters):
-            raise LocalError(f"remote masters cannot reach this worker at {address}; set --grpc-address HOST:PORT")
+        worker_endpoints(workers[self.id], cluster.masters)  # Fail before anything is written.
         return config
 
     def save_config(self, config: ClusterConfig) -> None:

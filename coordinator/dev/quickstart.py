@@ -15,8 +15,7 @@ from pathlib import Path
 
 from coordinator.api.v1 import types_pb2
 from coordinator.client import ClusterClient
-from coordinator.client.locator import CONFIG_NAME
-from coordinator.config.loader import parse, render
+from coordinator.config.loader import CONFIG_NAME, parse, render
 from coordinator.config.settings import ClusterConfig, DiscoverySettings, MasterSettings
 from coordinator.cron.model import PRIORITY_CLASSES, CronJobSpec
 from coordinator.dev.daemons import running_with

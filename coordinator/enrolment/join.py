@@ -26,7 +26,7 @@ from google.protobuf.message import DecodeError
 
 from coordinator.api.v1.enrolment_pb2 import GetWorkerConfigRequest, JoinRequest, JoinResponse
 from coordinator.api.v1.enrolment_pb2_grpc import EnrolmentServiceStub
-from coordinator.config.addresses import check_address, is_loopback
+from coordinator.config.addresses import check_address, split_address
 from coordinator.config.loader import parse, worker_settings
 from coordinator.config.settings import ClusterConfig
 from coordinator.enrolment.token import JOIN_PATH, JoinToken
@@ -39,7 +39,6 @@ from coordinator.model.errors import (
     Unreachable,
 )
 from coordinator.runtime.files import make_private_directory, read_if_exists, write_durably
-from coordinator.runtime.http import join_address, local_ip_for, split_address
 from coordinator.security import certificates, credentials, tls
 from coordinator.security.certificates import CertificateFiles, Role
 
@@ -110,19 +109,7 @@ def join_cluster(addresses: str, token_text: str, node_id: str, directory: Path)
     if saved != _read_saved(path, node_id):  # A full disk must not prevent a restart.
         saved.write(path)
     security = replace(config.security, directory=str(files.ca.parent))
-    return with_reachable_addresses(replace(config, data_directory=str(directory / "data"), security=security))
-
-
-def with_reachable_addresses(config: ClusterConfig) -> ClusterConfig:
-    """Replace the loopback hosts in [worker] with this machine's address, unless the masters are on loopback too."""
-    remote = (master.grpc_address for master in config.masters if not is_loopback(master.grpc_address))
-    host = next(filter(None, (local_ip_for(address, "") for address in remote)), "")
-    changes: dict[str, Any] = {
-        name: join_address(host, split_address(address)[1])
-        for name in ("grpc_address", "http_address", "gateway_address")
-        if host and (address := getattr(config.worker, name)) and is_loopback(address)
-    }
-    return replace(config, worker=replace(config.worker, **changes))
+    return replace(config, data_directory=str(directory / "data"), security=security)
 
 
 def verify_response(response: JoinResponse, request: JoinRequest, ca_hash: bytes) -> tuple[bytes, bytes]:

@@ -104,6 +104,8 @@ class RaftNode:
             found = settings.command_bytes_max
             raise ConfigError([f"raft.command_bytes_max is {found}; the maximum is {COMMAND_BYTES_LIMIT}"])
         own = addresses.pop(self_id)
+        if bind := next(master.peer_bind for master in masters if master.id == self_id):
+            own = parse_address(self_id, bind)
         self.self_id = self_id
         self._cluster_name = cluster_name
         self._directory = directory

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import logging
-import socket
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
@@ -16,9 +15,9 @@ from aiohttp import web
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
-from coordinator.model.errors import CoordinatorError, InvalidRequest
+from coordinator.config.addresses import join_address, split_address
+from coordinator.model.errors import CoordinatorError
 
-LOOPBACK = "127.0.0.1"
 BODY_BYTES_MAX = 1 << 14
 STOP_TIMEOUT_S = 1.0
 """How long requests in flight may take when the daemon stops."""
@@ -74,7 +73,7 @@ class HttpServer:
             await runner.cleanup()
             raise CoordinatorError(
                 f"HTTP address {self._address} cannot be used ({error.strerror or error}); "
-                f"free the port or configure another http_address"
+                f"free the port or configure another http_address or http_bind"
             ) from None
         self._runner = runner
         bound_port = int(runner.addresses[0][1])
@@ -112,29 +111,3 @@ class HttpServer:
     async def _handle_metrics(self, request: web.Request) -> web.Response:
         body = generate_latest(self._registry) + "".join([await render() for render in self._expositions]).encode()
         return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
-
-
-def split_address(address: str) -> tuple[str, int]:
-    """Parse "host:port", "[v6]:port", ":port" or "port". Raises InvalidRequest if the port is invalid."""
-    host, _, port_text = address.strip().rpartition(":")
-    host = host.removeprefix("[").removesuffix("]") or LOOPBACK
-    if not (port_text.isascii() and port_text.isdigit() and int(port_text) <= 65_535):
-        raise InvalidRequest(f"address {address!r} has no port between 0 and 65535; write host:port")
-    return host, int(port_text)
-
-
-def join_address(host: str, port: int) -> str:
-    """Format "host:port", with brackets around an IPv6 host."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-
-
-def local_ip_for(address: str, default: str) -> str:
-    """Return the local IP that routes to `address`, or `default`. Connecting a UDP socket sends no packets."""
-    host, port = split_address(address)
-    try:
-        family = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0][0]
-        with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect((host, port))
-            return str(probe.getsockname()[0])
-    except OSError:
-        return default

@@ -26,6 +26,7 @@ from coordinator.access import guard
 from coordinator.access.server import AccessService
 from coordinator.api.v1 import access_pb2_grpc, cluster_pb2, cluster_pb2_grpc, session_pb2, session_pb2_grpc
 from coordinator.client.channels import server_options
+from coordinator.config.addresses import split_address
 from coordinator.config.loader import master_settings
 from coordinator.config.settings import ClusterConfig
 from coordinator.discovery import make_discovery
@@ -33,11 +34,13 @@ from coordinator.discovery.interface import Registration
 from coordinator.model import Clock, SystemClock
 from coordinator.model.errors import CoordinatorError
 from coordinator.raft.node import RaftNode
+from coordinator.runtime.endpoints import check_master
 from coordinator.runtime.grpc_errors import ErrorInterceptor
 from coordinator.runtime.grpc_handlers import generic_handlers_only
-from coordinator.runtime.http import HttpServer, split_address
+from coordinator.runtime.http import HttpServer
 from coordinator.runtime.lock import DirectoryLock
 from coordinator.runtime.stalls import StallMonitor
+from coordinator.runtime.threads import in_thread
 from coordinator.security.certificates import Role
 from coordinator.security.credentials import add_port, daemon_credentials
 from coordinator.server.leader import LeaderDriver
@@ -130,7 +133,7 @@ class Master:
         posts = {path: partial(post, self._master) for part in server_parts() for path, post in part.http_posts.items()}
         expositions = [partial(render, self._master) for part in server_parts() for render in part.expositions]
         self._http = HttpServer(
-            self._settings.http_address,
+            self._settings.http_bind or self._settings.http_address,
             self._health_document,
             self._metrics.registry,
             posts=posts,
@@ -149,6 +152,7 @@ class Master:
 
     async def start(self) -> None:
         """Start serving and join the cluster. On CoordinatorError or OSError, nothing is left running."""
+        await in_thread(check_master, self._settings, self._config.masters)
         self._failure = asyncio.get_running_loop().create_future()
         try:
             self._lock.acquire()
@@ -202,7 +206,7 @@ class Master:
         access_pb2_grpc.add_DaemonAccessServiceServicer_to_server(self._guard, generic)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, generic)
         reflection.enable_server_reflection((*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME), server)
-        address = self._settings.grpc_address
+        address = self._settings.grpc_bind or self._settings.grpc_address
         require_free(address)
         if add_port(server, address, self._credentials) == 0:
             raise CoordinatorError(_bind_error(address, "gRPC cannot bind it"))
@@ -364,4 +368,4 @@ def require_free(address: str) -> None:
 
 
 def _bind_error(address: str, reason: str) -> str:
-    return f"gRPC address {address} cannot be used ({reason}); free the port or configure another grpc_address"
+    return f"gRPC address {address} cannot be used ({reason}); free the port or change grpc_address or grpc_bind"

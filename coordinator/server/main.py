@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 import click
 
 from coordinator import __version__
-from coordinator.config.loader import load, master_settings
+from coordinator.config.loader import find_daemon_config, load, master_settings
 from coordinator.config.settings import ClusterConfig
 from coordinator.model.errors import CoordinatorError
 from coordinator.runtime import logs, signals
@@ -49,18 +49,24 @@ _log = logging.getLogger(__name__)
     "--config",
     "config_path",
     type=click.Path(dir_okay=False, path_type=Path),
-    default=Path("cluster.toml"),
-    show_default=True,
-    help="Path to the configuration file shared by all masters and workers.",
+    help="Configuration file. Defaults to $CLUSTER_CONFIG, then ./cluster.toml, then CLUSTER__* variables alone.",
 )
-@click.option("--id", "master_id", required=True, help="This master's id in the configuration, for example m1.")
+@click.option(
+    "--id",
+    "master_id",
+    required=True,
+    envvar="COORDINATOR_ID",
+    show_envvar=True,
+    help="This master's id in the configuration, for example m1.",
+)
 @click.version_option(__version__, prog_name="coordinator")
-def main(config_path: Path, master_id: str) -> None:
+def main(config_path: Path | None, master_id: str) -> None:
     """Run one master of a cluster. The masters (usually three or five) replicate state with Raft.
 
     SIGTERM or Ctrl-C starts a clean shutdown, in which a leader first transfers leadership. A second signal exits
     immediately. SIGHUP reloads the certificates, the Consul token and the log level.
     """
+    config_path = find_daemon_config(config_path)
     try:
         config = load(config_path)
         master_settings(config, master_id)

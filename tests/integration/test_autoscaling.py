@@ -14,7 +14,7 @@ import pytest
 from coordinator.api.v1.scaling_pb2 import ScalingStatus
 from coordinator.api.v1.scaling_types_pb2 import ScalingDecision
 from coordinator.autoscaling.settings import PoolScalingSettings, ScalingRule, ScalingSettings
-from coordinator.client.locator import CONFIG_VARIABLE
+from coordinator.config.environment import CONFIG_VARIABLE
 from coordinator.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, make_config, wait_until
 from coordinator.dev.quickstart import save_directory

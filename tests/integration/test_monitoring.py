@@ -12,7 +12,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from coordinator.client import ClusterClient
-from coordinator.client.locator import CONFIG_VARIABLE
+from coordinator.config.environment import CONFIG_VARIABLE
 from coordinator.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.model.errors import InvalidRequest

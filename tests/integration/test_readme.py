@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.client.locator import CERTIFICATES_VARIABLE, CONFIG_VARIABLE, quickstart_config
+from coordinator.client.locator import CERTIFICATES_VARIABLE, quickstart_config
+from coordinator.config.environment import CONFIG_VARIABLE
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.dev.quickstart import wait_serving
 

@@ -15,7 +15,7 @@ import pytest
 from coordinator.api.v1 import task_pb2, types_pb2
 from coordinator.cli import main
 from coordinator.client import ClusterClient, connect_async
-from coordinator.client.locator import CONFIG_VARIABLE
+from coordinator.config.environment import CONFIG_VARIABLE
 from coordinator.config.loader import parse, render
 from coordinator.config.settings import ClusterConfig
 from coordinator.cron.codec import job_spec_to_proto

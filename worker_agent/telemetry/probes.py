@@ -11,8 +11,8 @@ import aiohttp
 
 from coordinator.balancing.health import Check, Verdict, layers
 from coordinator.balancing.settings import HealthSettings
+from coordinator.config.addresses import split_address
 from coordinator.discovery.interface import LayerCheck
-from coordinator.runtime.http import split_address
 
 WORKER_PATH = "/health/worker"
 """The worker's health without its application."""

@@ -19,6 +19,7 @@ from pathlib import Path
 
 import psutil
 
+from coordinator.config.addresses import is_loopback
 from coordinator.provisioning.provisioners.interface import Scope, inherited_environment
 from coordinator.runtime import signals
 from coordinator.runtime.files import make_private_directory
@@ -86,10 +87,13 @@ class LocalProvisioner:
     def _free_ports(self) -> dict[str, str]:
         """Override the fixed ports in [worker], which instances on one machine cannot share."""
         overrides = {}
-        for name in ("grpc_address", "http_address", "gateway_address"):
+        for name in ("grpc_address", "http_address", "gateway_address", "grpc_bind", "http_bind", "gateway_bind"):
             host, _, port = getattr(self._scope.config.worker, name).rpartition(":")
             if host and int(port):
                 overrides[f"CLUSTER__WORKER__{name.upper()}"] = f"{host}:0"
+                # "127.0.0.1:0" alone would select the address that reaches the masters.
+                if is_loopback(f"{host}:0") and name in ("http_address", "gateway_address"):
+                    overrides[f"CLUSTER__WORKER__{name.upper().replace('ADDRESS', 'BIND')}"] = f"{host}:0"
         return overrides
 
 

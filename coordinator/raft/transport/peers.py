@@ -130,7 +130,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
             self._listeners = await listen(own.host, own.port)
         except OSError as error:
             problem = f"peer port {own.host}:{own.port} of master {own.id} cannot be used: {error.strerror or error}"
-            raise ConfigError([f"{problem}; free the port or change peer_address"]) from None
+            raise ConfigError([f"{problem}; free the port or change peer_address or peer_bind"]) from None
 
     async def open(self) -> None:
         """Start accepting and dialing."""

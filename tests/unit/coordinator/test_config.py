@@ -238,7 +238,7 @@ SINGLE_FAULTS = [
     pytest.param('[worker]\nid = "w1"', "worker.id is not a known key", id="worker-id"),
     pytest.param("[workers.w1]\nweight = -1", "cluster.toml:6: workers.w1.weight = -1 is too small", id="weight"),
     pytest.param('[workers."a b"]', 'workers."a b" has an invalid id', id="id-of-worker"),
-    pytest.param('[worker]\ngrpc_address = "0.0.0.0:1"', "is a wildcard address", id="unspecified"),
+    pytest.param('[discovery.consul]\naddress = "0.0.0.0:1"', "is a wildcard address", id="unspecified"),
     pytest.param("[cron]\njobs = 3", "start each entry with [[cron.jobs]]", id="jobs"),
     pytest.param(
         "[[cron.jobs]]\nid = 'a'\npython = 'a:b'", "cluster.toml:5: cron.jobs[0].schedule is required", id="missing"

@@ -15,10 +15,11 @@ from collections.abc import Callable
 from aiohttp import web
 
 from coordinator.client import AsyncClusterClient
+from coordinator.config.addresses import join_address, split_address
 from coordinator.config.settings import WorkerSettings
 from coordinator.model import Clock
 from coordinator.model.errors import ConfigError, CoordinatorError
-from coordinator.runtime.http import STOP_TIMEOUT_S, join_address, split_address
+from coordinator.runtime.http import STOP_TIMEOUT_S
 from coordinator.security.credentials import Credentials
 from coordinator.tokens.verifier import TokenVerifier
 from worker_agent.tasks.gateway.responses import json_response, report_errors
@@ -69,17 +70,17 @@ class Gateway:
             shutdown_timeout=settings.stop_grace_s + STOP_TIMEOUT_S,
         )
 
-    async def start(self) -> str:
+    async def start(self, address: str) -> str:
         """Start listening and return the bound address. Raises CoordinatorError if it cannot be bound."""
-        host, port = split_address(self._settings.gateway_address)
+        host, port = split_address(address)
         await self._runner.setup()
         try:
             await web.TCPSite(self._runner, host, port, ssl_context=self._tls, backlog=1_024).start()
         except OSError as error:
             await self._runner.cleanup()
             raise CoordinatorError(
-                f"gateway address {self._settings.gateway_address} cannot be used ({error.strerror or error}); "
-                "free the port or configure another gateway_address"
+                f"gateway address {address} cannot be used ({error.strerror or error}); "
+                "free the port or configure another gateway_address or gateway_bind"
             ) from None
         self._token_sync = asyncio.create_task(self._verifier.run())
         return join_address(host, self._runner.addresses[0][1])

@@ -14,7 +14,8 @@ import pytest
 from coordinator.cli import main as cli_main
 from coordinator.cli.certs import certs_text
 from coordinator.cli.session import Session
-from coordinator.client.locator import CERTIFICATES_VARIABLE, CONFIG_VARIABLE
+from coordinator.client.locator import CERTIFICATES_VARIABLE
+from coordinator.config.environment import CONFIG_VARIABLE
 from coordinator.config.loader import parse, render
 from coordinator.config.settings import ClusterConfig, MasterSettings, SecuritySettings
 from coordinator.dev.errors import LocalError

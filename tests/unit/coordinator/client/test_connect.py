@@ -12,7 +12,8 @@ import pytest
 
 from coordinator.cli.main import run
 from coordinator.client import connect, load_credentials
-from coordinator.client.locator import CERTIFICATES_VARIABLE, CONFIG_VARIABLE, ClusterLocator, quickstart_config
+from coordinator.client.locator import CERTIFICATES_VARIABLE, ClusterLocator, quickstart_config
+from coordinator.config.environment import CONFIG_VARIABLE
 from coordinator.model.errors import ConfigError, Unreachable
 
 LOCAL = Path("cluster.toml")
