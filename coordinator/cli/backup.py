@@ -15,7 +15,7 @@ from coordinator.cli.progress import Progress
 from coordinator.cli.session import Command, Session, pass_session
 from coordinator.cli.structure import Plain, to_plain
 from coordinator.cli.table import facts, paragraph
-from coordinator.config.loader import load, master_settings
+from coordinator.config.loader import master_settings
 from coordinator.cron.machine.tables import JOBS
 from coordinator.machine.backup import (
     NONCE_DIGITS,
@@ -141,10 +141,9 @@ def restore(
             raise click.UsageError("--load is a separate step and takes only FILE and --config")
         _load(session, file)
         return
-    path = session.find_config(offline=True)
-    if path is None:
+    path, config = session.find_config(offline=True), session.load_config(offline=True)
+    if config is None:
         raise ConfigError(["a restore needs the new cluster's configuration; name it with --config FILE"])
-    config = load(path)
     if bool(master_ids) == is_all:
         raise click.UsageError("name the masters with --id ID, or use --all")
     masters = [master.id for master in config.masters]
@@ -188,9 +187,10 @@ def _load(session: Session, file: Path) -> None:
 
 
 def _next_steps(
-    source: BackupFile, config: Path, cluster_id: str, remaining: list[str], options: RestoreOptions
+    source: BackupFile, config: Path | None, cluster_id: str, remaining: list[str], options: RestoreOptions
 ) -> list[str]:
-    command = f"  clusterctl restore {source.path} --config {config}"
+    config_flag = f" --config {config}" if config else ""
+    command = f"  clusterctl restore {source.path}{config_flag}"
     lines = []
     if remaining:
         ids = [f"--id {master_id}" for master_id in remaining]
@@ -205,7 +205,7 @@ def _next_steps(
         )
     else:
         lines.append(f"{step}: start all masters, then start each worker once with")
-        lines.append(f"  worker-agent --accept-cluster {cluster_id} --config {config} --id ID")
+        lines.append(f"  worker-agent --accept-cluster {cluster_id}{config_flag} --id ID")
         note = "user state was not restored; the old workers' disks are needed."
         if source.sections:
             note += " If they are lost, delete the new directories and restore again with --user-state."

@@ -17,7 +17,7 @@ from coordinator.api.v1.bottleneck_pb2 import Bottleneck
 from coordinator.autoscaling.settings import PoolScalingSettings, ScalingSettings
 from coordinator.bottlenecks.settings import BottleneckSettings
 from coordinator.client import ClusterClient
-from coordinator.client.locator import CONFIG_VARIABLE
+from coordinator.config.environment import CONFIG_VARIABLE
 from coordinator.config.settings import ClusterConfig, WorkerSettings
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.model.errors import QueueFull

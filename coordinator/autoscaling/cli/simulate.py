@@ -16,7 +16,6 @@ from coordinator.autoscaling.settings import PoolScalingSettings
 from coordinator.cli.formatting import duration
 from coordinator.cli.session import Command, Session, pass_session
 from coordinator.cli.table import Column, paragraph, table
-from coordinator.config.loader import load
 from coordinator.model.options import DAY_S
 
 FIELDS = {
@@ -119,8 +118,8 @@ def _choose_settings(
 ) -> PoolScalingSettings:
     settings: PoolScalingSettings | None = PoolScalingSettings()
     if pool:
-        path = session.find_config()
-        settings = load(path).scaling.pool(pool) if path else None
+        config = session.load_config()
+        settings = config.scaling.pool(pool) if config else None
     if settings is None:
         raise click.BadParameter(f"the configuration has no [scaling.pools.{pool}]; see --config", param_hint="--pool")
     low, high = settings.instances_min if low is None else low, high or settings.instances_max
