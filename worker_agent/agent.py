@@ -33,6 +33,7 @@ from coordinator.client import AsyncClusterClient
 from coordinator.config.settings import ClusterConfig, WorkerSettings
 from coordinator.discovery import make_discovery
 from coordinator.discovery.interface import Discovery, Registration
+from coordinator.discovery.telemetry import ConsulCollector, with_consul_state
 from coordinator.model import NEVER_MS, Clock, SystemClock, WallMs
 from coordinator.runtime.endpoints import local_address, worker_endpoints
 from coordinator.runtime.files import read_if_exists
@@ -191,6 +192,7 @@ class WorkerAgent:
         stack.push_async_callback(self._dispatchers.close)
         stack.push_async_callback(self._state.close)
         registry = make_registry(self._status)
+        registry.register(ConsulCollector(discovery))
         registry.register(self._dispatchers.metrics)
         http = HttpServer(self._endpoints["http"].bind, self._health, registry, health_parts(self._status))
         http_bound = await http.start()
@@ -457,7 +459,9 @@ class WorkerAgent:
         )
 
     def _health(self) -> tuple[int, dict[str, Any]]:
-        return health_document(replace(self._status(), tasks_waiting=self._dispatchers.waiting), self._clock.wall_ms())
+        status = replace(self._status(), tasks_waiting=self._dispatchers.waiting)
+        code, document = health_document(status, self._clock.wall_ms())
+        return code, with_consul_state(document, self._discovery.consul_state)
 
 
 def _start_tasks(*coroutines: Coroutine[Any, Any, None]) -> Callable[[], Awaitable[None]]:

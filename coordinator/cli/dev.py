@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import gzip
+import os
 import shlex
 import signal
 import sys
@@ -138,6 +139,9 @@ def _run_cluster(directory: Path, app: str | None, workers: int | None, use_cons
     count = workers or (len(saved.workers) if saved else 3)
     worker_ids = [f"w{number}" for number in range(1, count + 1)]
     consul = ConsulAgent(directory / "consul", ports=DEFAULT_PORTS) if use_consul else None
+    if consul:  # The daemons must use this agent, not the one that the shell is set up for.
+        for name in [name for name in os.environ if name.startswith("CONSUL_")]:
+            del os.environ[name]
     config = quickstart.with_workers(saved or quickstart.default_config(), count)
     config = quickstart.with_discovery(config, consul.address if consul else None)
     app = app or config.worker.app or EXAMPLE_APP

@@ -5,6 +5,7 @@ Both commands are idempotent. Each step first checks whether it is done, so an i
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -27,6 +28,7 @@ from coordinator.dev.consul_agent import consul_get
 from coordinator.dev.daemons import last_line
 from coordinator.dev.errors import LocalError
 from coordinator.dev.local_worker import LocalWorker, stop_process
+from coordinator.discovery.consul_access import load_access
 from coordinator.model.errors import Forbidden, IndefiniteError
 from coordinator.provisioning.provisioners.local import is_alive
 from coordinator.security.certificates import Role
@@ -243,7 +245,7 @@ def _connect(session: Session, worker: LocalWorker, *, prefer_saved: bool) -> tu
         if session.certificate_directory is None and not any(worker.certificates.glob("operator-*.crt")):
             _connect_as_worker(session, config, worker.id)
     if config.discovery.backend == "consul":
-        consul_get(config.discovery.consul, "/v1/status/leader")
+        consul_get(load_access(config.discovery.consul, os.environ), "/v1/status/leader")
     if (actual := session.client().status().cluster_name) != config.name:
         raise LocalError(f"the masters belong to cluster {actual!r}, not {config.name!r}; check --config")
     return config, source
@@ -333,5 +335,5 @@ def _wait_deregistered(session: Session, config: ClusterConfig, node: str) -> No
 def consul_lists(config: ClusterConfig, node: str) -> bool:
     """Return whether the worker is in Consul's catalog. Raises LocalError."""
     consul = config.discovery.consul
-    entries = consul_get(consul, f"/v1/catalog/service/{consul.worker_service}")
+    entries = consul_get(load_access(consul, os.environ), f"/v1/catalog/service/{consul.worker_service}")
     return isinstance(entries, list) and any(entry["ServiceID"] in (f"{config.name}-{node}", node) for entry in entries)

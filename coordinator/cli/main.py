@@ -18,6 +18,9 @@ from coordinator.features import FEATURES, CliCommand, resolve
 
 COMMANDS = (
     CliCommand("status", "coordinator.cli.status:status", "Show the cluster's health and a summary of its resources."),
+    CliCommand(
+        "doctor", "coordinator.cli.doctor.command:doctor", "Check reachability, clocks, certificates, disks and more."
+    ),
     CliCommand("nodes", "coordinator.cli.nodes:nodes", "Inspect and manage workers."),
     CliCommand("shards", "coordinator.cli.shards:shards", "Inspect, locate, split and merge shards."),
     CliCommand("rebalance", "coordinator.cli.rebalance:rebalance", "Inspect, pause or tune shard balancing."),

@@ -21,6 +21,7 @@ from coordinator.bottlenecks import client as bottlenecks
 from coordinator.client import admin
 from coordinator.client.blocking import Blocking, blocking, blocking_iterator
 from coordinator.client.errors import translate_rpc_errors
+from coordinator.client.forks import is_forked
 from coordinator.client.locator import ClusterLocator, StrPath
 from coordinator.client.loop_thread import LoopThread
 from coordinator.client.masters import LINEARIZABLE, Consistency, Link, Masters, new_request_id
@@ -82,6 +83,8 @@ class AsyncClusterClient:
 
     async def close(self) -> None:
         """Close all connections. Calls in progress fail."""
+        if is_forked():
+            return  # The connections belong to the parent.
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._masters.close)
             stack.push_async_callback(self._workers.close)

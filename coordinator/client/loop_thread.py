@@ -6,14 +6,14 @@ Neither the thread nor gRPC survives a fork. Calls in a forked child are rejecte
 from __future__ import annotations
 
 import asyncio
-import os
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
 from concurrent.futures import CancelledError, Future
 from typing import Any, TypeVar
 
 from coordinator.client.errors import CLOSED
-from coordinator.model.errors import IndefiniteError, InvalidRequest
+from coordinator.client.forks import check_not_forked, is_forked
+from coordinator.model.errors import IndefiniteError
 
 Result = TypeVar("Result")
 CLOSE_TIMEOUT_S = 2.0
@@ -21,13 +21,6 @@ DRAIN_TIMEOUT_S = 0.5
 """How long the remaining tasks may take to finish after the connections are closed."""
 POLL_S = 0.5
 """Bounds each wait. Python handles a Ctrl-C that arrives just before a wait only when the wait ends."""
-
-FORKED = (
-    "this process was forked from one that had used a client, and gRPC does not work here; fork before the first call, "
-    'or start processes another way (multiprocessing: the start method "spawn")'
-)
-_process_ids: list[int] = []
-"""The ID of the process that started the first loop, if any."""
 
 
 class LoopThread:
@@ -48,7 +41,7 @@ class LoopThread:
         """Release resources and stop the thread, if it is running."""
         with self._starting:
             loop, thread, self._loop, self._thread = self._loop, self._thread, None, None
-        if loop is None or thread is None or _is_forked():
+        if loop is None or thread is None or is_forked():
             return
         try:
             asyncio.run_coroutine_threadsafe(self._shut_down(), loop).result(CLOSE_TIMEOUT_S)
@@ -76,9 +69,9 @@ class LoopThread:
 
     def run(self, call: Coroutine[Any, Any, Result]) -> Result:
         """Run a coroutine on the loop and return its result. Raise IndefiniteError if the loop is closed first."""
-        if _is_forked():
+        if is_forked():
             call.close()
-            raise InvalidRequest(FORKED)
+        check_not_forked()
         loop, started = self._running_loop(), list[asyncio.Task[Any]]()
         future: Future[Result] | None = None
 
@@ -134,7 +127,7 @@ class LoopThread:
                 yield answer[0]
         finally:
             loop = self._loop
-            if loop is None or _is_forked():
+            if loop is None or is_forked():
                 pass  # Closing the client already closed the stream.
             elif threading.current_thread() is self._thread:
                 # The garbage collector may finalize this on the loop's thread, which must not wait for itself.
@@ -145,13 +138,8 @@ class LoopThread:
     def _running_loop(self) -> asyncio.AbstractEventLoop:
         with self._starting:
             if self._loop is None:
-                _process_ids[:] = [os.getpid()]
                 loop = asyncio.new_event_loop()
                 thread = threading.Thread(target=loop.run_forever, name=self._name, daemon=True)
                 thread.start()
                 self._loop, self._thread = loop, thread  # Assign last, in case Ctrl-C interrupts the setup.
             return self._loop
-
-
-def _is_forked() -> bool:
-    return bool(_process_ids) and _process_ids[0] != os.getpid()

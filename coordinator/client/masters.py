@@ -23,6 +23,7 @@ from coordinator.api.v1 import cluster_pb2, cluster_pb2_grpc
 from coordinator.client.call_batcher import CallBatcher
 from coordinator.client.channels import channel_options
 from coordinator.client.errors import CLOSED, translate_rpc_errors
+from coordinator.client.forks import check_not_forked
 from coordinator.client.retry import WAIT_S_FIRST, WAIT_S_MAX, RetryBudget, may_retry
 from coordinator.model.errors import (
     CoordinatorError,
@@ -147,6 +148,7 @@ class Masters:
         if self._credentials and (generation := self._credentials.generation()) != self._generation:
             self._retired += self._links.values()
             self._links, self._generation = {}, generation
+        check_not_forked()
         link = self._links.get(address)
         if link is None:
             channel = open_channel(address, channel_options(), self._credentials)

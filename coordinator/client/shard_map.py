@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
+from coordinator.client.forks import check_not_forked
 from coordinator.client.masters import Masters
 from coordinator.model import check_key, key_hash
 from coordinator.model.errors import (
@@ -128,6 +129,7 @@ class ShardMap:
 
     async def table(self, timeout_s: float) -> ShardTable:
         """Return the cached table, fetching it on first use. Raises the same errors as `Masters.call`."""
+        check_not_forked()
         return self._table if self._table is not None else await self.refresh(timeout_s)
 
     async def refresh(self, timeout_s: float) -> ShardTable:

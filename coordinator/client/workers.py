@@ -22,6 +22,7 @@ from coordinator.api.v1 import (
     task_pb2_grpc,
 )
 from coordinator.client.channels import channel_options
+from coordinator.client.forks import check_not_forked
 from coordinator.client.pipeline import Pipeline
 from coordinator.client.state_types import Message
 from coordinator.model.errors import Unreachable
@@ -119,6 +120,7 @@ class WorkerLinks:
         return link
 
     def _link(self, address: str) -> WorkerLink:
+        check_not_forked()
         now_s = asyncio.get_running_loop().time()
         if self._credentials and (generation := self._credentials.generation()) != self._generation:
             self._retired += self._links.values()

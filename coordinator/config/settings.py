@@ -96,7 +96,8 @@ class ConsulSettings:
     """Used when the discovery backend is "consul". The ranges reflect Consul's own limits."""
 
     address: Annotated[str, ADDRESS] = "127.0.0.1:8500"
-    """HTTP address of the local Consul agent."""
+    """HTTP address of the local Consul agent. CONSUL_HTTP_ADDR overrides it. For TLS, set CONSUL_CACERT and
+    Consul's other standard variables."""
     scheme: Literal["http", "https"] = "http"
     """Protocol of that address."""
     token: str = field(default="", repr=False)

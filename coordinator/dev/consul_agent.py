@@ -6,35 +6,46 @@ Unlike `consul agent -dev` it stores its data on disk, so it survives a restart 
 from __future__ import annotations
 
 import contextlib
+import http.client
 import json
 import shutil
+import socket
+import sys
 import time
-import urllib.request
 from collections.abc import Sequence
 from pathlib import Path
 
-from coordinator.config.settings import ConsulSettings
+from coordinator.config.addresses import split_address
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.errors import LocalError
 from coordinator.dev.ports import free_ports
+from coordinator.discovery.consul_access import ConsulAccess
 
 DEFAULT_PORTS = (8500, 8300, 8301)
 """Consul's standard HTTP, server and gossip ports, where its own tools look for it."""
 START_TIMEOUT_S = 30.0
+REQUEST_TIMEOUT_S = 5.0
 
 
-def consul_get(settings: ConsulSettings, path: str) -> object:
+def consul_get(access: ConsulAccess, path: str) -> object:
     """Fetch JSON from Consul's HTTP API, bypassing any proxy. Raises LocalError."""
-    url = f"{settings.scheme}://{settings.address}{path}"
-    request = urllib.request.Request(url, headers={"X-Consul-Token": settings.token} if settings.token else {})
+    host, port = split_address(access.address)
     try:
-        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=5.0) as response:
-            return json.load(response)
-    except (OSError, ValueError) as error:
-        reason = getattr(error, "reason", error)
-        raise LocalError(
-            f"cannot reach Consul at {settings.address} ({reason}); start it, or correct its address"
-        ) from None
+        with contextlib.closing(http.client.HTTPConnection(host, port, REQUEST_TIMEOUT_S)) as connection:
+            if sys.platform != "win32" and access.socket_path:
+                connection.sock = socket.socket(socket.AF_UNIX)
+                connection.sock.settimeout(REQUEST_TIMEOUT_S)
+                connection.sock.connect(access.socket_path)
+            elif access.tls:
+                connection.connect()
+                connection.sock = access.tls.wrap_socket(connection.sock, server_hostname=access.server_name or host)
+            connection.request("GET", path, headers={**access.headers, "X-Consul-Token": access.token})
+            with connection.getresponse() as response:
+                if response.status != http.client.OK:
+                    raise LocalError(f"Consul at {access} answered HTTP {response.status}; check the token and its log")
+                return json.load(response)
+    except (OSError, ValueError, http.client.HTTPException) as error:
+        raise LocalError(f"cannot reach Consul at {access} ({error}); start it, or correct its address") from None
 
 
 class ConsulAgent(Daemon):
@@ -91,7 +102,7 @@ class ConsulAgent(Daemon):
 
     def get(self, path: str) -> object:
         """Fetch JSON from an API path such as `/v1/agent/self`."""
-        return consul_get(ConsulSettings(address=self.address), path)
+        return consul_get(ConsulAccess(self.address), path)
 
     def _wait_ready(self) -> None:
         deadline_s = time.monotonic() + START_TIMEOUT_S

@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 import random
 import re
 from dataclasses import dataclass
@@ -28,8 +29,9 @@ from consul import Check
 from consul.exceptions import ACLDisabled, ACLPermissionDenied, BadRequest, ClientError
 
 from coordinator.config.settings import ClusterConfig, ConsulSettings, MasterSettings
+from coordinator.discovery.consul_access import load_access
 from coordinator.discovery.consul_client import ConsulClient
-from coordinator.discovery.interface import HealthySet, LayerCheck, MasterAddress, Registration
+from coordinator.discovery.interface import ConsulState, HealthySet, LayerCheck, MasterAddress, Registration
 from coordinator.runtime.backoff import Backoff
 
 logger = logging.getLogger(__name__)
@@ -69,6 +71,7 @@ class ConsulDiscovery:
         rng: random.Random | None = None,
     ) -> None:
         self._settings = settings
+        self._access = load_access(settings, os.environ)
         self._configured = tuple(MasterAddress(master.id, master.grpc_address) for master in masters)
         self._cluster_name = cluster_name
         self._rng = rng or random.Random()
@@ -80,6 +83,8 @@ class ConsulDiscovery:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._failing: dict[str, str] = {}
         """Tasks whose last request failed, mapped to Consul's error, or to "" if it did not respond."""
+        self._states: dict[str, ConsulState] = {}
+        """The outcome of each task's last request."""
         self._logged_rejections: set[str] = set()
         """Rejections already logged, so that each is logged once."""
         self._trusted_from_s = 0.0
@@ -89,7 +94,7 @@ class ConsulDiscovery:
         """Start watching the masters and maintaining the registration. Return immediately."""
         if self._client is not None:
             return
-        self._client = ConsulClient(self._settings)
+        self._client = ConsulClient(self._access, self._settings.datacenter)
         self._tasks[REGISTRATION] = asyncio.create_task(self._keep_registered(self._client))
         for service in {self._settings.coordinator_service, *self._views}:
             self._watch(service)
@@ -110,13 +115,13 @@ class ConsulDiscovery:
                 async with asyncio.timeout(STOP_TIMEOUT_S):
                     await client.agent.service.deregister(self._service_id(desired))
         except Exception as error:
-            logger.warning("failed to deregister from Consul at %s: %s", self._settings.address, describe(error))
+            logger.warning("failed to deregister from Consul at %s: %s", self._access, describe(error))
         finally:
             await client.close()
 
     def reload(self, config: ClusterConfig) -> None:
-        """Use the configuration's token for further requests."""
-        if self._client is not None:
+        """Use the configuration's token for further requests, unless a token file overrides it."""
+        if self._client is not None and not self._access.token_file:
             self._client.token = config.discovery.consul.token or None
 
     async def masters(self) -> tuple[MasterAddress, ...]:
@@ -145,6 +150,12 @@ class ConsulDiscovery:
         return HealthySet(known=True, ids=frozenset(instance.id for instance in view if instance.is_passing))
 
     @property
+    def consul_state(self) -> ConsulState:
+        """The worst outcome among the latest requests."""
+        worst_first: tuple[ConsulState, ...] = ("token rejected", "request rejected", "unreachable", "connected")
+        return min(self._states.values(), key=worst_first.index) if self._states else "connecting"
+
+    @property
     def settle_s(self) -> float:
         """How long Consul's health data is ignored after an outage."""
         # Time to register again, wait for the first check, and complete it.
@@ -158,6 +169,7 @@ class ConsulDiscovery:
             delay_s = ANTI_ENTROPY_PERIOD_S
             try:
                 async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                    await client.reread_token()
                     await self._reconcile(client)
                 self._record_response(REGISTRATION)
                 backoff.reset()
@@ -273,8 +285,9 @@ class ConsulDiscovery:
         """Record a response, and start the settling period if it ends an outage."""
         if set(self._failing) == {task}:
             self._trusted_from_s = self._loop_time_s() + self.settle_s
-            logger.info("Consul at %s is reachable again", self._settings.address)
+            logger.info("Consul at %s is reachable again", self._access)
         self._failing.pop(task, None)
+        self._states[task] = "connected"
 
     def _record_failure(self, task: str, error: Exception) -> None:
         """Record and log a failed request."""
@@ -283,15 +296,17 @@ class ConsulDiscovery:
             message = f"{task}: {describe(error)}"
             if message not in self._logged_rejections:
                 self._logged_rejections.add(message)
-                logger.error("Consul at %s rejected a request: %s", self._settings.address, message)
+                logger.error("Consul at %s rejected a request: %s", self._access, message)
             if task == REGISTRATION:
                 self._record_response(task)  # Consul is reachable.
             else:
                 self._failing[task] = describe(error)
+            self._states[task] = "token rejected" if isinstance(error, ACLPermissionDenied) else "request rejected"
             return
         if not self._failing:
-            logger.warning("Consul at %s is unreachable (%s): %s", self._settings.address, task, describe(error))
+            logger.warning("Consul at %s is unreachable (%s): %s", self._access, task, describe(error))
         self._failing[task] = ""
+        self._states[task] = "unreachable"
 
     def _service_id(self, registration: Registration) -> str:
         """Return a service id that is unique even if several clusters share the Consul agent."""

@@ -6,15 +6,17 @@ for plain HTTP, and supports only session-wide timeouts. Its base classes accept
 
 from __future__ import annotations
 
-import ssl
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import aiohttp
 import consul.base
 from yarl import URL
 
-from coordinator.config.settings import ConsulSettings
+from coordinator.discovery.consul_access import ConsulAccess, read_token
+from coordinator.model.errors import ConfigError
+from coordinator.runtime.threads import in_thread
 
 CONNECT_TIMEOUT_S = 2.0
 
@@ -22,16 +24,15 @@ CONNECT_TIMEOUT_S = 2.0
 class _SessionAdapter(consul.base.HTTPClient):  # type: ignore[misc]
     """Sends py-consul's requests through an aiohttp session. Each method returns a coroutine."""
 
-    def __init__(self, host: str, port: int, scheme: str, verify: bool | str, cert: object) -> None:
-        super().__init__(f"[{host}]" if ":" in host else host, port, scheme, verify, cert)
-        security: ssl.SSLContext | bool = True
-        if isinstance(verify, str):
-            security = ssl.create_default_context(cafile=verify)
-        elif not verify:
-            security = False
+    def __init__(self, access: ConsulAccess) -> None:
+        host, _, port = access.address.rpartition(":")
+        super().__init__(host, int(port), "https" if access.tls else "http")
+        self._server_name = access.server_name
+        path = access.socket_path
         # Blocking queries are slow by design, so callers set their own request timeouts.
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(ssl=security),
+            connector=aiohttp.UnixConnector(path) if path else aiohttp.TCPConnector(ssl=access.tls or True),
+            headers=access.headers,
             timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S),
         )
 
@@ -45,7 +46,9 @@ class _SessionAdapter(consul.base.HTTPClient):  # type: ignore[misc]
         data: str | bytes | None = None,
     ) -> Any:
         url = URL(self.uri(path, params), encoded=True)
-        async with self._session.request(method, url, headers=headers, data=data) as response:
+        async with self._session.request(
+            method, url, headers=headers, data=data, server_hostname=self._server_name
+        ) as response:
             return callback(consul.base.Response(response.status, response.headers, await response.text()))
 
     def get(self, callback: Any, path: str, params: Any = None, headers: Any = None, **_: Any) -> Any:
@@ -71,22 +74,21 @@ class ConsulClient(consul.base.Consul):  # type: ignore[misc]
 
     http: _SessionAdapter
 
-    def __init__(self, settings: ConsulSettings) -> None:
-        host, _, port = settings.address.rpartition(":")
-        super().__init__(
-            host=host.strip("[]"),
-            port=int(port),
-            scheme=settings.scheme,
-            token=settings.token or None,
-            dc=settings.datacenter or None,
-        )
+    def __init__(self, access: ConsulAccess, datacenter: str = "") -> None:
+        self._access = access
+        # Passing a host keeps py-consul from parsing CONSUL_HTTP_ADDR itself.
+        super().__init__(host=access.address, dc=datacenter or None)
         # py-consul would treat an empty CONSUL_HTTP_TOKEN, common in containers, as a token.
-        self.token = settings.token or None
+        self.token = access.token or None
 
-    def http_connect(
-        self, host: str, port: int, scheme: str, verify: bool | str = True, cert: object = None
-    ) -> _SessionAdapter:
-        return _SessionAdapter(host, port, scheme, verify, cert)
+    def http_connect(self, *_: object) -> _SessionAdapter:
+        return _SessionAdapter(self._access)
+
+    async def reread_token(self) -> None:
+        """Pick up a rotated token file. Keep the current token while the file is missing or empty."""
+        if self._access.token_file:
+            with suppress(ConfigError):
+                self.token = await in_thread(read_token, self._access.token_file) or self.token
 
     async def close(self) -> None:
         """Close the connections."""

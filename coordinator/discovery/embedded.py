@@ -9,6 +9,8 @@ from coordinator.discovery.interface import HealthySet, MasterAddress, Registrat
 class EmbeddedDiscovery:
     """A static list of masters. It reports no health, so it never excludes a worker."""
 
+    consul_state = None
+
     def __init__(self, masters: tuple[MasterSettings, ...]) -> None:
         self._masters = tuple(MasterAddress(master.id, master.grpc_address) for master in masters)
         self.registration: Registration | None = None

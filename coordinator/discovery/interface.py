@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Literal, Protocol
+
+ConsulState = Literal["connecting", "connected", "unreachable", "token rejected", "request rejected"]
 
 from coordinator.config.settings import ClusterConfig
 
@@ -61,6 +63,11 @@ class HealthySet:
 
 class Discovery(Protocol):
     """A discovery backend. An outage never raises and never removes a daemon from the cluster."""
+
+    @property
+    def consul_state(self) -> ConsulState | None:
+        """The outcome of the latest requests to Consul, or None for another backend."""
+        ...
 
     async def start(self) -> None:
         """Start the background tasks. Return immediately, even if the backend is unavailable."""

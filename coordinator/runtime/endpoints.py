@@ -58,8 +58,10 @@ def worker_endpoints(worker: WorkerSettings, masters: Sequence[MasterSettings]) 
             address = bind
         if is_wildcard(address) or (address == AUTOMATIC_ADDRESS and not bind):
             own_ip = own_ip or (_own_ip(remote) if remote else LOOPBACK)
-            bind = bind or (address if is_wildcard(address) else "")
-            address = join_address(own_ip, split_address(address)[1])
+            port = split_address(address)[1]
+            if is_wildcard(address) and not bind:  # An HTTP listener accepts only its own IP version.
+                bind = join_address("::" if ":" in own_ip else "0.0.0.0", port)
+            address = join_address(own_ip, port)
         elif remote and not bind and (problem := _loopback_name_problem(f"worker.{kind}", address)):
             raise ConfigError([problem])
         # The other ports may stay on loopback, for a local Consul agent or proxy.

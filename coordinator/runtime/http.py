@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import logging
+import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
@@ -18,6 +19,8 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from coordinator.config.addresses import join_address, split_address
 from coordinator.model.errors import CoordinatorError
 
+TIME_HEADER = "X-Time-Unix-Ms"
+"""The wall clock in health responses. `Date` has only seconds, which is too coarse to compare clocks."""
 BODY_BYTES_MAX = 1 << 14
 STOP_TIMEOUT_S = 1.0
 """How long requests in flight may take when the daemon stops."""
@@ -93,7 +96,8 @@ class HttpServer:
             # The endpoint is unauthenticated, so the reason only goes to the log.
             _log.exception("the health check failed")
             status, body = 500, '{"status":"unhealthy"}'
-        return web.Response(status=status, text=body, content_type="application/json")
+        headers = {TIME_HEADER: str(time.time_ns() // 1_000_000)}
+        return web.Response(status=status, text=body, content_type="application/json", headers=headers)
 
     async def _handle_post(self, request: web.Request) -> web.Response:
         try:

@@ -22,6 +22,7 @@ import re
 import secrets
 from contextlib import suppress
 from dataclasses import dataclass
+from ipaddress import ip_address
 from pathlib import Path
 from urllib.parse import quote, unquote, urlsplit
 
@@ -248,6 +249,8 @@ def sign(
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
     if identity.role in (Role.MASTER, Role.WORKER):
         names += [x509.DNSName(id_dns_name(identity)), x509.DNSName(role_dns_name(identity.cluster, identity.role))]
+        # For standard tools such as grpcurl and curl, which verify the address that they connect to.
+        names += [x509.DNSName("localhost"), *(x509.IPAddress(ip_address(ip)) for ip in ("127.0.0.1", "::1"))]
         usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
     certificate = (
         _builder(subject, ca.subject, key, now, until)

@@ -31,6 +31,7 @@ from coordinator.config.loader import master_settings
 from coordinator.config.settings import ClusterConfig
 from coordinator.discovery import make_discovery
 from coordinator.discovery.interface import Registration
+from coordinator.discovery.telemetry import ConsulCollector, with_consul_state
 from coordinator.model import Clock, SystemClock
 from coordinator.model.errors import CoordinatorError
 from coordinator.raft.node import RaftNode
@@ -113,6 +114,7 @@ class Master:
         )
         self._guard = guard.Guard(config, self_id, self._credentials, fetch=AccessService(self._master).GetAccessPolicy)
         self._discovery = make_discovery(config)
+        self._metrics.registry.register(ConsulCollector(self._discovery))
         self._event_log = EventLog(self._raft, self._stopping)
         self._driver: LeaderDriver = LeaderDriver(
             master=self._master,
@@ -305,9 +307,10 @@ class Master:
             discovery=self._config.discovery.backend,
         )
         host_stats = health_view.read_host_stats(Path(self._config.data_directory))
-        return health_view.health_document(
+        code, document = health_view.health_document(
             view, self._raft.status(), self._raft.state, host_stats, self._clock.wall_ms()
         )
+        return code, with_consul_state(document, self._discovery.consul_state)
 
     async def _watch(self) -> None:
         """Publish changes of readiness and leadership to the health service and discovery."""

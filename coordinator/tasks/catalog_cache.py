@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 from coordinator.api.v1 import catalog_pb2
 from coordinator.api.v1.catalog_pb2_grpc import CatalogServiceStub
+from coordinator.client.forks import check_not_forked
 from coordinator.client.masters import LINEARIZABLE, STALE, Consistency, Masters
 from coordinator.client.retry import may_retry
 from coordinator.client.shard_map import FETCH_PAUSE_S, FETCH_TIMEOUT_S, LEADER_TIMEOUT_S
@@ -56,6 +57,7 @@ class CatalogCache:
         return self.current
 
     def _start_fetch(self) -> asyncio.Task[None]:
+        check_not_forked()
         if self._fetch is None or self._fetch.done():
             self._fetch = asyncio.create_task(self._update())
             self._fetch.add_done_callback(lambda fetch: fetch.cancelled() or fetch.exception())

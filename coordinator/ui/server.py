@@ -16,9 +16,10 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from coordinator.client import AsyncClusterClient
+from coordinator.config.addresses import join_address, split_address
 from coordinator.model import SystemClock
 from coordinator.model.errors import CoordinatorError, Unauthenticated
-from coordinator.runtime.http import STOP_TIMEOUT_S, join_address, split_address
+from coordinator.runtime.http import STOP_TIMEOUT_S
 from coordinator.tokens.verifier import TokenVerifier
 from coordinator.ui.cache import ReadCache, is_outage
 from coordinator.ui.pages import alerts, cron, events, overview, quotas, scaling, tasks, workers

@@ -11,7 +11,6 @@ from contextlib import closing
 
 import pytest
 
-from coordinator.client import loop_thread
 from coordinator.client.loop_thread import LoopThread
 from coordinator.model.errors import IndefiniteError, InvalidRequest
 
@@ -92,7 +91,7 @@ def test_a_forked_process_is_told_why_nothing_works(monkeypatch: pytest.MonkeyPa
     with closing(LoopThread("test", _nothing)) as thread:
         thread.run(_nothing())
         with monkeypatch.context() as forked:
-            forked.setattr(loop_thread, "_process_ids", [0])
+            forked.setattr("os.getpid", lambda: -1)
             with pytest.raises(InvalidRequest, match="was forked from one that had used a client"):
                 thread.run(_nothing())
         thread.run(_nothing())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -12,6 +13,7 @@ from aiohttp import web
 from coordinator.config.settings import ConsulSettings
 from coordinator.discovery import HealthySet
 from coordinator.discovery.consul import ConsulDiscovery
+from coordinator.discovery.consul_access import load_access
 from coordinator.discovery.consul_client import ConsulClient
 
 ENTRY = {
@@ -78,7 +80,7 @@ def test_an_empty_variable_is_no_token(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CONSUL_HTTP_TOKEN", "")
 
     async def token() -> str | None:
-        client = ConsulClient(ConsulSettings(token="secret"))
+        client = ConsulClient(load_access(ConsulSettings(token="secret"), os.environ))
         await client.close()
         return client.token
 

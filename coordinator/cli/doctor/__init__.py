@@ -1,0 +1,1 @@
+"""clusterctl doctor: `survey` collects facts about a deployment, and `checks` evaluates them."""

@@ -1,0 +1,174 @@
+"""Evaluate a survey. No I/O.
+
+Each check yields its problems and then a summary, which is shown only if there are none. Missing data is a warning, so
+that a check never passes because it could not run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Literal
+
+from coordinator import __version__
+from coordinator.cli.doctor.survey import ClockSample, Daemon, Survey
+from coordinator.config.addresses import is_loopback
+from coordinator.model.clock import format_offset
+from coordinator.model.formatting import format_names
+from coordinator.security.certificates import RENEWAL_WINDOW, Role
+
+DISK_PERCENT_WARNING = 85
+DISK_PERCENT_FAILED = 95
+DAY_MS = 86_400_000
+
+Result = Literal["ok", "warning", "failed"]
+Results = Iterator[tuple[Result, str]]
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """One line of the report."""
+
+    check: str
+    result: Result
+    detail: str
+
+
+def evaluate(survey: Survey) -> list[Finding]:
+    """Run every check."""
+    findings = []
+    for check in (_cluster, _reachability, _clocks, _certificates, _disks, _versions, _brokers, _consul):
+        found = [Finding(check.__name__.lstrip("_"), *each) for each in dict.fromkeys(check(survey))]
+        findings += [each for each in found if each.result != "ok"] or found
+    return findings
+
+
+def _cluster(survey: Survey) -> Results:
+    status = survey.status
+    if survey.error:
+        yield "failed", survey.error
+    if status.shards_unavailable:
+        yield (
+            "failed",
+            f"{status.shards_unavailable} of {status.shards} shards are unavailable; see `clusterctl status`",
+        )
+    elif status.problems:
+        yield "warning", f"`clusterctl status` reports {len(status.problems)} problem(s)"
+    yield "ok", f"{status.leader_id} is the leader of {status.cluster_name}"
+
+
+def _reachability(survey: Survey) -> Results:
+    is_distributed = any(not is_loopback(each.grpc_address) for each in survey.status.masters)
+    for daemon in survey.daemons:
+        if is_distributed and is_loopback(address := daemon.addresses["gRPC"]):
+            yield "failed", f"{daemon} advertises {address}, which other machines cannot reach; set its grpc_address"
+        if daemon.errors:
+            ports = ", ".join(f"{port} at {daemon.addresses[port]} ({why})" for port, why in daemon.errors.items())
+            advice = "it is running, so check" if daemon.has_session else "check that it is running, then"
+            # The cluster works without the HTTP ports, which may be closed to this machine on purpose.
+            result: Result = "failed" if "gRPC" in daemon.errors else "warning"
+            yield result, f"cannot reach {daemon} from here: {ports}; {advice} its addresses and the firewall"
+        if daemon.has_session is False and "gRPC" not in daemon.errors:
+            yield "failed", f"{daemon} is running but sends no heartbeats; check its log and its route to the leader"
+    responding = [master for master in survey.status.masters if master.role != "unreachable"]
+    reached = {daemon.id for daemon in survey.daemons if "gRPC" not in daemon.errors}
+    for master in survey.status.masters:
+        if master.role == "unreachable":
+            if master.id in reached:
+                yield "failed", f"master {master.id} is running, but another master cannot reach it: {master.problem}"
+        # The master with the greater id opens the connection.
+        elif peers := [each.id for each in responding if each.id > master.id and each.id not in master.connected_peers]:
+            link = f"from {format_names(peers)} to {master.id} at {master.peer_address}"
+            yield "failed", f"no Raft connection {link}; check peer_address, peer_bind and the firewall"
+    yield "ok", f"all {len(survey.daemons)} daemons answer at their advertised addresses"
+
+
+def _clocks(survey: Survey) -> Results:
+    yield from _not_checked([each for each in survey.daemons if each.clock is None])
+    masters = [each.clock for each in survey.daemons if each.clock and each.role is Role.MASTER]
+    if not masters:
+        return
+    # This machine's clock may be the wrong one, so it is not the reference. It only breaks a tie.
+    middle = sorted(masters, key=lambda clock: clock.offset_s)[(len(masters) - 1) // 2 : len(masters) // 2 + 1]
+    median = min(middle, key=lambda clock: abs(clock.offset_s))
+    clocks = {str(each): each.clock for each in survey.daemons if each.clock}
+    bound_s = 0.0
+    for name, clock in (clocks | {"this machine": ClockSample(0, 0)}).items():
+        offset_s, error_s = clock.offset_s - median.offset_s, clock.error_s + median.error_s
+        bound_s = max(bound_s, abs(offset_s) + error_s)
+        if (certain_s := abs(offset_s) - error_s) > survey.raft.clock_offset_warn_s:
+            result: Result = "failed" if certain_s > survey.raft.clock_offset_max_s and name in clocks else "warning"
+            yield result, f"{name} is {format_offset(offset_s)} the masters' median; synchronize it with NTP"
+    yield "ok", f"all are within {bound_s * 1_000:.0f} ms of the masters' median"
+
+
+def _certificates(survey: Survey) -> Results:
+    if not survey.local_certificates:
+        yield "warning", 'security.mode is "plaintext"; use "mtls" in production'
+        return
+    yield from _not_checked([each for each in survey.daemons if not each.certificate_expires_ms])
+    expires_ms = {str(each): each.certificate_expires_ms for each in survey.daemons} | survey.local_certificates
+    days_left = {name: (at_ms - survey.now_ms) // DAY_MS for name, at_ms in expires_ms.items() if at_ms}
+    for name, days in days_left.items():
+        if days < 0:
+            yield "failed", f"the certificate of {name} has expired; see `clusterctl certs --help`"
+        elif days < RENEWAL_WINDOW.days:
+            yield "warning", f"the certificate of {name} expires in {days} days; see `clusterctl certs --help`"
+    yield "ok", f"the first expires in {min(days_left.values())} days"
+
+
+def _disks(survey: Survey) -> Results:
+    yield from _not_checked([each for each in survey.daemons if each.disk_percent is None])
+    for daemon in survey.daemons:
+        if daemon.unwritable_shards:
+            yield "failed", f"{daemon} cannot write to {daemon.unwritable_shards} shard(s); check its disk and its log"
+        if (percent := daemon.disk_percent or 0) >= DISK_PERCENT_WARNING:
+            result: Result = "failed" if percent >= DISK_PERCENT_FAILED else "warning"
+            yield result, f"the data disk of {daemon} is {percent:.0f}% full; free or add space"
+    yield "ok", f"the fullest is at {max(each.disk_percent or 0 for each in survey.daemons):.0f}%"
+
+
+def _versions(survey: Survey) -> Results:
+    yield from _not_checked([each for each in survey.daemons if not each.version])
+    users = {__version__: ["this client"]}
+    for daemon in survey.daemons:
+        if daemon.version:
+            users.setdefault(daemon.version, []).append(daemon.id)
+    if len(users) > 1:
+        versions = "; ".join(f"{version} on {format_names(names)}" for version, names in sorted(users.items()))
+        yield "warning", f"mixed releases ({versions}); finish the upgrade"
+    status = survey.status
+    if (newest := max((each.cluster_version_max for each in status.masters), default=0)) > status.cluster_version:
+        yield "warning", f"cluster version {newest} is not enabled yet; upgrade and start every master"
+    yield "ok", f"all run {__version__}, cluster version {status.cluster_version}"
+
+
+def _brokers(survey: Survey) -> Results:
+    if survey.error or survey.queues_error:
+        yield "warning", f"queues not checked: {survey.queues_error or 'the masters are unavailable'}"
+    for queue in survey.queues:
+        if queue.problem:
+            yield "failed", f"{queue.problem}; see `clusterctl queues list`"
+    for address, error in survey.brokers.items():
+        if error:  # Only the workers must be able to connect.
+            yield "warning", f"cannot reach {address} from here ({error}); check the broker and [tasks.queues]"
+    if backends := sorted({queue.backend for queue in survey.queues}):
+        yield "ok", f"the dispatchers report no outage ({', '.join(backends)})"
+    elif survey.brokers:
+        yield "warning", "logins not checked: no dispatcher has reported on its brokers"
+    else:
+        yield "ok", "no queue is in use"
+
+
+def _consul(survey: Survey) -> Results:
+    for state in sorted({each.consul_state for each in survey.daemons} - {""}):
+        names = format_names([each.id for each in survey.daemons if each.consul_state == state])
+        if state == "connected":
+            yield "ok", f"connected: {names}"
+        else:
+            yield "failed", f"{state}: {names}; check the log, [discovery.consul] and the CONSUL_* variables there"
+
+
+def _not_checked(daemons: list[Daemon]) -> Results:
+    if daemons:
+        yield "warning", f"not checked: no data from {format_names([str(each) for each in daemons])}"

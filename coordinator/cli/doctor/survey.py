@@ -1,0 +1,216 @@
+"""Collect facts from the masters, and by connecting to every daemon. Failures are recorded, not raised."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import socket
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from urllib.parse import urlsplit
+
+from coordinator.api.v1 import cluster_pb2, types_pb2
+from coordinator.cli.session import Session
+from coordinator.client import ClusterClient
+from coordinator.client.masters import LINEARIZABLE, STALE
+from coordinator.config.addresses import join_address, split_address
+from coordinator.config.settings import ClusterConfig, RaftSettings
+from coordinator.model.errors import CoordinatorError, Forbidden, Unreachable
+from coordinator.runtime.http import TIME_HEADER
+from coordinator.security.certificates import Identity, Role, describe, id_dns_name, role_dns_name
+from coordinator.security.credentials import Credentials
+from coordinator.security.tls import reason_of
+from coordinator.tasks.model import QUEUES
+from coordinator.tasks.summary import QueueSummary
+
+PROBES_MAX = 32
+"""Concurrent probes. With the default timeout, 100 silent daemons take about 40 s."""
+HEALTH_BYTES_MAX = 1 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class ClockSample:
+    """A daemon's wall clock minus this machine's, accurate to within `error_s`."""
+
+    offset_s: float
+    error_s: float
+
+
+@dataclass(slots=True)
+class Daemon:
+    """What is known about one master or worker. Unknown values are None or empty."""
+
+    role: Role
+    id: str
+    addresses: dict[str, str]
+    """By port: "gRPC", "HTTP" or "gateway"."""
+    errors: dict[str, str] = field(default_factory=dict)
+    """Why a probe failed, by port."""
+    version: str = ""
+    certificate_expires_ms: int = 0
+    disk_percent: float | None = None
+    unwritable_shards: int = 0
+    has_session: bool | None = None
+    clock: ClockSample | None = None
+    consul_state: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.role.value} {self.id or self.addresses['gRPC']}"
+
+
+@dataclass(slots=True)
+class Survey:
+    """The input of the checks."""
+
+    now_ms: int
+    daemons: list[Daemon] = field(default_factory=list)
+    status: cluster_pb2.GetStatusResponse = field(default_factory=cluster_pb2.GetStatusResponse)
+    error: str = ""
+    """Why the masters gave no current answer."""
+    raft: RaftSettings = field(default_factory=RaftSettings)
+    local_certificates: dict[str, int] = field(default_factory=dict)
+    """Expiry in Unix milliseconds, by holder; empty without TLS."""
+    queues: list[QueueSummary] = field(default_factory=list)
+    queues_error: str = ""
+    brokers: dict[str, str] = field(default_factory=dict)
+    """The address of each configured broker, with the error of connecting to it, if any."""
+
+
+def take_survey(session: Session) -> Survey:
+    """Examine the session's cluster. Raises ConfigError or Forbidden if this client is not set up for that."""
+    credentials = session.credentials()
+    # With --address, a configuration that happens to be here may be another cluster's.
+    config = (None if session.addresses and not session.config_path else session.load_config()) or ClusterConfig()
+    survey = Survey(time.time_ns() // 1_000_000, raft=config.raft)
+    if credentials:
+        ca_expires_ms = round(describe(credentials.files.ca).valid_until.timestamp() * 1_000)
+        survey.local_certificates = {"the CA": ca_expires_ms, "this client": credentials.expires_ms}
+    _ask_masters(session.client(), survey)
+    if not survey.daemons:
+        survey.daemons = [
+            Daemon(Role.MASTER, each.id, {"gRPC": each.grpc_address, "HTTP": each.http_address})
+            for each in config.masters
+        ] or [Daemon(Role.MASTER, "", {"gRPC": address}) for address in session.masters()[0]]
+    timeout_s, brokers = session.timeout_s / 3, _broker_addresses(config)
+    with ThreadPoolExecutor(PROBES_MAX) as pool:
+        errors = pool.map(partial(_connection_error, timeout_s), brokers)
+        list(pool.map(partial(_probe, credentials, timeout_s), survey.daemons))
+        survey.brokers = dict(zip(brokers, errors, strict=True))
+    return survey
+
+
+def _ask_masters(client: ClusterClient, survey: Survey) -> None:
+    nodes: list[cluster_pb2.NodeView] = []
+    for consistency in (LINEARIZABLE, STALE):
+        try:
+            survey.status = client.status(consistency=consistency)
+            nodes = list(client.nodes.list(consistency=consistency).nodes)
+            break
+        except Forbidden:
+            raise
+        except CoordinatorError as error:
+            survey.error = survey.error or str(error)
+            if isinstance(error, Unreachable):
+                break
+    gateways = {}
+    if survey.status.pools and not survey.error:
+        try:
+            gateways = {
+                name: each.gateway_address for name, each in client.tasks.catalog().instances.items() if each.is_alive
+            }
+            survey.queues = client.queues.list()
+        except CoordinatorError as error:
+            survey.queues_error = str(error)
+    survey.daemons = [
+        Daemon(
+            Role.MASTER,
+            master.id,
+            {"gRPC": master.grpc_address, "HTTP": master.http_address},
+            version=master.version,
+            certificate_expires_ms=master.certificate_expires_unix_ms,
+        )
+        for master in survey.status.masters
+    ] + [
+        Daemon(
+            Role.WORKER,
+            view.node.id,
+            {"gRPC": view.node.grpc_address, "HTTP": view.node.http_address, "gateway": gateways.get(view.node.id, "")},
+            version=view.node.version,
+            certificate_expires_ms=view.metrics.certificate_expires_unix_ms,
+            disk_percent=view.metrics.disk_percent or None,
+            unwritable_shards=view.metrics.unwritable_shards,
+            has_session=None if survey.error else view.connected and not view.node.suspect_since_unix_ms,
+        )
+        for view in nodes
+        if view.node.state != types_pb2.NODE_STATE_LEFT
+    ]
+
+
+def _probe(credentials: Credentials | None, timeout_s: float, daemon: Daemon) -> None:
+    for port, address in daemon.addresses.items():
+        if not address:
+            continue
+        try:
+            with socket.create_connection(split_address(address), timeout_s) as connection:
+                if port == "gRPC":
+                    _handshake(connection, daemon, credentials)
+                elif port == "HTTP":
+                    _read_health(connection, daemon)
+        except (OSError, UnicodeError, CoordinatorError) as error:
+            daemon.errors[port] = "timed out" if isinstance(error, TimeoutError) else reason_of(error)
+
+
+def _handshake(connection: socket.socket, daemon: Daemon, credentials: Credentials | None) -> None:
+    """Verify that this daemon answers, and not another one or only a port forwarder. Raises OSError."""
+    if credentials:
+        context, cluster = credentials.client_context(), credentials.identity.cluster
+        context.set_alpn_protocols(["h2"])
+        identity = Identity(cluster, daemon.role, daemon.id)
+        name = id_dns_name(identity) if daemon.id else role_dns_name(cluster, daemon.role)
+        connection = context.wrap_socket(connection, server_hostname=name)
+    with connection:
+        if not connection.recv(1):  # A gRPC server sends its HTTP/2 settings first.
+            raise OSError("the server closed the connection")
+
+
+def _read_health(connection: socket.socket, daemon: Daemon) -> None:
+    """Record the daemon's clock, disk usage and Consul state. Raises OSError."""
+    try:
+        with closing(http.client.HTTPConnection(daemon.addresses["HTTP"])) as client:
+            client.sock, sent_s = connection, time.time()
+            client.request("GET", "/health")
+            response = client.getresponse()
+            error_s = (time.time() - sent_s) / 2
+            health = json.loads(response.read(HEALTH_BYTES_MAX))
+        if health["instance_id"] != daemon.id:
+            raise OSError(f"{health['instance_id']!r} answered instead")
+        if time_ms := response.getheader(TIME_HEADER):
+            daemon.clock = ClockSample(int(time_ms) / 1_000 - (sent_s + error_s), error_s)
+        daemon.disk_percent = float(health["metrics"]["disk_percent"])
+        daemon.consul_state = str(dict(health["services"]).get("consul", ""))
+    except (http.client.HTTPException, ValueError, KeyError, TypeError):
+        raise OSError("invalid response to /health") from None
+
+
+def _broker_addresses(config: ClusterConfig) -> list[str]:
+    """Return each broker's `host:port`. The rest of its URL is secret."""
+    addresses = set()
+    for queue in QUEUES:
+        url = urlsplit(config.tasks.queues.url(queue))
+        default_port = {"amqp": 5672, "amqps": 5671}.get(url.scheme, 6379)
+        for host in filter(None, url.netloc.rpartition("@")[2].split(",")):
+            with suppress(ValueError):
+                parts = urlsplit(f"//{host}")
+                addresses.add(join_address(parts.hostname or "", parts.port or default_port))
+    return sorted(addresses)
+
+
+def _connection_error(timeout_s: float, address: str) -> str:
+    try:
+        with socket.create_connection(split_address(address), timeout_s):
+            return ""
+    except (OSError, UnicodeError) as error:
+        return reason_of(error)

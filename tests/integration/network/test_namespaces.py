@@ -1,0 +1,58 @@
+"""A master and its workers on two machines, each a network namespace with its own hosts file."""
+
+import json
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from coordinator.config.loader import load
+from coordinator.dev.daemons import program
+from coordinator.security.provision import ensure_cluster
+
+pytestmark = pytest.mark.full
+
+# The PID namespace ends every process when the script exits.
+UNSHARE = ["unshare", "--map-root-user", "--net", "--mount-proc", "--pid", "--kill-child"]
+CONFIG = """
+placement.shards = 2
+masters.m1 = { grpc_address = "alpha:7101", peer_address = "alpha:7151", http_address = "alpha:7201" }
+"""
+SCRIPT = """
+mount -t tmpfs none /run
+ip netns add beta
+ip link add a type veth peer name b netns beta
+ip address add 10.9.0.1/24 dev a; ip link set a up; ip link set lo up
+ip -n beta address add 10.9.0.2/24 dev b; ip -n beta link set b up; ip -n beta link set lo up
+echo 127.0.1.1 alpha > alpha.hosts; echo 10.9.0.1 alpha > beta.hosts
+mount --bind alpha.hosts /etc/hosts
+on_beta() { ip netns exec beta sh -c 'mount --bind beta.hosts /etc/hosts && exec "$@"' sh "$@"; }
+
+! coordinator --id m1 2> master.error
+! on_beta env CLUSTER__WORKER__GRPC_ADDRESS=127.0.0.1:7301 worker-agent --id w1 2> worker.error
+
+M=CLUSTER__MASTERS__M1_
+env ${M}_GRPC_BIND=0.0.0.0:7101 ${M}_PEER_BIND=0.0.0.0:7151 ${M}_HTTP_BIND=0.0.0.0:7201 coordinator --id m1 &
+on_beta worker-agent --id w1 &
+until token=$(clusterctl join-tokens create); do :; done
+on_beta worker-agent --id w2 --join alpha:7201 --token "$token" --dir w2 &
+until clusterctl doctor | tee doctor.txt | grep 'all 3 daemons answer'; do :; done
+clusterctl nodes list -o json > nodes.json
+"""
+
+
+def test_daemons_do_not_advertise_loopback_to_other_machines(tmp_path: Path) -> None:
+    """Loopback mistakes are explained. Default and joined workers are reachable. $CLUSTER_CONFIG names the file."""
+    if not (shutil.which("ip") and shutil.which("unshare")) or subprocess.call([*UNSHARE, "true"]):
+        pytest.skip("needs iproute2 and user namespaces")
+    path = tmp_path / "other-name.toml"
+    path.write_text(CONFIG, encoding="utf-8")
+    ensure_cluster(tmp_path / "certificates", load(path), ["w1"])
+    variables = {"CLUSTER_CONFIG": str(path), "PATH": f"{program('clusterctl').parent}:{os.environ['PATH']}"}
+    subprocess.run([*UNSHARE, "sh", "-ec", SCRIPT], cwd=tmp_path, env=os.environ | variables, check=True, timeout=55)
+    assert b"resolves to the loopback address 127.0.1.1" in (tmp_path / "master.error").read_bytes()
+    assert b"is a loopback address, but a master is at alpha:7101" in (tmp_path / "worker.error").read_bytes()
+    nodes = json.loads((tmp_path / "nodes.json").read_bytes())["nodes"]
+    assert [view["node"]["grpc_address"].partition(":")[0] for view in nodes] == ["10.9.0.2"] * 2

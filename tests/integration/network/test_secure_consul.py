@@ -1,0 +1,146 @@
+"""A real Consul with ACLs and mutual TLS, which the daemons find through its standard variables alone."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import tempfile
+import urllib.request
+import uuid
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from coordinator.cli.main import cli
+from coordinator.config.settings import ConsulSettings, DiscoverySettings, PlacementSettings
+from coordinator.dev.consul_agent import ConsulAgent, consul_get
+from coordinator.dev.errors import LocalError
+from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.ports import free_ports
+from coordinator.discovery.consul_access import load_access
+from coordinator.discovery.consul_client import ConsulClient
+
+ROOT_TOKEN = str(uuid.uuid4())
+POLICY = """
+service "coordinator" { policy = "write" }
+service "worker-agent" { policy = "write" }
+service_prefix "" { policy = "read" }
+node_prefix "" { policy = "read" }
+"""
+
+
+class SecureConsul(ConsulAgent):
+    """Serves mutual TLS and a Unix socket, and denies anonymous requests."""
+
+    def __init__(self, directory: Path, binary: Path) -> None:
+        super().__init__(directory, binary=binary)
+        (port,) = free_ports(1)
+        self.socket_url = f"unix://{directory}/http.sock"
+        self.variables = {
+            "CONSUL_HTTP_ADDR": f"https://127.0.0.2:{port}",  # Not in the certificate, so the server name matters.
+            "CONSUL_TLS_SERVER_NAME": "server.dc1.consul",
+            "CONSUL_CACERT": f"{directory}/consul-agent-ca.pem",
+            "CONSUL_CLIENT_CERT": f"{directory}/dc1-client-consul-0.pem",
+            "CONSUL_CLIENT_KEY": f"{directory}/dc1-client-consul-0-key.pem",
+        }
+        for command in ("ca create", "cert create -server", "cert create -client"):
+            self.run("tls", *command.split())
+        settings = {
+            "addresses": {"https": "127.0.0.2", "http": self.socket_url},
+            "ports": {"https": port},
+            "ca_file": self.variables["CONSUL_CACERT"],
+            "cert_file": f"{directory}/dc1-server-consul-0.pem",
+            "key_file": f"{directory}/dc1-server-consul-0-key.pem",
+            "verify_incoming_https": True,
+            "acl": {"enabled": True, "default_policy": "deny", "tokens": {"master": ROOT_TOKEN, "agent": ROOT_TOKEN}},
+        }
+        (directory / "secure.json").write_text(json.dumps(settings), encoding="utf-8")
+
+    @property
+    def command(self) -> list[str]:
+        return [*super().command, f"-config-file={self.directory}/secure.json"]
+
+    def get(self, path: str) -> object:
+        return consul_get(load_access(ConsulSettings(token=ROOT_TOKEN), self.variables), path)
+
+    def run(self, *arguments: str) -> bytes:
+        """Run Consul's own command line with the same variables."""
+        variables = self.variables | {"CONSUL_HTTP_TOKEN": ROOT_TOKEN, "PATH": os.environ["PATH"]}
+        return subprocess.check_output([self.command[0], *arguments], cwd=self.directory, env=variables)
+
+    def create_token(self, path: Path) -> str:
+        """Write a new token to `path` and return its accessor id."""
+        token = json.loads(self.run("acl", "token", "create", "-policy-name=fleet", "-format=json"))
+        path.write_text(token["SecretID"] + "\n", encoding="utf-8")
+        return str(token["AccessorID"])
+
+
+@pytest.fixture(scope="module")
+def consul(consul_binary: Path) -> Iterator[ConsulAgent]:
+    # pytest's own directories can be too long for a socket path.
+    with tempfile.TemporaryDirectory() as directory, SecureConsul(Path(directory), consul_binary) as agent:
+        yield agent
+
+
+def fetch(address: str, path: str) -> str:
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://{address}{path}") as response:
+        return str(response.read().decode())
+
+
+def test_a_token_is_revoked_and_rotated(consul: SecureConsul, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Both daemons register with the documented policy, report a revoked token, and recover without a restart."""
+    consul.run("acl", "policy", "create", "-name=fleet", f"-rules={POLICY}")
+    accessor = consul.create_token(token_file := tmp_path / "token")
+    for name, value in (consul.variables | {"CONSUL_HTTP_TOKEN_FILE": str(token_file)}).items():
+        monkeypatch.setenv(name, value)
+    with LocalCluster(
+        tmp_path,
+        masters=1,
+        workers=1,
+        discovery=DiscoverySettings("consul"),
+        change=lambda config: replace(config, placement=PlacementSettings(shards=1, replicas=1)),
+    ) as cluster:
+        cluster.start()
+        cluster.wait_ready()
+        addresses = [cluster.config.masters[0].http_address, cluster.client().nodes.list().nodes[0].node.http_address]
+
+        def expect(metric: str, status: str, state: str) -> None:
+            wait_until(lambda: all(f"\n{metric} 1.0" in fetch(each, "/metrics") for each in addresses), 30, metric)
+            for address in addresses:
+                health = json.loads(fetch(address, "/health"))
+                assert (health["status"], health["services"]["consul"]) == (status, state)
+
+        expect("coordinator_consul_up", "healthy", "connected")
+        consul.run("acl", "token", "delete", f"-id={accessor}")
+        expect("coordinator_consul_token_rejected", "degraded", "token rejected")
+        assert "token rejected: m1" in CliRunner().invoke(cli, ["--config", str(cluster.config_path), "doctor"]).output
+        consul.create_token(token_file)
+        expect("coordinator_consul_up", "healthy", "connected")
+
+
+def test_tls_is_verified(consul: SecureConsul, tmp_path: Path) -> None:
+    """Each TLS variable is needed, unless its alternative is set."""
+
+    def leader(**changes: str) -> object:
+        return consul_get(load_access(ConsulSettings(), consul.variables | changes), "/v1/status/leader")
+
+    for unset in (["CONSUL_CACERT"], ["CONSUL_TLS_SERVER_NAME"], ["CONSUL_CLIENT_CERT", "CONSUL_CLIENT_KEY"]):
+        with pytest.raises(LocalError):
+            leader(**dict.fromkeys(unset, ""))
+    (tmp_path / "ca.pem").symlink_to(consul.variables["CONSUL_CACERT"])
+    assert leader(CONSUL_CACERT="", CONSUL_CAPATH=str(tmp_path))
+    assert leader(CONSUL_CACERT="", CONSUL_HTTP_SSL_VERIFY="false")
+    assert leader(CONSUL_HTTP_ADDR=consul.socket_url)
+
+
+async def test_a_unix_socket(consul: SecureConsul) -> None:
+    """The daemons' client connects to a unix:// address."""
+    client = ConsulClient(load_access(ConsulSettings(), {"CONSUL_HTTP_ADDR": consul.socket_url}))
+    try:
+        assert await client.status.leader()
+    finally:
+        await client.close()

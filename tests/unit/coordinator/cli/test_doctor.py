@@ -1,0 +1,80 @@
+"""The checks of `clusterctl doctor`."""
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from coordinator import __version__
+from coordinator.cli.doctor.checks import DAY_MS, evaluate
+from coordinator.cli.doctor.survey import ClockSample, Daemon, Survey
+from coordinator.security.certificates import Role
+from coordinator.tasks.summary import QueueSummary
+
+MASTERS = ("m1", "m2", "m3")
+WORKER = Daemon(
+    Role.WORKER,
+    "w1",
+    {"gRPC": "host:1", "HTTP": "host:2"},
+    version=__version__,
+    certificate_expires_ms=90 * DAY_MS,
+    disk_percent=10,
+    clock=ClockSample(0, 0.001),
+)
+
+
+@pytest.fixture
+def survey() -> Survey:
+    survey = Survey(DAY_MS, local_certificates={"the CA": 900 * DAY_MS})
+    for name in MASTERS:
+        survey.status.masters.add(id=name, grpc_address="host:1", peer_address=f"{name}:3", connected_peers=MASTERS)
+        survey.daemons.append(replace(WORKER, role=Role.MASTER, id=name))
+    return survey
+
+
+def problem(survey: Survey) -> str:
+    (found,) = [each for each in evaluate(survey) if each.result != "ok"]
+    return f"{found.check} {found.result}: {found.detail}"
+
+
+@pytest.mark.parametrize(
+    ("fault", "expected"),
+    [
+        ({"errors": {"gRPC": "timed out"}}, "reachability failed: cannot reach worker w1 from here: gRPC at host:1"),
+        ({"errors": {"HTTP": "timed out"}}, "reachability warning"),
+        ({"addresses": {"gRPC": "127.0.0.1:1"}}, "reachability failed: worker w1 advertises 127.0.0.1:1"),
+        ({"has_session": False}, "reachability failed: worker w1 is running but sends no heartbeats"),
+        ({"clock": ClockSample(-60, 0.1)}, "clocks failed: worker w1 is 60 s behind"),
+        ({"clock": ClockSample(6, 2)}, "clocks warning"),
+        ({"clock": None}, "clocks warning: not checked"),
+        ({"certificate_expires_ms": 1}, "certificates failed"),
+        ({"certificate_expires_ms": 4 * DAY_MS}, "certificates warning: the certificate of worker w1 expires in 3"),
+        ({"disk_percent": 90}, "disks warning"),
+        ({"disk_percent": 99}, "disks failed"),
+        ({"unwritable_shards": 1}, "disks failed"),
+        ({"version": "0.0.0"}, "versions warning: mixed releases (0.0.0 on w1"),
+        ({"consul_state": "unreachable"}, "consul failed: unreachable: w1"),
+    ],
+)
+def test_one_fault_gives_one_finding(survey: Survey, fault: dict[str, Any], expected: str) -> None:
+    """The other checks still pass."""
+    survey.daemons.append(replace(WORKER, **fault))
+    assert problem(survey).startswith(expected)
+
+
+def test_a_wrong_local_clock_is_not_blamed_on_the_cluster(survey: Survey) -> None:
+    """The masters are the reference."""
+    survey.daemons = [replace(each, clock=ClockSample(60, 0)) for each in survey.daemons]
+    assert problem(survey).startswith("clocks warning: this machine is 60 s behind")
+
+
+def test_a_missing_raft_connection_names_the_port(survey: Survey) -> None:
+    """The cluster may have a leader all the same."""
+    survey.status.masters[1].connected_peers.remove("m3")
+    assert "from m3 to m2 at m2:3" in problem(survey)
+
+
+def test_a_broker_outage_is_reported_once(survey: Survey) -> None:
+    """Every pool sees the same outage."""
+    survey.queues = [QueueSummary(pool, "high", "redis", 0, 0, 0, 0, 0, 0, None, "Redis is down") for pool in "ab"]
+    assert problem(survey).startswith("brokers failed: Redis is down")
