@@ -23,9 +23,9 @@ masters.m1 = { grpc_address = "alpha:7101", peer_address = "alpha:7151", http_ad
 SCRIPT = """
 mount -t tmpfs none /run
 ip netns add beta
-ip link add a type veth peer name b netns beta
-ip address add 10.9.0.1/24 dev a; ip link set a up; ip link set lo up
-ip -n beta address add 10.9.0.2/24 dev b; ip -n beta link set b up; ip -n beta link set lo up
+ip link add eth0 type veth peer name eth0 netns beta
+ip address add 10.9.0.1/24 dev eth0; ip link set eth0 up; ip link set lo up
+ip -n beta address add 10.9.0.2/24 dev eth0; ip -n beta link set eth0 up; ip -n beta link set lo up
 echo 127.0.1.1 alpha > alpha.hosts; echo 10.9.0.1 alpha > beta.hosts
 mount --bind alpha.hosts /etc/hosts
 on_beta() { ip netns exec beta sh -c 'mount --bind beta.hosts /etc/hosts && exec "$@"' sh "$@"; }

@@ -100,12 +100,12 @@ class Cluster:
 
 def doctor(*options: str) -> dict[tuple[str, str], str]:
     """Run `clusterctl doctor` and return the details by check and result."""
-    result = CliRunner().invoke(cli, [*options, "doctor", "-o", "json"], catch_exceptions=False)
+    result = CliRunner().invoke(cli, [*options, "doctor", "-o", "json"], catch_exceptions=False, standalone_mode=False)
     found: dict[tuple[str, str], str] = {}
     for each in json.loads(result.stdout)["findings"]:
         key = each["check"], each["result"]
         found[key] = found.get(key, "") + each["detail"] + "\n"
-    assert result.exit_code == any(verdict == "failed" for _, verdict in found)
+    assert result.return_value == any(verdict == "failed" for _, verdict in found)
     return found
 
 
