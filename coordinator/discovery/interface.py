@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Literal, Protocol
 
-ConsulState = Literal["connecting", "connected", "unreachable", "token rejected", "request rejected"]
-
 from coordinator.config.settings import ClusterConfig
+
+ConsulState = Literal["connecting", "connected", "unreachable", "token rejected", "request rejected"]
 
 
 @dataclass(frozen=True, slots=True)

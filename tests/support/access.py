@@ -13,8 +13,8 @@ from cryptography import x509
 from google.protobuf.message import Message
 
 from coordinator.cli.main import cli
+from coordinator.config.addresses import split_address
 from coordinator.dev.local_cluster import LocalCluster
-from coordinator.runtime.http import split_address
 from coordinator.security import tls
 from coordinator.security.certificates import Identity, Role, issue, role_dns_name
 from coordinator.security.credentials import Credentials

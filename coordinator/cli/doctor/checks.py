@@ -107,6 +107,9 @@ def _certificates(survey: Survey) -> Results:
         yield "warning", 'security.mode is "plaintext"; use "mtls" in production'
         return
     yield from _not_checked([each for each in survey.daemons if not each.certificate_expires_ms])
+    yield from (
+        ("warning", f"{each}: {each.certificate_problem}") for each in survey.daemons if each.certificate_problem
+    )
     expires_ms = {str(each): each.certificate_expires_ms for each in survey.daemons} | survey.local_certificates
     days_left = {name: (at_ms - survey.now_ms) // DAY_MS for name, at_ms in expires_ms.items() if at_ms}
     for name, days in days_left.items():

@@ -51,6 +51,8 @@ class Daemon:
     """Why a probe failed, by port."""
     version: str = ""
     certificate_expires_ms: int = 0
+    certificate_problem: str = ""
+    """Why it cannot renew or load its certificate."""
     disk_percent: float | None = None
     unwritable_shards: int = 0
     has_session: bool | None = None
@@ -89,6 +91,13 @@ def take_survey(session: Session) -> Survey:
         ca_expires_ms = round(describe(credentials.files.ca).valid_until.timestamp() * 1_000)
         survey.local_certificates = {"the CA": ca_expires_ms, "this client": credentials.expires_ms}
     _ask_masters(session.client(), survey)
+    if survey.daemons:
+        with suppress(CoordinatorError):  # The probes report daemons that do not answer.
+            statuses = session.client().access.statuses()
+            for daemon in survey.daemons:
+                status = statuses.get(f"{daemon.role.value}/{daemon.id}")
+                if status is not None and not isinstance(status, CoordinatorError):
+                    daemon.certificate_problem = status.problem
     if not survey.daemons:
         survey.daemons = [
             Daemon(Role.MASTER, each.id, {"gRPC": each.grpc_address, "HTTP": each.http_address})

@@ -49,6 +49,7 @@ def problem(survey: Survey) -> str:
         ({"clock": None}, "clocks warning: not checked"),
         ({"certificate_expires_ms": 1}, "certificates failed"),
         ({"certificate_expires_ms": 4 * DAY_MS}, "certificates warning: the certificate of worker w1 expires in 3"),
+        ({"certificate_problem": "cannot renew"}, "certificates warning: worker w1: cannot renew"),
         ({"disk_percent": 90}, "disks warning"),
         ({"disk_percent": 99}, "disks failed"),
         ({"unwritable_shards": 1}, "disks failed"),
