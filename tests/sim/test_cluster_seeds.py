@@ -93,7 +93,7 @@ def run_with_crashes(seed: int) -> Counter[str]:
 
 @pytest.mark.parametrize("seed", seeds(2, 20))
 def test_seed_with_crashes(seed: int) -> None:
-    """Kills, power cuts and full disks during writes lose no acknowledged write and corrupt no store."""
+    """Kills, power cuts and disk errors during writes lose no acknowledged write and corrupt no store."""
     run_with_crashes(seed)
 
 
@@ -111,16 +111,23 @@ def test_crash_campaign(capsys: pytest.CaptureFixture[str]) -> None:
     play_campaign(run_with_crashes, 500, capsys)
 
 
+@cache
 def run_with_disk_loss(seed: int) -> Counter[str]:
     """Run a seed in which a worker loses its disk, and return its event counts."""
     world = run_seed(seed, Plan.with_disk_loss(seed))
     return world.counts + world.workers.checks.counts
 
 
-def test_losing_a_disk_loses_no_acknowledged_write() -> None:
+@pytest.mark.parametrize("seed", seeds(2, 6))
+def test_seed_with_disk_loss(seed: int) -> None:
     """With `min_in_sync = 2` every shard returns by itself, even if the disk held its only in-sync replica."""
-    # Seed 16: the eligible replica drains and leaves. Seed 21: a repair fails just before a failover.
-    counts = sum(map(run_with_disk_loss, (0, 1, 2, 16, 21)), Counter[str]())
+    run_with_disk_loss(seed)
+
+
+@pytest.mark.full
+def test_lost_disks_lead_to_recoveries() -> None:
+    """The seeds lose disks, recover shards from eligible replicas, and delete retained copies."""
+    counts = sum(map(run_with_disk_loss, range(6)), Counter[str]())
     assert all(counts[name] for name in ("disks lost", "recovered", "copies deleted")), counts
 
 

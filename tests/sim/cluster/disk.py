@@ -28,7 +28,7 @@ from tests.sim.raft.disk import Ended
 from worker_agent.session import driver
 from worker_agent.storage import commit_log, queue, split_merge, store
 from worker_agent.storage.commit_log import CommitLog
-from worker_agent.storage.database import Writer, check_free_space
+from worker_agent.storage.database import SyncFailed, Writer, check_free_space
 from worker_agent.storage.files import sidecar_path
 from worker_agent.storage.store import ShardStore
 
@@ -53,6 +53,8 @@ class Disk:
         self.path = path
         self.rng = rng
         self.is_full = False
+        self.is_failing = False
+        """Syncs fail with an I/O error."""
         self.syncs_left: int | None = None
         """If set, the running thread ends instead of making any further sync."""
         self.stores: list[ShardStore] = []
@@ -84,6 +86,8 @@ class Disk:
     def sync(self, descriptor: int) -> None:
         """Replace `os.fsync`."""
         self._before_sync()
+        if self.is_failing:
+            raise OSError(errno.EIO, "Input/output error")
         status = os.fstat(descriptor)
         self._overwritten.pop(status.st_ino, None)
         # Only a store that is opening syncs its WAL from Python.
@@ -186,6 +190,8 @@ def install_disks(patch: pytest.MonkeyPatch, find_disk: Callable[[], Disk | None
         check_free_space(writer._path)
         with original(writer, is_durable=is_durable, **options) as connection:
             yield connection
+            if is_durable and disk().is_failing:
+                raise SyncFailed(errno.EIO, "fsync failed")
         if is_durable:
             disk().sync_wal(writer._path)
 

@@ -83,6 +83,8 @@ class Plan:
     commit_log_bytes: int = 4_000
     """A record takes about 120 bytes, so a small ring wraps around and fills up."""
     scrub_interval_s: float = 0.0
+    is_crowded: bool = False
+    """Stores save memory, as on a worker with hundreds of shards."""
 
     @staticmethod
     def of_seed(seed: int) -> Plan:
@@ -118,6 +120,7 @@ class Plan:
             merge_below_users=2 if has_automatic_splits else 0,
             commit_log_bytes=rng.choice((600, 4_000, 1 << 20)),
             scrub_interval_s=5.0 if rng.random() < 0.2 else 0.0,
+            is_crowded=rng.random() < 0.15,
         )
 
     @staticmethod
@@ -129,7 +132,7 @@ class Plan:
             workers=replace(plan.workers, workers=3, replicas=2, clients=6, think_s=0.02),
             shards=4,
             seconds=5.0,
-            worker_kinds=("kill", "power", "power", "power_many", "slow_disk", "full_disk", "full_disk"),
+            worker_kinds=("kill", "power", "power", "power_many", "slow_disk", "full_disk", "failing_sync"),
             fault_every_s=0.6,
             master_share=0.0,
             change_every_s=0.5,
@@ -194,6 +197,10 @@ class WorkerFaults(replica_faults.Faults):
             case "full_disk":
                 world.note(f"-- {kind} {name} {duration_s}")
                 worker.disk.is_full = True
+                self._later(name, duration_s)
+            case "failing_sync":
+                world.note(f"-- {kind} {name} {duration_s}")
+                worker.disk.is_failing = True
                 self._later(name, duration_s)
             case "no_master":
                 self._open(_between(name, masters), 2 * duration_s, f"{kind} {name}")
@@ -265,7 +272,7 @@ class WorkerFaults(replica_faults.Faults):
     def _repair(self, name: str) -> None:
         worker = self._world.workers[name]
         worker.sync_s_max = 0.001
-        worker.disk.is_full = False
+        worker.disk.is_full = worker.disk.is_failing = False
         worker.resume()
         if not worker.is_up:
             worker.start()

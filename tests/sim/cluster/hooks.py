@@ -18,7 +18,7 @@ from worker_agent.replication.replica import Replica
 from worker_agent.session import driver
 from worker_agent.session.assignments import AssignmentTracker
 from worker_agent.session.machine import WorkerSession
-from worker_agent.shards import retained, shard
+from worker_agent.shards import host, retained, shard
 from worker_agent.state.routing import Router
 from worker_agent.storage.buffer import WriteBuffer
 from worker_agent.storage.interface import LogRecord
@@ -56,6 +56,8 @@ def simulated_workers(world: WorkerSide) -> Iterator[None]:
         patch.setattr(shard, "Replica", partial(Replica, protections=world.protections))
         patch.setattr(logging.getLogger("worker_agent"), "handlers", [_EventLog(world)])
         patch.setattr(logging.getLogger("worker_agent"), "propagate", False)
+        if world.cluster.cluster_plan.is_crowded:
+            patch.setattr(host, "CROWDED_SHARDS", 0)
         try:
             yield
         finally:
