@@ -194,10 +194,11 @@ class ShardStore:
         applied = max(applied, min(self._mark_file.read_applied(self.log_token), self._last + len(records)))
         if records or applied > self._meta.applied:
             self._write(records, applied, keeps_tombstones=True)
-        if entries and not records:
-            # The previous process may have written these entries back, but died before the sync.
+        if not records:
+            # The previous process may have died between a commit and its sync. That commit now counts as durable.
             with sidecar_path(self.path, "wal").open("ab") as wal:
-                os.fsync(wal.fileno())
+                if wal.tell():
+                    os.fsync(wal.fileno())
 
     def _compare_with_mark(self, connection: sqlite3.Connection) -> None:
         mark = self._mark_file.read()
