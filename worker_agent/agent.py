@@ -59,6 +59,7 @@ from worker_agent.tasks.dispatcher.host import Dispatchers
 from worker_agent.tasks.dispatcher.service import TaskService
 from worker_agent.telemetry.health import WorkerStatus, health_document, health_parts, heartbeat_metrics, make_registry
 from worker_agent.telemetry.probes import WORKER_PATH, HealthProbes
+from worker_agent.telemetry.readiness import Readiness
 from worker_agent.telemetry.recorded import RecordedMetrics
 from worker_agent.telemetry.reporter import MetricsReporter
 from worker_agent.telemetry.system import compute_metrics, read_counters
@@ -191,10 +192,13 @@ class WorkerAgent:
         self._dispatchers.start()
         stack.push_async_callback(self._dispatchers.close)
         stack.push_async_callback(self._state.close)
+        readiness = Readiness(self._cluster, self._status)
+        stack.push_async_callback(_start_tasks(readiness.run()))
         registry = make_registry(self._status)
         registry.register(ConsulCollector(discovery))
         registry.register(self._dispatchers.metrics)
-        http = HttpServer(self._endpoints["http"].bind, self._health, registry, health_parts(self._status))
+        parts = health_parts(self._status) | {"ready": readiness.respond}
+        http = HttpServer(self._endpoints["http"].bind, self._health, registry, parts)
         http_bound = await http.start()
         self.http_address = node.http_address = self._endpoints["http"].advertised(http_bound)
         stack.push_async_callback(http.stop)

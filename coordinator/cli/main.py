@@ -32,6 +32,8 @@ COMMANDS = (
     ),
     CliCommand("backup", "coordinator.cli.backup:backup", "Create or verify a backup."),
     CliCommand("restore", "coordinator.cli.backup:restore", "Restore a cluster from a backup."),
+    CliCommand("init", "coordinator.cli.init:init", "Create the files for a new production cluster."),
+    CliCommand("wait", "coordinator.cli.wait:wait", "Wait until all daemons are up and all shards are replicated."),
     CliCommand("config", "coordinator.cli.config:config", "Check a configuration file."),
     CliCommand("certs", "coordinator.cli.certs:certs", "Issue, inspect, revoke and rotate certificates."),
     CliCommand("dev", "coordinator.cli.dev:dev", "Run a cluster on this machine until Ctrl-C."),

@@ -21,12 +21,12 @@ if __name__ == "__main__":
     sys.dont_write_bytecode = True
     sys.path[0] = str(Path(__file__).resolve().parents[2])
 
-from tools.dev import debian_package
+from tools.dev import debian_package, systemd_install
 from tools.dev.environment import LOCK_NAME, ROOT, InstallError, cache_directory, ensure_environment, python_of, run_uv
 
 MODULES = {"test": "tools.dev.run_tests", "generate": "tools.dev.generate", "bench": "tools.benchmarks.main"}
 """The tools that run in the development environment."""
-TOOLS = ("quickstart", "node-join", "node-leave", "install-consul", "lock", *MODULES)
+TOOLS = ("quickstart", "node-join", "node-leave", "install-consul", "lock", systemd_install.TOOL, *MODULES)
 
 
 def clusterctl_arguments(tool: str, arguments: list[str]) -> list[str]:
@@ -87,6 +87,8 @@ def main(arguments: list[str]) -> int:
     try:
         if tool == "lock":
             update_lock(arguments)
+        elif tool == systemd_install.TOOL:
+            systemd_install.main(arguments)
         elif tool == "install-consul":
             description = "Find or download Consul and print its path."
             argparse.ArgumentParser(prog="tools/install-consul", description=description).parse_args(arguments)

@@ -1,0 +1,1 @@
+"""Run the deployment files and the procedures of the operator's guide."""

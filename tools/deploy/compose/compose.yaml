@@ -1,0 +1,209 @@
+# A whole cluster on one Docker host. See ../CONTAINERS.md.
+name: fleet
+
+x-fleet: &fleet
+  image: ${FLEET_IMAGE:-fleet-coordinator}
+  init: true
+  read_only: true
+  tmpfs: [/tmp]
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+  restart: unless-stopped
+  configs: [cluster.toml]
+  environment: &environment
+    CLUSTER_CONFIG: /cluster.toml
+  depends_on: &after-init
+    init: {condition: service_completed_successfully}
+
+x-probe: &probe
+  interval: 5s
+  timeout: 5s
+  start_period: 2m
+
+x-master: &master
+  <<: *fleet
+  depends_on:
+    <<: *after-init
+    consul: {condition: service_started}
+  healthcheck:
+    <<: *probe
+    test: [CMD, python, -c, "import urllib.request as r; r.urlopen('http://127.0.0.1:7201/health')"]
+
+# Three services instead of three replicas, because each agent needs its own id and volume.
+x-agent: &agent
+  <<: *fleet
+  environment:
+    <<: *environment
+    WORKER_AGENT_APP: ${FLEET_APP:-worker_agent.examples.agent:app}
+    CLUSTER__LLM__API_KEY: ${GPT52_API_KEY:-}
+    CLUSTER__TASKS__QUEUES__CRITICAL: redis://:${REDIS_PASSWORD:?set it in .env}@redis:6379/0
+    CLUSTER__TASKS__QUEUES__HIGH: amqp://fleet:${RABBITMQ_PASSWORD:?set it in .env}@rabbitmq:5672/
+    CLUSTER__CACHE__REDIS_URL: redis://:${REDIS_PASSWORD}@redis:6379/1
+    CLUSTER__CACHE__POSTGRES_URL: postgresql://fleet:${DB_PASSWORD:?set it in .env}@postgres:5432/fleet
+  depends_on:
+    m1: {condition: service_started}
+    m2: {condition: service_started}
+    m3: {condition: service_started}
+    redis: {condition: service_started}
+    postgres: {condition: service_started}
+    rabbitmq: {condition: service_healthy}
+  stop_grace_period: 75s  # Twice worker.stop_grace_s, plus the handoff.
+  healthcheck:
+    <<: *probe
+    test: [CMD, python, -c, "import urllib.request as r; r.urlopen('http://127.0.0.1:7401/health/ready')"]
+  deploy:
+    resources:
+      limits: {cpus: "2", memory: 4G}
+      reservations: {cpus: "1", memory: 2G}
+
+services:
+  # Issues missing certificates, and exports the alert rules and the dashboard.
+  init:
+    <<: *fleet
+    user: "0:0"
+    cap_add: [CHOWN, DAC_OVERRIDE, FOWNER]
+    restart: "no"
+    depends_on: {}
+    command:
+      - sh
+      - -ec
+      - |
+        clusterctl init volumes /volumes
+        chown 10001:10001 /volumes/* /upstreams
+        chown -R 10001:10001 /volumes/*/certificates
+        clusterctl alerts export prometheus --built-in > /monitoring/rules.yml
+        clusterctl alerts export grafana > /monitoring/dashboard.json
+    volumes:
+      - admin:/volumes/admin
+      - proxy:/volumes/proxy
+      - m1:/volumes/m1
+      - m2:/volumes/m2
+      - m3:/volumes/m3
+      - agent1:/volumes/agent1
+      - agent2:/volumes/agent2
+      - agent3:/volumes/agent3
+      - upstreams:/upstreams
+      - monitoring:/monitoring
+
+  m1: {<<: *master, command: [coordinator, --id, m1], volumes: ["m1:/data"]}
+  m2: {<<: *master, command: [coordinator, --id, m2], volumes: ["m2:/data"]}
+  m3: {<<: *master, command: [coordinator, --id, m3], volumes: ["m3:/data"]}
+
+  agent1: {<<: *agent, command: [worker-agent, --id, agent1], volumes: ["agent1:/data"]}
+  agent2: {<<: *agent, command: [worker-agent, --id, agent2], volumes: ["agent2:/data"]}
+  agent3: {<<: *agent, command: [worker-agent, --id, agent3], volumes: ["agent3:/data"]}
+
+  clusterctl:
+    <<: *fleet
+    profiles: [tools]
+    restart: "no"
+    depends_on: {}
+    entrypoint: [clusterctl]
+    volumes: ["admin:/data"]
+
+  # Keeps nginx's list of gateways current.
+  upstreams:
+    <<: *fleet
+    command: clusterctl lb watch nginx --file /upstreams/agents.conf ${PROXY_OPTIONS:-}
+    volumes: ["proxy:/data", "upstreams:/upstreams"]
+
+  loadbalancer:
+    image: nginx:1.28-alpine
+    restart: unless-stopped
+    ports: ["80:80", "443:443"]
+    command:
+      - sh
+      - -c
+      - |
+        while sleep 1; do
+          sum=$$(cat /upstreams/agents.conf 2>/dev/null | md5sum)
+          [ "$$sum" = "$$loaded" ] || { nginx -s reload && loaded=$$sum; }
+        done &
+        exec nginx -g 'daemon off;'
+    configs: [{source: nginx.conf, target: /etc/nginx/nginx.conf}]
+    volumes: ["upstreams:/upstreams:ro", "./tls:/tls:ro"]
+    depends_on: [upstreams, agent1, agent2, agent3]
+
+  consul:
+    image: hashicorp/consul:1.21
+    restart: unless-stopped
+    command: consul agent -server -bootstrap-expect=1 -node=consul -client=0.0.0.0 -data-dir=/consul/data
+    volumes: ["consul_data:/consul/data"]
+
+  redis:
+    image: redis:7-alpine
+    restart: unless-stopped
+    command: [redis-server, --dir, /data, --appendonly, "yes", --appendfsync, always, --requirepass, "${REDIS_PASSWORD}"]
+    volumes: ["redis_data:/data"]
+
+  rabbitmq:
+    image: rabbitmq:4.2-alpine
+    hostname: rabbitmq  # It names the data directory.
+    restart: unless-stopped
+    environment:
+      RABBITMQ_DEFAULT_USER: fleet
+      RABBITMQ_DEFAULT_PASS: ${RABBITMQ_PASSWORD}
+    healthcheck:
+      <<: *probe
+      test: [CMD, bash, -c, ": < /dev/tcp/127.0.0.1/5672"]
+    volumes: ["rabbitmq_data:/var/lib/rabbitmq"]
+
+  postgres:
+    image: postgres:15-alpine
+    restart: unless-stopped
+    environment:
+      POSTGRES_DB: fleet
+      POSTGRES_USER: fleet
+      POSTGRES_PASSWORD: ${DB_PASSWORD}
+    volumes: ["postgres_data:/var/lib/postgresql/data"]
+
+  prometheus:
+    image: prom/prometheus:v3.5.0
+    restart: unless-stopped
+    command: [--config.file=/prometheus.yml, --storage.tsdb.path=/prometheus]
+    configs: [prometheus.yml]
+    volumes: ["prometheus_data:/prometheus", "monitoring:/monitoring:ro"]
+    depends_on: *after-init
+
+  grafana:
+    image: grafana/grafana:12.1.0
+    restart: unless-stopped
+    ports: ["127.0.0.1:3000:3000"]
+    environment:
+      GF_SECURITY_ADMIN_PASSWORD: ${GRAFANA_PASSWORD:?set it in .env}
+    configs:
+      - {source: datasources, target: /etc/grafana/provisioning/datasources/fleet.yml}
+      - {source: dashboards, target: /etc/grafana/provisioning/dashboards/fleet.yml}
+    volumes: ["grafana_data:/var/lib/grafana", "monitoring:/monitoring:ro"]
+    depends_on: *after-init
+
+configs:
+  cluster.toml: {file: cluster.toml}
+  nginx.conf: {file: nginx.conf}
+  prometheus.yml: {file: prometheus.yml}
+  datasources:
+    content: |
+      apiVersion: 1
+      datasources: [{name: Prometheus, type: prometheus, access: proxy, url: "http://prometheus:9090", isDefault: true}]
+  dashboards:
+    content: |
+      apiVersion: 1
+      providers: [{name: fleet, type: file, options: {path: /monitoring}}]
+
+volumes:
+  admin:
+  proxy:
+  m1:
+  m2:
+  m3:
+  agent1:
+  agent2:
+  agent3:
+  upstreams:
+  monitoring:
+  consul_data:
+  redis_data:
+  rabbitmq_data:
+  postgres_data:
+  prometheus_data:
+  grafana_data:

@@ -1,0 +1,29 @@
+# One image for masters, workers and clusterctl. From the root of the checkout:
+#   docker build -f tools/deploy/docker/Dockerfile -t fleet-coordinator .
+# For ctx.browser, add "browser" to EXTRAS and set APT_PACKAGES=chromium.
+FROM python:3.11-slim-bookworm AS build
+ARG EXTRAS=kubernetes,llm,postgres,rabbitmq,redis
+COPY . /source
+RUN python -m venv /opt/venv \
+    && /opt/venv/bin/pip install --no-cache-dir -c /source/requirements.lock "/source[$EXTRAS]"
+
+FROM python:3.11-slim-bookworm
+ARG APT_PACKAGES=""
+RUN if [ -n "$APT_PACKAGES" ]; then \
+        apt-get update && apt-get install -y --no-install-recommends $APT_PACKAGES && rm -rf /var/lib/apt/lists/*; \
+    fi
+RUN groupadd --gid 10001 fleet && useradd --uid 10001 --gid fleet --home-dir /data fleet \
+    && install -d -o fleet -g fleet /data
+COPY --from=build /opt/venv /opt/venv
+ENV PATH=/opt/venv/bin:/usr/local/bin:/usr/bin:/bin \
+    HOME=/data \
+    CLUSTER__CLUSTER__DATA_DIRECTORY=/data \
+    CLUSTER__SECURITY__DIRECTORY=/data/certificates \
+    CLUSTER__WORKER__GRPC_ADDRESS=0.0.0.0:7301 \
+    CLUSTER__WORKER__HTTP_ADDRESS=0.0.0.0:7401 \
+    CLUSTER__WORKER__GATEWAY_ADDRESS=0.0.0.0:7501
+# Workers import the application from here.
+WORKDIR /app
+USER 10001:10001
+EXPOSE 7101 7151 7201 7301 7401 7501
+CMD ["worker-agent"]

@@ -1,0 +1,65 @@
+{{/* Most of these templates take (list $ COMPONENT), where COMPONENT is master, worker or instance. */}}
+
+{{- define "fleet.labels" -}}
+app.kubernetes.io/name: fleet-coordinator
+app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
+app.kubernetes.io/component: {{ last . }}
+{{- end }}
+
+{{- define "fleet.metadata" -}}
+name: {{ (first .).Release.Name }}-{{ last . }}
+labels: {{- include "fleet.labels" . | nindent 2 }}
+{{- end }}
+
+{{- define "fleet.pod" -}}
+{{- $values := (first .).Values }}
+{{- $isMaster := eq (last .) "master" }}
+{{- $own := ternary $values.masters $values.workers $isMaster -}}
+automountServiceAccountToken: {{ $isMaster }}
+enableServiceLinks: false
+# The pause container then reaps the orphaned children of tasks.
+shareProcessNamespace: true
+# Tasks and shutdown hooks each get the grace period. The rest covers preStop and the handoff.
+terminationGracePeriodSeconds: {{ ternary 30 (add 20 (mul 2 $values.stopGraceSeconds)) $isMaster }}
+imagePullSecrets: {{ toJson $values.imagePullSecrets }}
+nodeSelector: {{ toJson $own.nodeSelector }}
+tolerations: {{ toJson $own.tolerations }}
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+{{- end }}
+
+{{- define "fleet.container" -}}
+{{- $values := (first .).Values }}
+{{- $own := ternary $values.masters $values.workers (eq (last .) "master") -}}
+image: {{ $own.image | default $values.image | required "image is not set; use --set image=REGISTRY/NAME:TAG" | quote }}
+resources: {{ toJson $own.resources }}
+envFrom: {{ toJson $own.envFrom }}
+terminationMessagePolicy: FallbackToLogsOnError
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+{{- end }}
+
+{{/* Takes the readiness path. Liveness does not use /health, which fails on every master when quorum is lost. */}}
+{{- define "fleet.probes" -}}
+startupProbe: {tcpSocket: {port: http}, periodSeconds: 2, failureThreshold: 300}
+livenessProbe: {httpGet: {path: /metrics, port: http}, periodSeconds: 20, timeoutSeconds: 10}
+readinessProbe: {httpGet: {path: {{ . }}, port: http}, periodSeconds: 2, timeoutSeconds: 5}
+{{- end }}
+
+{{- define "fleet.worker" -}}
+command: [worker-agent]
+ports:
+  - {name: grpc, containerPort: 7301}
+  - {name: http, containerPort: 7401}
+  - {name: gateway, containerPort: 7501}
+{{ include "fleet.probes" "/health/ready" }}
+# Let the Service drop the pod. SIGTERM then drains its tasks and hands off its shards.
+lifecycle: {preStop: {exec: {command: [sleep, "5"]}}}
+{{- end }}

@@ -1,0 +1,25 @@
+{{- if not (has (int .Values.masters.replicas) (list 3 5)) }}
+{{- fail (printf "masters.replicas is %v; use 3 or 5" .Values.masters.replicas) }}
+{{- end }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (print .Release.Name "-master") }}
+{{- if and .spec.replicas (ne (int .spec.replicas) (int $.Values.masters.replicas)) }}
+{{- fail (printf "masters.replicas cannot change from %v; restore a backup into a new release" .spec.replicas) }}
+{{- end }}
+{{- end }}
+{{- if lt (int .Values.workers.replicas) (int .Values.shardReplicas) }}
+{{- fail (printf "workers.replicas is %v; use at least shardReplicas" .Values.workers.replicas) }}
+{{- end }}
+apiVersion: v1
+kind: ConfigMap
+metadata: {{- include "fleet.metadata" (list $ "config") | nindent 2 }}
+data:
+  cluster.toml: |
+    {{- range until (int .Values.masters.replicas) }}
+    {{- $id := printf "%s-master-%d" $.Release.Name . }}
+    [masters.{{ $id }}]
+    {{- range $name, $port := dict "grpc" 7101 "peer" 7151 "http" 7201 }}
+    {{ $name }}_address = "{{ $id }}.{{ $.Release.Namespace }}.svc:{{ $port }}"
+    {{ $name }}_bind = "0.0.0.0:{{ $port }}"
+    {{- end }}
+    {{- end }}
+    {{- .Values.config | nindent 4 }}

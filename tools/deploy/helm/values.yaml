@@ -1,0 +1,49 @@
+# Required: an image that is built from ../docker/Dockerfile and contains your application.
+image: ""
+imagePullSecrets: []
+app: worker_agent.examples.agent:app
+
+# Copies of each shard in a new cluster, and how many of them a write needs.
+shardReplicas: 3
+minInSync: 2
+
+# How long running tasks may take to finish when a pod stops.
+stopGraceSeconds: 30
+
+# More of cluster.toml, such as [scaling.pools.gpt] or cron jobs. Put secrets into envFrom instead.
+config: ""
+
+# Never run two masters, or two workers, on one node. Turn it off to try the chart on fewer than three nodes.
+antiAffinity: true
+
+# Empty for the default class.
+storageClass: ""
+
+masters:
+  # 3 or 5. It cannot be changed after installation.
+  replicas: 3
+  storage: 10Gi
+  resources:
+    requests: {cpu: "1", memory: 1Gi}
+    limits: {memory: 2Gi}
+  envFrom: []
+  nodeSelector: {}
+  tolerations: []
+
+# Workers store the shards and run tasks. Autoscaled instances use the same settings, without storage.
+workers:
+  replicas: 3
+  # Overrides `image`, so that the masters can be upgraded first.
+  image: ""
+  storage: 50Gi
+  resources:
+    requests: {cpu: "1", memory: 2Gi}
+    limits: {cpu: "2", memory: 4Gi}
+  # For example [{secretRef: {name: model-keys}}].
+  envFrom: []
+  nodeSelector: {}
+  tolerations: []
+
+gateway:
+  type: ClusterIP
+  port: 80
