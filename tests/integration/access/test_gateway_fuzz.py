@@ -21,14 +21,24 @@ enabled = false
 # The schema cannot express every rule, such as the format of a task id.
 [checks.positive_data_acceptance]
 enabled = false
+# POST /v1/tasks/NAME and GET /v1/tasks/ID share a URL pattern, so each appears to allow an undocumented method.
+[checks.unsupported_method]
+enabled = false
+[checks.allow_header_conformance]
+enabled = false
+[[operations]]
+include-operation-id = "stream_task"
+parameters = { "path.id" = "FINISHED_TASK" }
 """
 
 
 @pytest.mark.full
 def test_generated_requests(tmp_path: Path) -> None:
     """No request causes a server error or bypasses authentication, and every response matches the document."""
-    (tmp_path / "schemathesis.toml").write_text(CONFIG)
     with gateway_cluster(tmp_path / "cluster", {}) as cluster:
+        task = cluster.client().tasks.submit("chat", {"message": "a b"}, user="ann")
+        task.result(30)
+        (tmp_path / "schemathesis.toml").write_text(CONFIG.replace("FINISHED_TASK", task.id))
         token, url = cluster.client().tokens.create("fuzz"), f"http://{gateway_address(cluster, 'w1')}/v1/openapi.json"
         command = [
             str(program("schemathesis")),
