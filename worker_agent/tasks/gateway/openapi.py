@@ -15,7 +15,17 @@ from worker_agent.tasks.gateway import schema
 Json = dict[str, Any]
 
 _SCHEMAS = "#/components/schemas/"
-_EVENTS = {"text/event-stream": {"schema": {"type": "string"}}}
+_EVENT = {
+    "type": "object",
+    "description": "One server-sent event.",
+    "required": ["event", "data"],
+    "properties": {
+        "event": {"enum": ["accepted", "output", "done", "error"]},
+        "id": {"type": "string"},
+        "data": {"type": "string", "contentMediaType": "application/json"},
+    },
+}
+_EVENTS = {"text/event-stream": {"schema": _EVENT}}
 
 
 def openapi_document(catalog: Catalog) -> Json:
