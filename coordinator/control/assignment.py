@@ -12,36 +12,31 @@ from collections.abc import Iterable
 from coordinator.api.v1 import session_pb2
 from coordinator.control.feature import control_parts
 from coordinator.machine.codec import shard_to_proto
+from coordinator.machine.shard_index import shards_naming
 from coordinator.machine.state import Change, MoveChanged, NodeChanged, RowChanged, SettingsChanged, ShardChanged, State
 from coordinator.model import Move, MoveKind, MovePhase, Shard
 
 
 class AssignmentIndex:
-    """An incrementally updated index of shards by worker.
-
-    Scanning 65,536 shards takes tens of milliseconds, whereas a change affects only two or three workers. Invariant:
-    `_shards[n]` is the set of shards that have n as a replica, as of the last update.
+    """Tracks which workers' assignments a change affects, and caches their contents.
 
     Per-shard entries are cached, since usually only one changes. They are kept as bytes, because embedding a protobuf
     message costs as much as serializing and parsing it.
     """
 
     def __init__(self, state: State) -> None:
-        self._shards: dict[str, set[int]] = {}
+        self._state = state
         self.sections = [part.assignment(state) for part in control_parts() if part.assignment]
         self._entries: dict[str, dict[int, tuple[Shard, Move | None, bytes]]] = {}
         """Serialized entries and their inputs, by worker and shard id."""
-        for shard in state.shards.values():
-            for node_id in shard.replicas:
-                self._shards.setdefault(node_id, set()).add(shard.id)
 
     def shards_of(self, node_id: str) -> frozenset[int]:
         """Return the ids of the worker's in-sync and joining shards."""
-        return frozenset(self._shards.get(node_id, ()))
+        return frozenset(shard.id for shard in shards_naming(self._state, node_id) if node_id in shard.replicas)
 
     def holds_nothing(self, node_id: str) -> bool:
         """Return whether the worker has no in-sync or joining replicas."""
-        return not self._shards.get(node_id)
+        return not self.shards_of(node_id)
 
     def entry(self, state: State, shard: Shard, node_id: str) -> bytes:
         """Return a serialized `Assignment` that contains only this shard."""
@@ -56,6 +51,7 @@ class AssignmentIndex:
 
     def take(self, state: State, changes: Iterable[Change]) -> set[str]:
         """Apply changes to the index, and return the workers whose assignment changed."""
+        self._state = state
         affected: set[str] = set()
         for change in changes:
             if isinstance(change, ShardChanged):
@@ -80,18 +76,14 @@ class AssignmentIndex:
         before, after = change.before, change.after
         if before is None or after is None or before.grpc_address == after.grpc_address:
             return set()
-        shards = (state.shards.get(shard_id) for shard_id in self._shards.get(after.id, ()))
-        return {name for shard in shards if shard is not None for name in shard.replicas}
+        return {name for shard_id in self.shards_of(after.id) for name in state.shards[shard_id].replicas}
 
     def _on_shard_changed(self, before: Shard | None, after: Shard | None) -> set[str]:
         nodes_before = set(before.replicas) if before is not None else set()
         nodes_after = set(after.replicas) if after is not None else set()
         shard_id = before.id if before is not None else after.id if after is not None else 0
         for node_id in nodes_before - nodes_after:
-            self._shards[node_id].discard(shard_id)
             self._entries.get(node_id, {}).pop(shard_id, None)
-        for node_id in nodes_after - nodes_before:
-            self._shards.setdefault(node_id, set()).add(shard_id)
         if before is not None and after is not None and _is_same_to_workers(before, after):
             return set()
         return nodes_before | nodes_after
@@ -144,7 +136,7 @@ def _seen_by_workers(shard: Shard) -> tuple[object, ...]:
 def build_assignment(state: State, node_id: str, index: AssignmentIndex | None = None) -> session_pb2.Assignment:
     """Build a worker's complete assignment, sorted by shard id.
 
-    `index` avoids a scan of all shards. It must be up to date with `state`.
+    `index` avoids encoding unchanged shards again. It must be up to date with `state`.
     """
     index = index if index is not None else AssignmentIndex(state)
     shards = [state.shards[shard_id] for shard_id in sorted(index.shards_of(node_id))]

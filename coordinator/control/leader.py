@@ -285,7 +285,7 @@ class LeaderControl:
                 self._urgent.discard(node_id)
                 continue
             sent_at = self._sent_at.get(node_id)
-            pause_s = max(PAUSE_S_MIN, PAUSE_S_PER_SHARD * len(self._index.shards_of(node_id)))
+            pause_s = max(PAUSE_S_MIN, PAUSE_S_PER_SHARD * len(self._state.shard_index.get(node_id, ())))
             if sent_at is not None and now < sent_at + pause_s:
                 next_at = earliest(next_at, Monotonic(sent_at + pause_s))
                 self._urgent.add(node_id)  # Its peers receive theirs now.

@@ -304,11 +304,7 @@ class Membership:
     def _throttle_failover(self, now: Monotonic, node_id: str, command: command_pb2.Command) -> Monotonic | None:
         """Return when to try again if the command is a failover that exceeds the rate limit."""
         is_loss = command.WhichOneof("operation") in ("suspect_node", "expire_node")
-        if (
-            is_loss
-            and not self._index.holds_nothing(node_id)
-            and self._proposals.is_free(now, self._state.index, node_id)
-        ):
+        if is_loss and node_id in self._state.shard_index and self._proposals.is_free(now, self._state.index, node_id):
             return self.damping.reserve_failover(now)
         return None
 

@@ -102,5 +102,6 @@ def _stack_of(thread: int) -> str:
         module = frame.f_globals.get("__name__")
         if module in ("asyncio.runners", "asyncio.events", "selectors"):
             break
-        calls.append(f"{module}.{frame.f_code.co_name}:{line}")
+        if module != __name__:
+            calls.append(f"{module}.{frame.f_code.co_name}:{line}")
     return " < ".join(calls)

@@ -68,6 +68,8 @@ class AuditLog:
         self._daemon_id = daemon_id
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="audit")
         self._refusals: Counter[str] = Counter()
+        self._unwritten: dict[str, deque[str]] = {}
+        """By kind: the lines of this event loop iteration, which share one write."""
 
     def open(self) -> None:
         """Start receiving records."""
@@ -78,6 +80,7 @@ class AuditLog:
         if self in _open_logs:
             _open_logs.remove(self)
             self._end_window()
+            self._flush()
             await asyncio.wait([asyncio.wrap_future(self._thread.submit(self._thread.shutdown, False))], timeout=1)
 
     def add(self, entry: AuditRecord) -> None:
@@ -93,6 +96,7 @@ class AuditLog:
 
     async def read(self, limit: int, kind: str = "") -> list[AuditRecord]:
         """Return the newest records of one kind or both, oldest first."""
+        self._flush()
         records: list[AuditRecord] = []
         for each in KINDS:
             if kind in ("", each):
@@ -108,25 +112,35 @@ class AuditLog:
 
     def _queue(self, kind: str, entry: AuditRecord) -> None:
         entry.time_unix_ms, entry.daemon = time.time_ns() // 1_000_000, self._daemon_id
-        self._thread.submit(self._write, kind, json.dumps({field.name: value for field, value in entry.ListFields()}))
+        if not self._unwritten:
+            asyncio.get_running_loop().call_soon(self._flush)
+        line = json.dumps({field.name: value for field, value in entry.ListFields()})
+        self._unwritten.setdefault(kind, deque()).append(line)
+
+    def _flush(self) -> None:
+        while self._unwritten:
+            self._thread.submit(self._write, *self._unwritten.popitem())
 
     def _paths(self, kind: str) -> list[Path]:
         """Return a kind's files, oldest first."""
         return [self._directory / f"{kind}{f'.{age}' if age else ''}.jsonl" for age in reversed(range(FILES_KEPT))]
 
-    def _write(self, kind: str, line: str) -> None:
-        paths = self._paths(kind)
+    def _write(self, kind: str, lines: deque[str]) -> None:
+        paths, remaining = self._paths(kind), lines.copy()
         try:
             make_private_directory(self._directory)
-            paths[-1].touch(PRIVATE_FILE_MODE)
-            with paths[-1].open("a", encoding="ascii") as file:
-                file.write(line + "\n")
-            if paths[-1].stat().st_size >= FILE_BYTES_MAX:
-                for older, newer in pairwise(paths):
-                    with suppress(FileNotFoundError):
-                        newer.replace(older)
+            while remaining:
+                paths[-1].touch(PRIVATE_FILE_MODE)
+                with paths[-1].open("a", encoding="ascii") as file:
+                    size_bytes = file.tell()
+                    while remaining and size_bytes < FILE_BYTES_MAX:
+                        size_bytes += file.write(remaining.popleft() + "\n")
+                if size_bytes >= FILE_BYTES_MAX:
+                    for older, newer in pairwise(paths):
+                        with suppress(FileNotFoundError):
+                            newer.replace(older)
         except OSError as error:
-            _log.error("cannot write to %s (%s): %s", paths[-1], error.strerror, line)
+            _log.error("cannot write to %s (%s): %s", paths[-1], error.strerror, " ".join(lines))
 
     def _read(self, kind: str, limit: int) -> list[AuditRecord]:
         lines: deque[bytes] = deque(maxlen=limit)

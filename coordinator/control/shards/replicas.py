@@ -73,7 +73,10 @@ class ReplicaControl:
         """Epochs of the shards that are ready to initialize, by id."""
         self._batch_due: Monotonic | None = None
         self._last_batch_at = Monotonic(float("-inf"))
-        self._failing = {shard.id for shard in state.shards.values() if self._needs_failover(shard)}
+        failed = (node.id for node in state.nodes.values() if not node.is_serving)
+        self._failing = {
+            shard.id for name in failed for shard in shards_naming(state, name) if self._needs_failover(shard)
+        }
         """Shards that had a failed replica in their current epoch at the last check."""
         self._recheck_at: Monotonic | None = now
         """When to check again for a responsive successor or an expired wait."""

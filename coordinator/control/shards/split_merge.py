@@ -15,6 +15,7 @@ lower shard's workers.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import cached_property
 
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.config.settings import PlacementSettings
@@ -57,8 +58,6 @@ class SplitMergeControl:
         self._settings = settings
         self._stats = stats
         self._proposals = Proposals("split_merge", tokens)
-        self._by_lo = {shard.lo: shard.id for shard in state.shards.values()}
-        self._by_hi = {shard.hi: shard.id for shard in state.shards.values()}
         self._large: set[int] = set()
         self._oversized: set[int] = set()
         """Shards that were last reported with more than SPLIT_MERGE_BYTES_MAX."""
@@ -68,6 +67,16 @@ class SplitMergeControl:
         self._backoffs: dict[int, tuple[Monotonic, int]] = {}
         """End of the backoff and number of failed attempts, by shard id."""
         self._wake_at: Monotonic | None = None
+
+    # Built on first use, because the start of a term must be short.
+
+    @cached_property
+    def _by_lo(self) -> dict[int, int]:
+        return {shard.lo: shard.id for shard in self._state.shards.values()}
+
+    @cached_property
+    def _by_hi(self) -> dict[int, int]:
+        return {shard.hi: shard.id for shard in self._state.shards.values()}
 
     def problems(self) -> tuple[str, ...]:
         """Return a warning if shards exceed `users_max` but are too large to split automatically."""

@@ -330,10 +330,10 @@ def _shard_problems(state: State) -> list[str]:
 
 
 def _node_problems(state: State, inputs: StatusInputs) -> list[str]:
-    holders = summarize_shards(state).holders
     found = []
     for node in sorted(state.nodes.values(), key=lambda node: node.id):
-        message = _node_problem(node, inputs, has_shards=node.id in holders)
+        has_shards = not node.is_serving and node.id in summarize_shards(state).holders
+        message = _node_problem(node, inputs, has_shards=has_shards)
         if message:
             found.append(message)
     if not any(node.state in (NodeState.ACTIVE, NodeState.DRAINING) for node in state.nodes.values()):

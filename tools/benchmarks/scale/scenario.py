@@ -22,7 +22,7 @@ from typing import Protocol
 import psutil
 
 from coordinator.client.client import TIMEOUT_S, AsyncClusterClient
-from coordinator.dev.local_cluster import LocalCluster
+from coordinator.dev.local_cluster import LocalCluster, WaitTimeout
 from coordinator.model.errors import CoordinatorError
 
 START_TIMEOUT_S = 150.0
@@ -150,7 +150,7 @@ class Scenario:
         started_s = time.monotonic()
         try:
             yield
-        except (TimeoutError, CoordinatorError) as error:
+        except (TimeoutError, WaitTimeout, CoordinatorError) as error:
             self._report(phase, "not_completed", 1, "phases")
             with suppress(CoordinatorError):
                 print(repr(error), *(await self._client.status()).problems, sep="\n  ", file=sys.stderr)
