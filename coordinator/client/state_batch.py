@@ -86,7 +86,7 @@ class Batch:
     async def _send(self, chunk: list[_Routed], table: ShardTable) -> None:
         """Send one chunk to its worker once the window has room, and record the outcomes."""
         try:
-            slot = await self._calls.batch_windows.acquire(chunk[0].address, self._clock.queue_s())
+            slot = await self._calls.windows.for_batch(chunk[0].address).acquire(self._clock.queue_s())
         except Overloaded as error:
             for one in chunk:
                 one.part.attempts.failed(error)

@@ -17,6 +17,7 @@ the earlier attempt, which may still be in flight.
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -32,6 +33,7 @@ from coordinator.client.windows import Windows
 from coordinator.client.workers import CONNECT_TIMEOUT_S, WorkerLink, WorkerLinks
 from coordinator.model.errors import (
     CoordinatorError,
+    Expired,
     Forbidden,
     IndefiniteError,
     InvalidRequest,
@@ -53,11 +55,6 @@ ATTEMPT_S_MIN = 1.0
 WAIT_S_MAX = 0.25
 RETRY_BURST = 200.0
 RETRIES_PER_S = 100.0
-WORKER_WINDOW = 256
-SHARD_WINDOW = 128
-"""Operations in flight per worker and per shard. One stalled shard leaves room for the worker's other shards."""
-BATCH_WINDOW = 4
-"""Batch RPCs in flight per worker."""
 QUEUE_SHARE_MAX = 0.75
 """A call waits for a window only in this share of its timeout, so that whatever is sent has time to finish."""
 
@@ -73,10 +70,13 @@ class Attempts:
         self._count = 0
         self.hint = ""
         """The redirect address from the last response, or empty."""
+        self.was_overloaded = False
+        """Whether the last attempt was rejected for overload, which a new map would not help."""
 
     def failed(self, error: CoordinatorError, address: str = "") -> bool:
         """Record a failed attempt. Return whether the operation may be retried."""
         self._count += 1
+        self.was_overloaded = isinstance(error, Overloaded)
         self.hint = ""
         if isinstance(error, NotPrimary) and error.primary_address != address:
             self.hint = error.primary_address
@@ -169,9 +169,9 @@ class StateCalls:
         self._budget = RetryBudget(RETRY_BURST, RETRIES_PER_S)
         self.map = ShardMap(masters)
         self._links = links
-        self._shard_windows = Windows("shard", SHARD_WINDOW)
-        self._worker_windows = Windows("worker", WORKER_WINDOW)
-        self.batch_windows = Windows("worker", BATCH_WINDOW)
+        self.windows = Windows()
+        self._watches: dict[_Watch, None] = {}
+        self._watcher: asyncio.Task[None] | None = None
         self._following: dict[int, asyncio.Task[None]] = {}
         """Shard ID to the task that is connecting to its new primary."""
         self._is_closed = False
@@ -179,7 +179,7 @@ class StateCalls:
     async def close(self) -> None:
         """Stop background tasks and reject further attempts. The owner of the connections closes them."""
         self._is_closed = True
-        following = list(self._following.values())
+        following = [*self._following.values(), *filter(None, [self._watcher])]
         for task in following:
             task.cancel()
         await asyncio.gather(*following, return_exceptions=True)
@@ -225,15 +225,22 @@ class StateCalls:
                 address = attempts.hint or self._address(target, any_replica)
                 if not address:
                     raise NotPrimary(f"shard {target.shard_id} has no primary at the moment", shard_id=target.shard_id)
-                slots.append(await self._shard_windows.acquire(target.shard_id, clock.queue_s()))
-                slots.append(await self._worker_windows.acquire(address, clock.queue_s()))
+                shard_window, worker_window = self.windows.for_operation(address, target.shard_id)
+                slots.append(await shard_window.acquire(clock.queue_s()))
+                slots.append(await worker_window.acquire(clock.queue_s()))
                 if (latest := await self.map.table(clock.left_s())) is not table:
                     table = latest
                     if table.locate(message.user).address != target.address:
                         continue  # The shard moved during the wait.
                 link = await self.connect(address, clock)
                 call = link.ask(message, clock.attempt_s(), target.shard_id, target.epoch)
-                response = await self.watched(call, link, [(message.user, target)])
+                left_s = clock.left_s()
+                try:
+                    response = await self.watched(call, link, [(message.user, target)])
+                except (Overloaded, TimedOut, Expired):
+                    worker_window.adapt(math.inf)
+                    raise
+                worker_window.adapt(left_s - clock.left_s())
                 self.follow(table, target.shard_id, response.answered_by)
                 return response
             except CoordinatorError as error:
@@ -269,7 +276,7 @@ class StateCalls:
         """Wait to retry, refreshing the table unless redirected. Raise the final error if no time is left."""
         if not await self.wait(clock, at_once=bool(attempts.hint), is_free=attempts.is_first_redirect):
             raise attempts.final() if not self._is_closed else IndefiniteError("the client was closed")
-        return table if attempts.hint else await self.refresh_or_keep(clock, table)
+        return table if attempts.hint or attempts.was_overloaded else await self.refresh_or_keep(clock, table)
 
     async def wait(self, clock: Deadline, *, at_once: bool, is_free: bool = False) -> bool:
         """Wait before a retry. Return False if no time is left or the client is closed."""
@@ -299,7 +306,8 @@ class StateCalls:
 
     async def watched(self, call: Any, link: WorkerLink, targets: Sequence[tuple[str, Target]]) -> Any:
         """Await a call, abandoning it if the primary of any of its users changes."""
-        watch = _Watch(self.map, call, link.address, targets)
+        watch = _Watch(call, link.address, targets)
+        timer = asyncio.get_running_loop().call_later(WATCH_S, self._start_watching, watch)
         with translate_rpc_errors(link.address):
             try:
                 return await call
@@ -308,44 +316,41 @@ class StateCalls:
                     raise
                 raise OutcomeUnknown(f"{link.address} did not answer, and is no longer the primary") from None
             finally:
-                watch.stop()
+                timer.cancel()
+                self._watches.pop(watch, None)
+
+    def _start_watching(self, watch: _Watch) -> None:
+        self._watches[watch] = None
+        if not self._is_closed and (self._watcher is None or self._watcher.done()):
+            self._watcher = asyncio.create_task(self._poll_map())
+
+    async def _poll_map(self) -> None:
+        """Refresh the map once for all slow calls, so that overloaded workers do not also overload the masters."""
+        while self._watches:
+            watches = list(self._watches)  # A later call may have been routed by a newer map than this fetch returns.
+            with suppress(CoordinatorError):  # Without a newer map, keep waiting for the responses.
+                table = await self.map.refresh(WATCH_S * 4)
+                for watch in watches:
+                    watch.check(table)
+            await asyncio.sleep(WATCH_S)
 
 
 class _Watch:
     """Cancels an unanswered call when its primary changes."""
 
-    def __init__(self, shards: ShardMap, call: Any, address: str, targets: Sequence[tuple[str, Target]]) -> None:
-        self._shards = shards
+    def __init__(self, call: Any, address: str, targets: Sequence[tuple[str, Target]]) -> None:
         self._call = call
         self._address = address
         self._targets = targets
-        self._task: asyncio.Task[None] | None = None
-        self._timer = asyncio.get_running_loop().call_later(WATCH_S, self._begin)
         self._caught_up: set[str] = set()
         """The users for whom the masters have confirmed the called worker as primary."""
         self.has_moved = False
 
-    def stop(self) -> None:
-        """Stop watching."""
-        self._timer.cancel()
-        if self._task is not None:
-            self._task.cancel()
-
-    def _begin(self) -> None:
-        self._task = asyncio.create_task(self._poll())
-
-    async def _poll(self) -> None:
-        while True:
-            try:
-                table = await self._shards.refresh(WATCH_S * 4)
-            except CoordinatorError:
-                pass  # Without a newer map, keep waiting for the response.
-            else:
-                if any(self._is_elsewhere(table, user, target) for user, target in self._targets):
-                    self.has_moved = True
-                    self._call.cancel()
-                    return
-            await asyncio.sleep(WATCH_S)
+    def check(self, table: ShardTable) -> None:
+        """Cancel the call if `table` names another primary."""
+        if any(self._is_elsewhere(table, user, target) for user, target in self._targets):
+            self.has_moved = True
+            self._call.cancel()
 
     def _is_elsewhere(self, table: ShardTable, user: str, target: Target) -> bool:
         """Return whether the masters report a primary other than the called worker."""

@@ -1,7 +1,7 @@
 """Put goodput under overload, as a share of the best rate with 64 or 640 callers.
 
 Each caller sends its next put as soon as the last one ends. 8,000 callers are over ten times as many as saturate the
-cluster. On one client they exercise its back pressure; on 32 they exceed its windows and reach the workers' limits.
+cluster. On one client they exercise its back pressure; on 32, the windows have to adapt to each other.
 `overload_epoch_changes` counts the shards that failed over or lost a replica.
 """
 

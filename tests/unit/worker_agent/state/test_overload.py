@@ -8,7 +8,7 @@ import math
 import pytest
 
 from coordinator.api.v1 import state_pb2
-from coordinator.client import state_calls
+from coordinator.client import windows
 from coordinator.client.state_types import Put, Write, Written, response_of
 from coordinator.model.errors import Expired, Overloaded
 from tests.support.played_cluster import cluster, one_shard, promote, two_replicas
@@ -77,7 +77,7 @@ async def test_client_retries_rejected_writes(monkeypatch: pytest.MonkeyPatch) -
 
 async def test_callers_wait_in_the_client(monkeypatch: pytest.MonkeyPatch) -> None:
     """Callers beyond the window send nothing. They time out definitely, or follow the shard when it fails over."""
-    monkeypatch.setattr(state_calls, "SHARD_WINDOW", 3)
+    monkeypatch.setattr(windows, "WINDOW_INITIAL", 6)
     async with cluster(*two_replicas()) as played:
         frozen = played.shards[0]
         frozen.is_held = True
@@ -88,3 +88,18 @@ async def test_callers_wait_in_the_client(monkeypatch: pytest.MonkeyPatch) -> No
         promote(played, 1)
         await writes
         assert (len(played.workers[0].asked), frozen.rows.sequence) == (3, 20)
+
+
+async def test_window_follows_the_latency() -> None:
+    """Slow responses shrink a worker's window and its shards' windows. Fast ones grow it only while it is in use."""
+    shard, worker = windows.Windows().for_operation("w1", 1)
+    for _ in range(windows.WINDOW_MAX):
+        worker.adapt(math.inf)
+    worker.adapt(0.0)
+    assert worker.size == 2 * shard.size == windows.WINDOW_MIN
+    for _ in range(worker.size):
+        await worker.acquire(0.0)
+    with pytest.raises(Overloaded):
+        await worker.acquire(0.0)
+    worker.adapt(0.0)
+    await worker.acquire(0.0)
