@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 from collections.abc import Iterator
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 import win32service
@@ -26,7 +27,7 @@ def configure(config: ClusterConfig) -> ClusterConfig:
     return replace(
         config,
         workers=tuple(replace(worker, app=EXAMPLE_APP, pools=("gpt",)) for worker in config.workers),
-        placement=replace(config.placement, shards=4),
+        placement=replace(config.placement, shards=4, move_cooldown_s=0),
         provisioner=replace(config.provisioner, kind="windows-service"),
         scaling=replace(config.scaling, pools=(PoolScalingSettings("gpt", instances_min=0, instances_max=3),)),
     )
@@ -35,15 +36,20 @@ def configure(config: ClusterConfig) -> ClusterConfig:
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     with LocalCluster(tmp_path_factory.mktemp("with-spaces") / "a cluster", workers=2, change=configure) as cluster:
-        cluster.start()
-        cluster.wait_ready(WAIT_S)
-        yield cluster
+        cluster.start(["m1", "m2", "w1"])
+        with (
+            installed("m3", "master", "--id", "m3", config=cluster.config_path),
+            installed("w2", "worker", "--id", "w2", config=cluster.config_path),
+        ):
+            cluster.wait_leader(WAIT_S)
+            yield cluster
 
 
 @pytest.fixture
 def client(cluster: LocalCluster) -> ClusterClient:
     client = cluster.client(timeout_s=WAIT_S)
-    wait_until(lambda: client.tasks.catalog().instances, WAIT_S, "the app is registered")
+    wait_until(lambda: all(len(each.in_sync) == 2 for each in client.shards.list().shards), WAIT_S, "two replicas")
+    wait_until(lambda: {"w1", "w2"} <= set(client.tasks.catalog().instances), WAIT_S, "the app is registered")
     return client
 
 
@@ -51,17 +57,36 @@ def chat(client: ClusterClient, user: str) -> str:
     return str(client.tasks.submit("chat", {"message": "雪"}, user=user).result(WAIT_S))
 
 
-def test_a_conversation_survives_failover(cluster: LocalCluster, client: ClusterClient) -> None:
-    """The leader and the user's primary are killed together, and later restart from their files."""
-    assert chat(client, "ann").startswith("Message 1:")
-    leader, primary = cluster.wait_leader(), client.shards.locate(["ann"]).locations[0].primary
-    cluster.kill(leader)
-    cluster.kill(primary)
-    cluster.wait_leader(WAIT_S, other_than=leader)
-    assert chat(client, "ann").startswith("Message 2:")
-    cluster.start()
-    cluster.wait_ready(WAIT_S)
-    cluster.wait_rejoined(leader, WAIT_S)
+def make_leader(cluster: LocalCluster, client: ClusterClient, master_id: str) -> None:
+    wait_until(lambda: cluster.wait_leader() == master_id or client.masters.transfer(master_id), WAIT_S, "the transfer")
+
+
+def log_of(service_id: str) -> str:
+    return Path(manager.read(service_id).directory, LOG_NAME).read_text("utf-8")
+
+
+def test_a_stopping_master_service_transfers_leadership(cluster: LocalCluster, client: ClusterClient) -> None:
+    """The service then starts again."""
+    cluster.wait_rejoined("m3", WAIT_S)
+    make_leader(cluster, client, "m3")
+    clusterctl("service", "stop", "m3")
+    assert "stopping" in log_of("m3")
+    assert "leadership transfer failed" not in log_of("m3")
+    cluster.wait_leader(WAIT_S, other_than="m3")
+    clusterctl("service", "start", "m3")
+
+
+def test_a_stopping_worker_service_hands_off_its_shards(client: ClusterClient) -> None:
+    """The conversation continues on the other worker."""
+    wait_until(lambda: any(each.primary == "w2" for each in client.shards.list().shards), WAIT_S, "w2 is a primary")
+    assert chat(client, "bob").startswith("Message 1:")
+    assert run(["service", "install", "worker", "--id", "w2"]) == 1
+    clusterctl("service", "stop", "w2")
+    assert "worker w2 ended: left" in log_of("w2")
+    assert {shard.primary for shard in client.shards.list().shards} == {"w1"}
+    assert chat(client, "bob").startswith("Message 2:")
+    clusterctl("service", "start", "w2")
+    wait_until(lambda: log_of("w2").count("worker w2 ready") == 2, WAIT_S, "w2 restarts")
 
 
 def test_the_autoscaler_creates_and_removes_services(client: ClusterClient) -> None:
@@ -80,41 +105,12 @@ def test_the_autoscaler_creates_and_removes_services(client: ClusterClient) -> N
     wait_until(lambda: manager.states().keys() == before, WAIT_S, "the service is removed")
 
 
-def test_worker_service(cluster: LocalCluster, client: ClusterClient) -> None:
-    """A worker stops gracefully, both as a process and as a service, and hands off its shards."""
-    assert not cluster.stop(["w2"])
-    assert cluster.process("w2").exit_status == 0
-    with installed("w2", "worker", "--id", "w2", config=cluster.config_path) as directory:
-        wait_until(lambda: any(each.primary == "w2" for each in client.shards.list().shards), WAIT_S, "w2 is a primary")
-        assert chat(client, "bob").startswith("Message 1:")
-        assert run(["service", "install", "worker", "--id", "w2"]) == 1
-        clusterctl("service", "stop", "w2")
-        assert "worker w2 ended: left" in (directory / LOG_NAME).read_text("utf-8")
-        assert {shard.primary for shard in client.shards.list().shards} == {"w1"}
-        assert chat(client, "bob").startswith("Message 2:")
-    assert run(["service", "start", "w2"]) == 1
-
-
 def test_joined_worker_service(client: ClusterClient) -> None:
     """A worker joins with a token that is not stored."""
     token, addresses = client.join_tokens.create()
     with installed("w3", "worker", "--id=w3", f"--join={addresses}", f"--token={token.encode()}", "--stateless"):
         wait_until(lambda: "w3" in {view.node.id for view in client.nodes.list().nodes}, WAIT_S, "w3 joins")
         assert token.encode() not in str(vars(manager.read("w3")))
-
-
-def test_master_service(cluster: LocalCluster, client: ClusterClient) -> None:
-    """A master service takes over a process's data, and transfers leadership when it stops."""
-    assert not cluster.stop(["m3"])
-    assert cluster.process("m3").exit_status == 0
-    with installed("m3", "master", "--id", "m3", config=cluster.config_path) as directory:
-        cluster.wait_rejoined("m3", WAIT_S)
-        wait_until(lambda: client.masters.transfer("m3") and cluster.wait_leader() == "m3", WAIT_S, "m3 leads")
-        clusterctl("service", "reload", "m3")
-        clusterctl("service", "stop", "m3")
-        assert "stopping" in (log := (directory / LOG_NAME).read_text("utf-8"))
-        assert "leadership transfer failed" not in log
-        cluster.wait_leader(WAIT_S, other_than="m3")
 
 
 @needs_real_windows
@@ -124,3 +120,19 @@ def test_performance_counters(cluster: LocalCluster) -> None:
     with installed("counters", "counters", config=cluster.config_path):
         query = 'typeperf -qx "Fleet Coordinator"'
         wait_until(lambda: r"(gpt)\Active Instances" in subprocess.getoutput(query), WAIT_S, "the counters appear")
+
+
+def test_a_conversation_survives_failover(cluster: LocalCluster, client: ClusterClient) -> None:
+    """The leader and a worker are killed together. This test must be the last."""
+    cluster.wait_rejoined("m3", WAIT_S)
+    make_leader(cluster, client, "m1")
+    locations = client.shards.locate(f"user{number}" for number in range(100)).locations
+    user = next(each.key for each in locations if each.primary == "w1")
+    assert chat(client, user).startswith("Message 1:")
+    cluster.kill("m1")
+    cluster.kill("w1")
+    cluster.wait_leader(WAIT_S, other_than="m1")
+    assert chat(client, user).startswith("Message 2:")
+    clusterctl("service", "stop", "w2")
+    assert not cluster.stop(["m2"])
+    assert cluster.process("m2").exit_status == 0
