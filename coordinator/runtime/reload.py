@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import signal
-import sys
 from collections.abc import Awaitable, Callable
 
 from coordinator.config.settings import ClusterConfig
 from coordinator.model.errors import CoordinatorError
-from coordinator.runtime import logs
+from coordinator.runtime import logs, signals
 from coordinator.runtime.threads import in_thread
 
 _log = logging.getLogger(__name__)
@@ -22,8 +20,7 @@ class Reloader:
     def __init__(self, load_config: Callable[[], ClusterConfig]) -> None:
         self._load_config = load_config
         self._requested = asyncio.Event()
-        if sys.platform != "win32":
-            asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, self._requested.set)
+        signals.add_handler(signals.SIGHUP, lambda _: self._requested.set())
 
     async def run(self, apply: Callable[[ClusterConfig], Awaitable[None]]) -> None:
         """Load and apply the configuration after each signal, until cancelled."""

@@ -133,12 +133,15 @@ class AuditLog:
                 paths[-1].touch(PRIVATE_FILE_MODE)
                 with paths[-1].open("a", encoding="ascii") as file:
                     size_bytes = file.tell()
-                    while remaining and size_bytes < FILE_BYTES_MAX:
+                    is_overdue = size_bytes >= FILE_BYTES_MAX  # The last rotation failed, and this one may too.
+                    while remaining and (is_overdue or size_bytes < FILE_BYTES_MAX):
                         size_bytes += file.write(remaining.popleft() + "\n")
                 if size_bytes >= FILE_BYTES_MAX:
-                    for older, newer in pairwise(paths):
-                        with suppress(FileNotFoundError):
-                            newer.replace(older)
+                    # Shift only the files after the last gap. If a viewer blocks a rename, as it can on Windows, the
+                    # retries would otherwise discard one old file each.
+                    gap = max((index for index, path in enumerate(paths) if not path.exists()), default=0)
+                    for older, newer in pairwise(paths[gap:]):
+                        newer.replace(older)
         except OSError as error:
             _log.error("cannot write to %s (%s): %s", paths[-1], error.strerror, " ".join(lines))
 

@@ -27,6 +27,8 @@ def configure(config: ClusterConfig) -> ClusterConfig:
     return replace(
         config,
         workers=tuple(replace(worker, app=EXAMPLE_APP, pools=("gpt",)) for worker in config.workers),
+        # Under Wine, the imports of a new leader can take longer than the default election timeout.
+        raft=replace(config.raft, election_timeout_s_min=1.5, election_timeout_s_max=3.0),
         placement=replace(config.placement, shards=4, move_cooldown_s=0),
         provisioner=replace(config.provisioner, kind="windows-service"),
         scaling=replace(config.scaling, pools=(PoolScalingSettings("gpt", instances_min=0, instances_max=3),)),
@@ -42,6 +44,10 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
             installed("w2", "worker", "--id", "w2", config=cluster.config_path),
         ):
             cluster.wait_leader(WAIT_S)
+            # Otherwise the autoscaler would replace each worker that a test stops.
+            wait_until(
+                lambda: run(["--config", str(cluster.config_path), "scale", "pause", "gpt"]) == 0, WAIT_S, "the pause"
+            )
             yield cluster
 
 
@@ -66,11 +72,13 @@ def log_of(service_id: str) -> str:
 
 
 def test_a_stopping_master_service_transfers_leadership(cluster: LocalCluster, client: ClusterClient) -> None:
-    """The service then starts again."""
+    """The service also reloads its configuration, and starts again."""
     cluster.wait_rejoined("m3", WAIT_S)
+    clusterctl("service", "reload", "m3")
+    wait_until(lambda: "SIGHUP: reloaded" in log_of("m3"), WAIT_S, "m3 reloads")
     make_leader(cluster, client, "m3")
     clusterctl("service", "stop", "m3")
-    assert "stopping" in log_of("m3")
+    assert "lost leadership" in log_of("m3").partition("__main__: stopping")[2]
     assert "leadership transfer failed" not in log_of("m3")
     cluster.wait_leader(WAIT_S, other_than="m3")
     clusterctl("service", "start", "m3")
@@ -100,7 +108,7 @@ def test_the_autoscaler_creates_and_removes_services(client: ClusterClient) -> N
         with manager.open_service(instance) as handle:
             assert win32service.QueryServiceConfig(handle)[1] == win32service.SERVICE_DEMAND_START
     finally:
-        client.scaling.set_size("gpt", 0)
+        client.scaling.set_size("gpt", 2)
         wait_until(lambda: not client.instances.list().instances, WAIT_S, "the instance is removed")
     wait_until(lambda: manager.states().keys() == before, WAIT_S, "the service is removed")
 

@@ -8,9 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from coordinator.api.v1.access_pb2 import AuditRecord
 from coordinator.model.clock import monotonic_s
 from coordinator.runtime.files import make_private_directory, write_durably
 from coordinator.runtime.windows import acl
+from coordinator.security import audit
 from coordinator.security.certificates import ca_files, create_ca
 from tests.unit.coordinator.raft.test_snapshot import LateExecutor, make_store, snapshot_at, write
 from worker_agent.process import watchdog_main
@@ -65,6 +67,20 @@ def test_snapshots_rotate_during_a_transfer(tmp_path: Path) -> None:
         executor.run()
         assert store.getTransmissionData(f"follower {index}")
     store.close()
+
+
+async def test_an_open_viewer_does_not_erase_old_audit_files(tmp_path: Path) -> None:
+    """Rotation fails at each record, and the older files remain."""
+    for age in (1, 2):
+        (tmp_path / f"changes.{age}.jsonl").write_bytes(b'{"action": "old"}\n')
+    (current := tmp_path / "changes.jsonl").write_bytes(b" " * audit.FILE_BYTES_MAX)
+    log = audit.AuditLog(tmp_path, "m1")
+    log.open()
+    with current.open("rb"):
+        for count in range(1, 4):
+            log.add(AuditRecord(action="new"))
+            assert [each.action for each in await log.read(10)] == ["old"] * 2 + ["new"] * count
+    await log.close()
 
 
 def test_the_lease_clock_is_precise_and_shared_with_the_watchdog() -> None:

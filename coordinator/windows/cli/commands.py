@@ -191,7 +191,7 @@ def stop(session: Session, service_id: str) -> None:
 @id_argument
 @pass_session
 def reload(session: Session, service_id: str) -> None:
-    """Send a master or worker the equivalent of SIGHUP.
+    """Reload the certificates, tokens and log level of a master or worker.
 
     \b
     Examples:
