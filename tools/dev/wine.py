@@ -41,6 +41,9 @@ def _variables(prefix: Path) -> dict[str, str]:
 
 def _create_prefix(prefix: Path) -> None:
     run(["wine", "winecfg", "-v", "win10"], "creating the Wine prefix", _variables(prefix))
+    # Wine allows a service 10 s to start, which is too short on a busy machine.
+    timeout = [r"HKLM\SYSTEM\CurrentControlSet\Control", "/v", "ServicesPipeTimeout", "/d", "120000", "/f"]
+    run(["wine", "reg", "add", *timeout], "configuring Wine", _variables(prefix))
     run(["wineserver", "--wait"], "saving the Wine prefix", _variables(prefix))
     shutil.copy(prefix / "system.reg", prefix / "system.reg.clean")
     library = prefix / "drive_c/windows/system32/bcryptprimitives.dll"

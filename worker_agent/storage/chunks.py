@@ -12,9 +12,9 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from pathlib import Path
-from tempfile import NamedTemporaryFile
+from tempfile import TemporaryDirectory
 
 from worker_agent.storage.codec import (
     CURSOR_END,
@@ -72,19 +72,30 @@ _INVALID_REQUESTS = (
 @contextmanager
 def attached(connection: sqlite3.Connection, image: bytes = b"") -> Iterator[Callable[[], bytes]]:
     """Attach `image` as the database `chunk`, and yield a function that serializes that database."""
-    with nullcontext() if _IS_IN_MEMORY else NamedTemporaryFile(prefix="chunk-") as file:
+    if image and _IS_IN_MEMORY:
+        _check_schema_is_readable(image)
+    # On Windows, SQLite cannot open a NamedTemporaryFile.
+    with nullcontext() if _IS_IN_MEMORY else TemporaryDirectory(prefix="chunk-") as directory:
+        file = None if directory is None else Path(directory, "chunk")
         if file is not None:
-            file.write(image)
-            file.flush()
-        connection.execute("ATTACH ? AS chunk", (":memory:" if file is None else file.name,))
+            file.write_bytes(image)
+        connection.execute("ATTACH ? AS chunk", (str(file or ":memory:"),))
         try:
             if file is None and image:
                 connection.deserialize(image, name="chunk")
-            yield (lambda: connection.serialize(name="chunk")) if file is None else Path(file.name).read_bytes
+            yield (lambda: connection.serialize(name="chunk")) if file is None else file.read_bytes
         finally:
             if connection.in_transaction:
                 connection.execute("ROLLBACK")
             connection.execute("DETACH chunk")
+
+
+def _check_schema_is_readable(image: bytes) -> None:
+    """Try the image on a disposable connection. Recent SQLite versions cannot detach a database with a bad schema."""
+    with closing(sqlite3.connect(":memory:")) as scratch:
+        scratch.execute("ATTACH ':memory:' AS chunk")
+        scratch.deserialize(image, name="chunk")
+        scratch.execute("SELECT 1 FROM chunk.sqlite_master LIMIT 0")
 
 
 class _ChunkBoundary:
