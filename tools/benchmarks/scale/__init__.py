@@ -1,6 +1,6 @@
 """Availability and master load in two large clusters on this machine. There is no peer.
 
-- `instances`: 100 real workers, 96 of them stateless, run tasks for 500 users (instances.py). Needs about 14 GiB.
+- `instances`: 100 real workers, 96 of them stateless, run tasks for 500 users (instances.py).
 - `protocol`: 1,000 workers that speak the session protocol but store nothing hold 16,384 shards (protocol.py).
 
 Both have three real masters, and go through start-up, a rolling restart and kills (scenario.py). The targets are 99.99%
@@ -26,13 +26,13 @@ from tools.benchmarks.scale.scenario import Fleet, Scenario
 
 
 def run(emit: Emit) -> None:
-    """Measure both clusters at full size, in about six minutes."""
+    """Measure both clusters at full size. Needs an idle machine with memory for 100 instances."""
     measure(emit, partial(ProtocolFleet, workers=1_000, shards=16_384), restart_s=25, kill_interval_s=15)
     measure(emit, partial(Instances, workers=100, users=500), restart_s=50, kill_interval_s=15)
 
 
 def run_quick(emit: Emit) -> None:
-    """Measure two small clusters, in about a minute and a half."""
+    """Measure two small clusters, to check the benchmark. Kills are too short for a request to time out."""
     measure(emit, partial(ProtocolFleet, workers=50, shards=1_024), restart_s=3, kill_interval_s=3)
     measure(emit, partial(Instances, workers=6, users=100), restart_s=6, kill_interval_s=3)
 

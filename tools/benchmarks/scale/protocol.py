@@ -193,9 +193,12 @@ class ProtocolFleet:
 
     async def start(self, client: AsyncClusterClient, worker_ids: Sequence[str]) -> None:
         """Start workers and wait for their first assignments."""
-        for name in worker_ids:
+        for number, name in enumerate(worker_ids):
+            # If all queued at once, redirected workers would wait behind the rest, and the leader would take the pause
+            # for the end of the start-up.
+            if number >= DIALS_MAX:
+                await self._workers[worker_ids[number - DIALS_MAX]].assigned.wait()
             self._workers[name].start()
-            await asyncio.sleep(0)
         for name in worker_ids:
             await self._workers[name].assigned.wait()
 

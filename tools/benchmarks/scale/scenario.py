@@ -25,7 +25,7 @@ from coordinator.client.client import TIMEOUT_S, AsyncClusterClient
 from coordinator.dev.local_cluster import LocalCluster, WaitTimeout
 from coordinator.model.errors import CoordinatorError
 
-START_TIMEOUT_S = 150.0
+START_TIMEOUT_S = 240.0
 RECOVERY_TIMEOUT_S = 30.0
 POLL_S = 0.5
 
