@@ -73,23 +73,30 @@ class RetainedCopies:
         self._known[path] = (copy, self._clock.monotonic())
 
     async def apply(self, decisions: session_pb2.CopyDecisions) -> None:
-        """Delete or set aside the copies that the leader named. Raises OSError; the leader then repeats them."""
+        """Delete or set aside the copies that the leader named. After a failure the leader repeats them."""
         for copy in decisions.set_aside:
             async with self._lock:
-                if path := self._take(copy):
-                    await in_thread(move_store, path, self._root, SET_ASIDE)
+                if (path := self._take(copy)) and await self._try_remove(move_store, path, SET_ASIDE):
                     _log.warning("shard %d: set aside a copy that has writes the primary lacks", copy.shard_id)
         for copy in decisions.delete:
             async with self._lock:
-                if path := self._take(copy):
-                    await in_thread(delete_retained, path, self._root)
+                if (path := self._take(copy)) and await self._try_remove(delete_retained, path):
                     _log.info("shard %d: deleted %s with the leader's approval", copy.shard_id, copy.path)
 
     async def delete_redundant(self, path: Path) -> None:
         """Delete files that need no approval: temporary ones, or a store whose rows are all in other stores here."""
         async with self._lock:
             if not self._is_in_use(path):
-                await in_thread(delete_retained, path, self._root)
+                await self._try_remove(delete_retained, path)
+
+    async def _try_remove(self, remove: Callable[..., None], path: Path, *arguments: str) -> bool:
+        """Delete or move a store. Returns False after a disk error, which must not hold up the other stores."""
+        try:
+            await in_thread(remove, path, self._root, *arguments)
+        except OSError as error:
+            _log.warning("cannot remove the unused store %s: %s", path, error)
+            return False
+        return True
 
     def _take(self, copy: ShardCopy) -> Path | None:
         path = self._root / copy.path

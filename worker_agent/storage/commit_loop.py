@@ -213,10 +213,15 @@ class CommitLoop:
         self._flush_if_urgent()
 
     async def detach(self, committer: Committer) -> None:
-        """Give a store that is closing unflushed its own link to the log. Raises OSError."""
+        """Give a store that is closing unflushed its own link to the log. If that fails, it keeps the log pinned."""
         self._is_usable = False
-        await self._loop.run_in_executor(self.pools.commits, link_commit_log, self._path, committer.store.path)
-        self.release(committer)
+        path = committer.store.path
+        try:
+            await self._loop.run_in_executor(self.pools.commits, link_commit_log, self._path, path)
+        except OSError as error:
+            _log.error("cannot link the commit log to %s; shards sync separately until a restart: %s", path, error)
+        else:
+            self.release(committer)
 
     def _flush_if_urgent(self) -> None:
         for committer, pin in self._pins.items():

@@ -73,6 +73,7 @@ class SessionTransport:
     on_ended: Callable[[str, str], None]
 
     def __post_init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
         self._stream = self.worker.world.net.open_session(self.worker.id, self.address, self._receive)
 
     def send(self, request: session_pb2.OpenRequest) -> None:
@@ -82,6 +83,8 @@ class SessionTransport:
         self._stream.close(self.worker.id)
 
     def _receive(self, item: Any) -> None:
+        if self._loop.is_closed():
+            return  # The stream belongs to an earlier process.
         if item is None:
             self._stream.vanish(self.worker.id)
             self.on_ended("UNAVAILABLE", "connection lost")
