@@ -66,7 +66,7 @@ _BUILT_IN = (
     # Compared with total_instances, a pool that has lost every instance would look healthy.
     _rule(
         "instance_unhealthy",
-        "healthy_instances < desired_instances * 0.8",
+        "healthy_instances < (desired_instances - pending_instances) * 0.8",
         "pool",
         1,
         "Too few instances are healthy. See `clusterctl health`.",

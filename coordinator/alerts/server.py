@@ -13,22 +13,18 @@ from prometheus_client.registry import Collector
 
 from coordinator.alerts.cron_metrics import MissedLaunches, publish_cron_metrics
 from coordinator.alerts.delivery import deliver_notifications
-from coordinator.alerts.evaluation import Evaluation, Observation
+from coordinator.alerts.evaluation import Evaluation
 from coordinator.alerts.machine import ALERTS, CLUSTER_VERSION, RULES
+from coordinator.alerts.observation import observe
 from coordinator.alerts.rules import find_problems
 from coordinator.alerts.service import AlertService, channel_views
 from coordinator.api.v1.alert_pb2_grpc import add_AlertServiceServicer_to_server
-from coordinator.api.v1.alert_types_pb2 import AlertRule
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_STALE
 from coordinator.machine.state import State
 from coordinator.model import WallMs
-from coordinator.model.errors import CoordinatorError, InvalidRequest
-from coordinator.monitoring.expression import parse
+from coordinator.model.errors import CoordinatorError
 from coordinator.monitoring.monitor import Monitor
-from coordinator.monitoring.registry import parse_scope
 from coordinator.serving import Master, MetricsContext, ServerPart, Service
-
-_FALSE = Observation(holds=False)
 
 _log = logging.getLogger(__name__)
 
@@ -48,26 +44,6 @@ async def evaluate_rules(master: Master) -> None:
                 await asyncio.sleep(0)
         except CoordinatorError as error:
             _log.warning("cannot record alert changes; retrying in %g s: %s", settings.interval_s, error)
-
-
-def observe(monitor: Monitor, rule: AlertRule) -> dict[str, Observation]:
-    """Evaluate a rule's condition for every subject that has data."""
-    try:
-        scope = parse_scope(rule.scope)
-        condition = parse(rule.condition, scope)
-    except InvalidRequest:
-        # Another release accepted the rule. `clusterctl status` reports it.
-        return {}
-    observations = {}
-    for subject in monitor.subjects(scope):
-        name = f"{scope}/{subject.name}" if subject.name else scope
-        if holds := monitor.evaluate(condition, subject):
-            inputs = monitor.inputs(condition, subject).items()
-            values = ", ".join(f"{text}={round(value, 2):.12g}" for text, value in inputs if value is not None)
-            observations[name] = Observation(holds, values)
-        elif holds is not None:
-            observations[name] = _FALSE
-    return observations
 
 
 class _AlertCollector(Collector):

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import fnmatch
 import hashlib
 import uuid
 from collections.abc import Iterable, Iterator
+from itertools import groupby
 
 from coordinator.alerts.evaluation import Evaluation
 from coordinator.alerts.machine import ALERTS, GROUPS
 from coordinator.alerts.messages import RESOLVED, TEST_RULE, channel_test_message
+from coordinator.alerts.observation import observe
 from coordinator.alerts.rules import TEXT_LENGTH_MAX, effective_rules, validate_change
 from coordinator.api.v1 import alert_pb2, alert_pb2_grpc
 from coordinator.api.v1.alert_types_pb2 import DeleteSilence, Silence
@@ -17,8 +20,9 @@ from coordinator.api.v1.cluster_pb2 import CONSISTENCY_LINEARIZABLE
 from coordinator.api.v1.command_pb2 import Command
 from coordinator.machine.state import State
 from coordinator.model.errors import InvalidRequest
+from coordinator.monitoring.monitor import Monitor
 from coordinator.monitoring.registry import SCOPES
-from coordinator.serving import Call, Master
+from coordinator.serving import Call, Master, require_leader
 
 
 class AlertService(alert_pb2_grpc.AlertServiceServicer):
@@ -29,14 +33,22 @@ class AlertService(alert_pb2_grpc.AlertServiceServicer):
         self._channels = list(master.config.alerts.urls)
 
     async def ListAlerts(self, request: alert_pb2.ListAlertsRequest, context: Call) -> alert_pb2.ListAlertsResponse:
+        require_leader(self._master)
         state = await self._master.read(CONSISTENCY_LINEARIZABLE, context)
         evaluation = Evaluation(state, self._master.config.alerts, self._master.clock.wall_ms())
         channels = channel_views(state, self._channels)
         response = alert_pb2.ListAlertsResponse(silences=evaluation.silences, channels=channels)
-        for alert in ALERTS.sorted_rows(state):
-            if rule := evaluation.rules.get(alert.rule):
+        for name, rows in groupby(ALERTS.sorted_rows(state), lambda alert: alert.rule):
+            if (rule := evaluation.rules.get(name)) is None:
+                continue
+            alerts = {alert.subject: alert for alert in rows}
+            current = observe(self._master.shared(Monitor), rule, only=alerts)
+            for subject, alert in alerts.items():
                 view = response.alerts.add(alert=alert, severity=rule.severity, summary=rule.summary)
                 view.state, view.muted_by = evaluation.status(alert)
+                if subject in current and current[subject].holds:
+                    view.alert.values = current[subject].values
+            await asyncio.sleep(0)  # Let Raft run between rules.
         return response
 
     async def ListAlertRules(

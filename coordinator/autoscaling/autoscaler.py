@@ -81,6 +81,7 @@ class Autoscaler:
     def __init__(self, settings: PoolScalingSettings) -> None:
         self._settings = settings
         self._is_tracking = settings.policy == "tracking"
+        self._observation_s = max(settings.scale_in_cooldown_s, settings.window_s)
         self._rules = settings.active_rules()
         self._conditions = {rule.name: parse(rule.when, "pool") for rule in self._rules}
         self._indirect = {rule.name for rule in self._rules if self._is_tracking and rule in INDIRECT_RULES}
@@ -162,7 +163,10 @@ class Autoscaler:
         if decrease and decrease.wanted < size:
             floors = self._floors(scale, seen, demand)
             return decrease, limit_scale_in(settings, scale, fleet, seen.wall_ms, decrease.wanted, *floors)
-        return _Proposal(size, Cause.STEADY, self._describe("mean", demand.stable, size)), Bound(size)
+        reason, remaining_s = self._describe("mean", demand.stable, size), self._observation_s - demand.observed_s
+        if self._is_tracking and remaining_s > 0 and max(low, self._instances_for(demand.stable)) < size:
+            reason += f"; a decrease needs {math.ceil(remaining_s)} s more of metrics"
+        return _Proposal(size, Cause.STEADY, reason), Bound(size)
 
     def _increases(self, scale: PoolScale, seen: Observation, demand: Demand) -> Iterator[_Proposal]:
         size, window_s = scale.desired, self._settings.window_s
@@ -188,7 +192,7 @@ class Autoscaler:
                 yield _Proposal(required, Cause.PREDICTIVE, self._describe("forecast", seen.forecast, size))
 
     def _decreases(self, size: int, seen: Observation, demand: Demand) -> Iterator[_Proposal]:
-        if demand.observed_s >= max(self._settings.scale_in_cooldown_s, self._settings.window_s):
+        if demand.observed_s >= self._observation_s:
             if self._is_tracking and self._instances_for(demand.peak * TOLERANCE) <= size:
                 yield self._track(Cause.TRACKING, "peak", demand.peak, size)
             elif size == 1 and not self._instances_for(demand.peak):

@@ -23,6 +23,7 @@ from coordinator.monitoring.monitor import Monitor
 from coordinator.monitoring.registry import Subject
 from coordinator.provisioning.driver import Reconciler, replace_instance
 from coordinator.provisioning.machine import MANAGED_INSTANCES, MANAGED_POOLS
+from coordinator.provisioning.settings import ProvisionerSettings
 from coordinator.provisioning.status import PoolStatus, pool_status
 from coordinator.serving import Master
 from coordinator.tasks.catalog import INSTANCES, POOLS
@@ -92,17 +93,21 @@ class ScalingLeader:
                             await self._evaluate(pool, autoscalers[pool])
                             managed[pool] = await self._publish(pool)
                             reconciler.set_desired(managed)
+                        elif pool in POOL_SCALES.of(state):
+                            await self._publish(pool)  # Without its desired size, an empty pool would look healthy.
                     elif is_settled:
                         await self._master.submit(Command(delete_pool_scale=DeletePoolScale(pool=pool)), "", None)
                 except CoordinatorError as error:
                     _log.info("pool %s: scaling decision failed and will be made again: %s", pool, error)
                 await asyncio.sleep(0)  # Let Raft run between pools.
 
+    def _provisioner(self, pool: str) -> ProvisionerSettings:
+        config = self._master.config
+        return next((each for each in config.provisioners if each.pool == pool), config.provisioner)
+
     def _is_awaiting_workers(self, state: State, pool: str) -> bool:
         """Return whether workers may be about to report for a pool, as after a restart of the whole cluster."""
-        config = self._master.config
-        provisioner = next((each for each in config.provisioners if each.pool == pool), config.provisioner)
-        if provisioner.app and pool not in POOLS.of(state):
+        if self._provisioner(pool).app and pool not in POOLS.of(state):
             return False  # A new pool has no metrics until its first instance starts.
         return "busy_slots" not in self._monitor.values(Subject("pool", pool))
 
@@ -131,11 +136,16 @@ class ScalingLeader:
     async def _publish(self, pool: str) -> int:
         """Publish a pool's committed size as a metric, and return how many instances the provisioner must run."""
         state = await self._state()
-        desired = require_scale(state, pool).desired
+        scale = require_scale(state, pool)
         status, _ = self._fleets.get(state, pool)
         failures = status.failures if status.is_failing else 0
-        self._monitor.publish(Subject("pool", pool), desired_instances=desired, start_failures=failures)
-        return max(0, desired - len(status.unmanaged))
+        # Successors of crashed instances are not pending: they stand for lost capacity.
+        added = scale.added_since(self._master.clock.wall_ms() - self._provisioner(pool).start_timeout_s * 1_000)
+        pending = 0 if failures else min(added, len(status.starting))
+        self._monitor.publish(
+            Subject("pool", pool), desired_instances=scale.desired, pending_instances=pending, start_failures=failures
+        )
+        return max(0, scale.desired - len(status.unmanaged))
 
     async def _forecast_pools(self) -> None:
         pools = self._master.config.scaling.pools

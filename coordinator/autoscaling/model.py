@@ -117,6 +117,11 @@ class PoolScale:
             start -= 1
         return self.decisions[start:]
 
+    def added_since(self, since_ms: float) -> int:
+        """Return how far the desired size is above its lowest value since a time."""
+        sizes = [0 if each.rule == Cause.INITIAL else each.before for each in self.decisions_since(since_ms)]
+        return self.desired - min([self.desired, *sizes])
+
     def to_proto(self) -> scaling_types_pb2.PoolScale:
         return scaling_types_pb2.PoolScale(
             pool=self.pool,

@@ -158,6 +158,7 @@ def _run_cluster(directory: Path, app: str | None, workers: int | None, use_cons
     with consul or contextlib.nullcontext(), LocalCluster(directory, existing=config) as cluster:
         for worker_id in worker_ids:  # Not saved, because the next start may be from another directory.
             cluster.process(worker_id).arguments = ("--app", app)
+        os.environ["CLUSTER__WORKER__APP"] = app  # The masters need it for a pool that none of these workers serves.
         try:
             cluster.start([*cluster.master_ids, *worker_ids])
             client = cluster.client(timeout_s=2.0)  # Short, so that the view reports an outage instead of freezing.

@@ -121,6 +121,7 @@ class Aggregator:
         for name, values in snapshot["pool"].items():
             _derive_load(values)
             values.setdefault("desired_instances", values.get("total_instances", 0))
+            values.setdefault("pending_instances", 0)
             if "queue_depth" in values and (name == MODEL_POOL or "gpt_requests_per_min" in values):
                 values["queue_depth_gpt"] = values["queue_depth"]
         self._complete_cluster(snapshot["cluster"][""], list(snapshot["pool"].values()), state)
@@ -211,6 +212,7 @@ class Aggregator:
         # An instance may serve several pools, so the pools' counts cannot simply be added.
         missing = sum(pool["desired_instances"] - pool.get("total_instances", 0) for pool in pools)
         cluster["desired_instances"] = max(0, cluster["total_instances"] + missing)
+        cluster["pending_instances"] = sum(pool["pending_instances"] for pool in pools)
         published = {name for values in self._published.values() for name in values}
         cluster |= combine([Sample(pool) for pool in pools], {"queue_depth_gpt", *published} - cluster.keys())
         cluster["shards_unavailable"] = sum(unserved_primaries(state).values())

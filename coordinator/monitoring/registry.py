@@ -125,6 +125,7 @@ METRICS: dict[str, Metric] = {
         ("healthy_instances", "", "sum", "Instances that report healthy or degraded."),
         ("unhealthy_instances", "", "sum", "Instances that report unhealthy, or are suspect or down."),
         ("desired_instances", "", "sum", "Instances that the autoscaler wants; total_instances for other pools."),
+        ("pending_instances", "", "sum", "Instances that a scale-out is still starting; 0 while starts fail."),
         ("demand_forecast", "", "sum", "Demand expected in 15 minutes."),
         ("start_failures", "", "max", "Consecutive failed starts of instances."),
     ),

@@ -82,6 +82,7 @@ def start_pool(directory: Path, settings: PoolScalingSettings, masters: int = 1)
     ):
         patch.setenv("PYTHONPATH", str(ROOT))
         patch.setenv("SCALING_APP_CRASH", str(directory / "crash"))
+        patch.setenv("SCALING_APP_WAIT", str(directory / "wait"))
         patch.setenv(CONFIG_VARIABLE, str(cluster.config_path))
         cluster.start()
         cluster.wait_ready()
@@ -154,6 +155,31 @@ def test_crashing_instances_cause_an_alert_and_no_climb(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
+def test_slow_starts_are_pending_until_they_fail(tmp_path: Path) -> None:
+    """The inputs of instance_unhealthy excuse a scale-out but not a failure, and a new leader keeps them."""
+    with start_pool(tmp_path, FAST) as pool:
+
+        def counts() -> tuple[float | None, ...]:
+            values = pool.client.metrics.current("pool").get("gpt", {})
+            return values.get("desired_instances"), values.get("pending_instances")
+
+        (tmp_path / "wait").touch()
+        pool.client.scaling.set_paused("gpt", True)
+        pool.client.scaling.set_size("gpt", 2)
+        wait_until(lambda: counts() == (2, 1), WAIT_S, "one instance is pending")
+        (tmp_path / "wait").rename(tmp_path / "crash")
+        pool.wait("the start is retried", lambda now: now.start_failures and now.starting)
+        wait_until(lambda: counts() == (2, 0), WAIT_S, "the retry is not pending")
+
+        pool.cluster.kill("w1")
+        pool.cluster.kill("m1")
+        pool.cluster.start(["m1"])
+        pool.cluster.wait_leader()
+        wait_until(lambda: counts() == (2, 0), WAIT_S, "the desired size is published")
+        assert not pool.client.scaling.status().pools[0].HasField("decision")
+
+
+@pytest.mark.full
 def test_a_new_leader_keeps_the_cooldown(tmp_path: Path) -> None:
     """After the leader is killed, the increase is neither repeated nor followed by another."""
     with start_pool(tmp_path, replace(FAST, scale_out_cooldown_s=600), masters=3) as pool:
@@ -190,3 +216,18 @@ def test_the_demo_grows_its_pool_and_leaves_no_process(tmp_path: Path) -> None:
         assert demo.end(signal.SIGTERM) == 0
     _, alive = psutil.wait_procs(processes, timeout=5)
     assert [each for each in alive if each.status() != psutil.STATUS_ZOMBIE] == []
+
+
+@pytest.mark.full
+def test_dev_provisions_its_app_in_a_pool_without_fixed_workers(tmp_path: Path) -> None:
+    """No worker serves the pool, so the masters learn its app from `clusterctl dev`."""
+    config = make_config(1, 1)
+    workers = tuple(replace(each, pools=("default",)) for each in config.workers)
+    save_directory(tmp_path / "dev", replace(config, workers=workers, scaling=ScalingSettings((FAST,))))
+    dev = Running(tmp_path / "dev", tmp_path / "log", "--workers", "1")
+    try:
+        dev.wait_for("The cluster is running")
+        dev.submit_printed_task()
+        assert "gpt-" in dev.ctl("instances", "list").stdout
+    finally:
+        assert dev.end(signal.SIGTERM) == 0

@@ -85,6 +85,8 @@ def test_a_task_shows_up_everywhere(
     assert json.loads(cli("metrics show slots --pool gpt -o json")) == {"gpt": {"slots": 10}}
     assert cli("metrics query gpt_response_time --node w3").endswith("6.0s")
     assert cli("metrics query gpt_response_time --pool gpt --since 5m --step 1s --csv").endswith(",6000.0")
+    export = "metrics query gpt_response_time --pool gpt --since 300d --csv"
+    assert cli(export).splitlines()[1] == cli(f"{export} --step 1m").splitlines()[1]
     assert "available: gpt, tools" in cli("metrics show --pool gtp", 1)
     assert "unknown pool" in cli("capacity show --pool gtp", 1)
     with pytest.raises(InvalidRequest, match="the start must come first"):

@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 WARN = ("email", "slack")
 PAGE = ("email", "pagerduty", "slack")
-CONSTANTS = {"desired_instances": 10}
+CONSTANTS = {"desired_instances": 14, "pending_instances": 4}
 
 
 class Case(NamedTuple):

@@ -1,10 +1,15 @@
-"""An app with one slot per instance. New instances crash while the file $SCALING_APP_CRASH exists."""
+"""An app with one slot per instance.
+
+New instances wait while the file $SCALING_APP_WAIT exists, and crash if $SCALING_APP_CRASH does.
+"""
 
 import os
 import time
 
 from worker_agent import App
 
+while os.path.exists(os.environ.get("SCALING_APP_WAIT", "")):
+    time.sleep(0.05)
 if os.path.exists(os.environ.get("SCALING_APP_CRASH", "")):
     raise RuntimeError("broken release")
 

@@ -40,7 +40,7 @@ class AlertView(_message.Message):
     """The rule's summary."""
     @_builtins.property
     def alert(self) -> _alert_types_pb2.Alert:
-        """The stored alert."""
+        """The stored alert, with current values while its condition holds."""
 
     def __init__(
         self,

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 import click
 
 from coordinator.cli.formatting import NOTHING, local_time
-from coordinator.cli.session import Group, Session, pass_session
+from coordinator.cli.session import Group, Session, now_unix_ms, pass_session
 from coordinator.cli.structure import Plain
 from coordinator.cli.table import Column, table
 from coordinator.cli.times import MOMENT, parse_duration_s
@@ -15,6 +15,8 @@ from coordinator.model.errors import RefusalReason, Refused
 from coordinator.monitoring.cli.formatting import format_value
 from coordinator.monitoring.registry import CLUSTER, METRICS, NAMES_BY_SCOPE, SCOPES, Subject, find_metric, parse_scope
 
+_LONG_RANGE_MS = 6 * 3_600_000
+"""Beyond this, the default step exceeds a minute."""
 _SELECTORS = {"pool": "NAME", "node": "ID", "class": "P0..P6", "stage": "PIPELINE/INDEX"}
 
 
@@ -94,7 +96,11 @@ def show(session: Session, /, names: tuple[str, ...], **selection: str | None) -
 @_subject_options
 @click.option("--since", type=MOMENT, help="The start, as a time or an age.  [default: an hour before the end]")
 @click.option("--until", type=MOMENT, help="The end.  [default: now]")
-@click.option("--step", metavar="DURATION", help="The time to average over.  [default: at most about 360 rows]")
+@click.option(
+    "--step",
+    metavar="DURATION",
+    help="The time to average over.  [default: about 360 rows; at most 1m for one series as CSV]",
+)
 @click.option("--csv", "as_csv", is_flag=True, help="Print CSV with Unix timestamps in seconds.")
 @pass_session
 def query(
@@ -118,6 +124,8 @@ def query(
     unit, step_s = find_metric(metric, scope).unit, parse_duration_s(step or "0s")
     if step_s is None:
         raise click.BadParameter(f'{step!r} is not a duration; use "10s", "5m" or "1d"', param_hint="--step")
+    if as_csv and not step_s and not selection["by"] and since and (until or now_unix_ms()) - since > _LONG_RANGE_MS:
+        step_s = 60  # Longer means would hide the peaks from `scale simulate`.
     found = session.client().metrics.query(
         metric, scope=scope, name=name, start_ms=since or 0, end_ms=until or 0, step_s=step_s
     )

@@ -86,6 +86,19 @@ def test_apply_notify_and_silence(cluster: LocalCluster, webhook: Webhook, capsy
     assert clusterctl(cluster, "delete", "memory") == 0
 
 
+def test_the_list_shows_current_values(cluster: LocalCluster) -> None:
+    """The values follow the metric after the alert has fired."""
+    alerts, seen = cluster.client().alerts, set[str]()
+    alerts.apply([AlertRule(name="switches", condition="context_switches >= 0")])
+
+    def has_changed() -> bool:
+        seen.update(view.alert.values for view in alerts.list().alerts if view.alert.rule == "switches")
+        return len(seen) > 1
+
+    wait_until(has_changed, WAIT_S, "the values change")
+    assert clusterctl(cluster, "delete", "switches") == 0
+
+
 @pytest.mark.full
 def test_channel_test(cluster: LocalCluster, webhook: Webhook, capsys: pytest.CaptureFixture[str]) -> None:
     """`alerts test` reports a failure, succeeds once the channel works, and resolves its alert."""

@@ -204,3 +204,16 @@ def test_workers_started_by_hand_count() -> None:
     pool.fleet = Fleet(3, unmanaged=3, slots_each=5)
     pool.run(10, 14)
     assert pool.changes == [(0, 3, "limits"), (6, 4, "burst")]
+
+
+def test_a_new_leader_explains_why_an_idle_pool_stays() -> None:
+    """No cooldown is running, so the reason names the observation period."""
+    assert "a decrease needs 200 s more" in ScaledPool(8).run(102, 0).reason
+    assert "decrease" not in ScaledPool(8).run(102, 56).reason
+
+
+def test_only_recent_growth_counts_as_added() -> None:
+    """An old increase does not excuse missing instances."""
+    pool = ScaledPool(2)
+    pool.run(20, 35)
+    assert (pool.scale.added_since(START_MS), pool.scale.added_since(START_MS + 20_000)) == (3, 0)
