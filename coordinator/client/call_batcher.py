@@ -19,6 +19,7 @@ from grpc import aio
 
 from coordinator.api.v1 import cluster_pb2, cluster_pb2_grpc
 from coordinator.client.errors import error_of_detail
+from coordinator.security import attribution
 
 BATCH_CALLS_MAX = 64
 REQUEST_BYTES_MAX = 4_096
@@ -48,8 +49,9 @@ class CallBatcher:
     async def call(self, unary: Callable[..., Awaitable[Response]], request: Any, timeout_s: float) -> Response:
         """Return the result of `unary(request)`. Raises AioRpcError or CoordinatorError."""
         method, response_type = _batchable_method(request.DESCRIPTOR)
-        if not method or not self._is_supported or request.ByteSize() > REQUEST_BYTES_MAX:
-            return await unary(request, timeout=timeout_s)
+        options = attribution.call_options()  # A batch has no metadata per call.
+        if options or not method or not self._is_supported or request.ByteSize() > REQUEST_BYTES_MAX:
+            return await unary(request, timeout=timeout_s, **options)
         self._in_progress += 1
         try:
             is_batched = self._in_progress > UNBATCHED_CALLS_MAX

@@ -20,7 +20,7 @@ from grpc import aio
 
 from coordinator.model.errors import Forbidden, OutcomeUnknown, Unauthenticated
 from coordinator.runtime.grpc_handlers import Context, Continuation, RpcFunction, method_name, wrap_handler
-from coordinator.security import audit
+from coordinator.security import attribution, audit
 from coordinator.security.authorization import check, is_audited
 from coordinator.security.certificates import Identity
 from coordinator.security.credentials import Credentials
@@ -170,6 +170,9 @@ def _audited(method: str, peer: Peer | None, request: object, context: Context) 
     finally:
         if reason or is_audited(method):
             details = reason or " ".join(audit.summarize(request))
+            metadata = dict(context.invocation_metadata() or ())
+            if token_name := metadata.get(attribution.TOKEN_METADATA):
+                details = f"for_token={token_name[:64]!r} {details}"
             audit.record(
                 peer.name if peer else "anonymous", method.rpartition(".")[2], outcome, details, context.peer()
             )

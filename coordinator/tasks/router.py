@@ -25,6 +25,7 @@ from coordinator.client.state_calls import StateCalls
 from coordinator.client.workers import WorkerLink
 from coordinator.model import check_key, errors, key_hash
 from coordinator.model.errors import CoordinatorError
+from coordinator.security import attribution
 from coordinator.tasks import catalog_cache, model
 
 T = TypeVar("T")
@@ -305,7 +306,9 @@ class TaskRouter:
         request.partition = partition
         return await self._calls.call_primary(
             _partition_hash(partition),
-            lambda link, attempt_s: getattr(link.tasks, method)(request, timeout=attempt_s),
+            lambda link, attempt_s: getattr(link.tasks, method)(
+                request, timeout=attempt_s, **attribution.call_options()
+            ),
             timeout_s or self._timeout_s,
         )
 

@@ -41,7 +41,8 @@ class View:
                 return value
         except ValueError:
             pass
-        raise InvalidRequest(f"invalid {name} {self.text(name)[:40]!r}; use a number of at least 0")
+        noun = "whole number" if kind is int else "number"
+        raise InvalidRequest(f"invalid {name} {self.text(name)[:40]!r}; use a {noun} from 0 to 9e18")
 
     async def read(
         self, fetch: Callable[..., Awaitable[T]], *arguments: Any, interval_s: float = REFRESH_S, **options: Any

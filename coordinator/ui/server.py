@@ -20,6 +20,7 @@ from coordinator.config.addresses import join_address, split_address
 from coordinator.model import SystemClock
 from coordinator.model.errors import CoordinatorError, Unauthenticated
 from coordinator.runtime.http import STOP_TIMEOUT_S
+from coordinator.security import attribution
 from coordinator.tokens.verifier import TokenVerifier
 from coordinator.ui.cache import ReadCache, is_outage
 from coordinator.ui.pages import alerts, cron, events, overview, quotas, scaling, tasks, workers
@@ -135,7 +136,9 @@ class _Dashboard:
         return self._render(page.template, **(common | context))
 
     async def _act(self, action: Action, request: web.Request) -> web.Response:
-        done = await action.run(await self._view(request, action.method))
+        view = await self._view(request, action.method)
+        with attribution.acting_for(view.user.token.name):
+            done = await action.run(view)
         self._cache.expire()
         return web.json_response(done._asdict())
 

@@ -75,7 +75,7 @@ def test_a_stale_answer_needs_nobody_else(cluster: LocalCluster) -> None:
     status = client.status(consistency=STALE)
     assert status.shards == SHARDS
     assert [master.id for master in status.masters if master.role == "unreachable"] == ["m1", "m2"]
-    assert "no quorum: only 1 of 3 masters respond; changes require 2" in status.problems
+    assert "no quorum: only 1 of 3 masters respond; changes require 2" in status.problems[0]
     with pytest.raises((NoLeader, TimedOut)):
         client.change_settings(rebalance_paused=True)
 

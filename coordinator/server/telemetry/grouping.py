@@ -1,13 +1,14 @@
-"""Group status messages that report the same problem for different workers. Pure."""
+"""Group status messages that have the same cause. Pure."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Sequence
 
 from coordinator.model.formatting import format_names
 
 _WORD = re.compile(r"http://\S+|[\w.-]*\w")
+_BLOCKED_REPAIR = re.compile(r"needs? \d+ more cop(?:y|ies): (.*)")
 _QUANTITY_WORDS = frozenset({"s", "min", "h", "and", "more"})
 
 
@@ -34,3 +35,22 @@ def group_by_cause(messages: Iterable[str], worker_ids: Container[str]) -> list[
         else:
             merged += [message for _, message in group]
     return merged
+
+
+def merge_replica_loss(messages: Sequence[str], down_ids: Container[str]) -> list[str]:
+    """Report down workers, the missing replicas and the blocked repairs as one problem.
+
+    Nothing is merged unless a blocked repair names a down worker, because replicas can be missing for other reasons.
+    """
+    causes = [message for message in messages if " has been down for " in message]
+    shortages = [message for message in messages if " in-sync replicas: " in message]
+    repairs = {
+        message: f"repair: {match[1]}"
+        for message in messages
+        if (match := _BLOCKED_REPAIR.search(message)) and any(word in down_ids for word in _WORD.findall(match[1]))
+    }
+    if len(causes) != 1 or not shortages or not repairs:
+        return list(messages)
+    what, *advice = causes[0].split("; ")
+    merged = "; ".join([what, *shortages, *dict.fromkeys(repairs.values()), *advice])
+    return [merged if each in causes else each for each in messages if each not in shortages and each not in repairs]

@@ -20,7 +20,7 @@ from coordinator.model.formatting import NAMES_SHOWN, format_duration, format_na
 from coordinator.placement.plan import Plan
 from coordinator.raft.protocol.clocks import ADVICE
 from coordinator.security.certificates import RENEWAL_WINDOW
-from coordinator.server.telemetry.grouping import group_by_cause
+from coordinator.server.telemetry.grouping import group_by_cause, merge_replica_loss
 from coordinator.serving import server_parts
 
 
@@ -102,7 +102,7 @@ def problems(state: State, inputs: StatusInputs) -> list[str]:
         found = _master_problems(inputs.masters, is_bootstrapped=False)
         return [*found, "the cluster is not initialized yet; the first leader will bootstrap it"]
     blocked = [refusal for refusal in inputs.plan.refusals if refusal not in inputs.plan.deferred]
-    return [
+    found = [
         *_master_problems(inputs.masters, is_bootstrapped=True),
         *_config_problems(inputs.masters),
         *_overload_problems(state, inputs),
@@ -119,6 +119,7 @@ def problems(state: State, inputs: StatusInputs) -> list[str]:
         *_replica_problems(state, inputs),
         *_pauses(state),
     ]
+    return merge_replica_loss(found, {node.id for node in state.nodes.values() if node.state is NodeState.DOWN})
 
 
 def _master_problems(masters: Sequence[cluster_pb2.Master], *, is_bootstrapped: bool) -> list[str]:
@@ -144,6 +145,8 @@ def _master_problems(masters: Sequence[cluster_pb2.Master], *, is_bootstrapped: 
         elif voting == majority:
             advice = "; restart the unreachable masters" if unreachable else ""
             found.append(f"one more master failure will lose quorum{advice}")
+    if unreachable and not learners:
+        found = ["; ".join(found)]  # The risk to the quorum has no other cause.
     return [*found, *(message for master in masters if (message := clock_problem(master)))]
 
 

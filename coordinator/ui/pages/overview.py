@@ -44,6 +44,7 @@ async def _overview(view: View) -> Context:
         "status": status,
         "problems": [*(status.problems if status else ()), *pool_problems(context["pools"] or ())],
         "firing": [each for each in alerts.alerts if each.state == "firing"] if alerts else [],
+        "full_pools": [pool for pool in context["pools"] or () if pool.waiting and 0 < pool.slots <= pool.running],
         "decisions": _decisions(context["events"] or ()),
         "figure": indicator_figure,
     }

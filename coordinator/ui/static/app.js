@@ -175,6 +175,10 @@ if (main) {
     localStorage.theme = root.dataset.theme = root.dataset.theme === "dark" ? "light" : "dark";
     drawCharts();
   });
+  matchMedia("(prefers-color-scheme: dark)").addEventListener("change", (event) => {
+    root.dataset.theme = localStorage.theme ?? (event.matches ? "dark" : "light");
+    drawCharts();
+  });
   $("#live").addEventListener("click", () => {
     isPaused = !isPaused;
     updateWidgets();

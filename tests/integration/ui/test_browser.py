@@ -196,6 +196,10 @@ async def test_reader_is_refused(page: Page, client: ClusterClient, errors: list
 async def test_every_section_by_keyboard_on_a_phone(page: Page) -> None:
     """No section is wider than the screen or interprets markup, and the theme is remembered."""
     await page.set_viewport_size({"width": 400, "height": 800})
+    await page.wait_for_load_state()
+    for scheme in ("dark", "light"):
+        await page.emulate_media(color_scheme=scheme)
+        await expect(page.locator("html")).to_have_attribute("data-theme", scheme)
     await click(page, "Switch theme")
     for name in SECTIONS:
         await page.get_by_label("Sections").get_by_text(name).press("Enter")

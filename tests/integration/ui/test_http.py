@@ -99,6 +99,7 @@ def test_empty_pages_and_bad_input_are_explained(url: str, secret: str) -> None:
         "/cron": "clusterctl cron apply",
         "/scaling": "clusterctl dev --demo",
         "/scaling?users=1e99": "invalid users",
+        "/scaling?users=1.5": "whole number",
         "/scaling?peak=0": "invalid peak factor",
         "/tasks?state=asleep": "asleep",
         "/tasks/new?name=nope": "unknown task",
@@ -123,3 +124,26 @@ def test_attempts_keep_their_steps_and_tokens(url: str, secret: str, client: Clu
     text = Visitor(url).sign_in(secret).get(f"/tasks/{handle.id}").text
     assert "Step &lt;plan&gt;" in text
     assert "<plan>" not in text
+
+
+def test_the_audit_log_names_the_user(url: str, client: ClusterClient) -> None:
+    """Masters and workers both record the token behind an action."""
+    visitor = Visitor(url).sign_in(client.tokens.create("bea", role="operator"))
+    handle = client.tasks.submit("fail_once", {"text": ""}, user="bea")
+    handle.wait(30)
+    assert visitor.post("/actions/replay", id=handle.id).ok
+    visitor.post("/actions/undrain", id="w1")
+    visitor.get("/workers/w1/drain")  # Reads are shared between users, so they name none.
+    logs = [log for log in client.access.audit().values() if not isinstance(log, Exception)]
+    actions = {each.action for log in logs for each in log.records if "for_token='bea'" in each.details}
+    assert actions == {"TaskService/ResolveDeadLetters", "ClusterService/UndrainNode"}
+
+
+def test_a_full_pool_is_a_bottleneck(url: str, secret: str, client: ClusterClient) -> None:
+    """Tasks can wait for slots while every resource is idle."""
+    visitor, (pool,) = Visitor(url).sign_in(secret), client.pools.list(pool="default")
+    arguments = {"text": "", "seconds": 100}
+    handles = [client.tasks.submit("echo", arguments, user=f"u{number}") for number in range(pool.slots + 1)]
+    wait_until(lambda: "<b>default</b> has no free slot" in visitor.get("/").text, 20, "the overview names the pool")
+    for handle in handles:
+        handle.cancel()

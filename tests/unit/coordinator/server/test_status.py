@@ -69,11 +69,14 @@ def test_an_unreachable_master_and_how_many_may_still_be_lost() -> None:
     """One of three away: no further one may go; two away: nothing can be changed."""
     one = replace(ALL_WELL, masters=[master("m1"), master("m2"), master("m3", "accepts no connection")])
     assert problems(whole_cluster(), one) == [
-        "master m3 at m3.example:7101 is unreachable: accepts no connection",
+        "master m3 at m3.example:7101 is unreachable: accepts no connection; "
         "one more master failure will lose quorum; restart the unreachable masters",
     ]
     two = replace(ALL_WELL, masters=[master("m1"), master("m2", "x"), master("m3", "x")])
-    assert problems(whole_cluster(), two)[-1] == ("no quorum: only 1 of 3 masters respond; changes require 2")
+    assert problems(whole_cluster(), two) == [
+        "master m2 at m2.example:7101 is unreachable: x; master m3 at m3.example:7101 is unreachable: x; "
+        "no quorum: only 1 of 3 masters respond; changes require 2"
+    ]
 
 
 def test_masters_with_another_file() -> None:
@@ -295,3 +298,17 @@ def test_workers_with_the_same_problem_share_a_line() -> None:
         "worker new has been awaiting admission for 60 s",
         f"2 workers (gpt-1, gpt-2) have this problem: {refusals[0]}",
     ]
+
+
+def test_a_down_worker_and_its_missing_replicas_are_one_problem() -> None:
+    """The cause comes first and the advice last. A repair that is blocked by something else stays apart."""
+    state = with_node(whole_cluster(), node("w1", NodeState.DOWN))
+    shards = {shard.id: replace(shard, primary="w2", in_sync=("w2",)) for shard in state.shards.values()}
+    state = replace(state, shards=Map(shards))
+    assert problems(state, replace(ALL_WELL, plan=Planner(PlacementSettings()).plan(state, NOW))) == [
+        "worker w1 has been down for 60 s; 2 shards have fewer than 2 in-sync replicas: 1, 2; 2 active workers are "
+        "required, found 1; repair: no worker can receive it (w1 is down); restart it, or run "
+        "`clusterctl nodes remove w1`"
+    ]
+    unrelated = "shard 1 needs 1 more copy: no worker can receive it (w10 is draining)"
+    assert unrelated in problems(state, replace(ALL_WELL, refusals=[unrelated]))

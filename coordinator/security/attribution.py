@@ -1,0 +1,30 @@
+"""Tell the audit log which token's holder a call is made for.
+
+The name is the caller's own claim. It grants nothing, and is recorded in addition to the caller's certificate.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from urllib.parse import quote
+
+TOKEN_METADATA = "coordinator-for-token"
+
+_token_name = ContextVar("token_name", default="")
+
+
+@contextmanager
+def acting_for(token_name: str) -> Iterator[None]:
+    """Attribute the current task's administrative calls to a token."""
+    previous = _token_name.set(token_name)
+    try:
+        yield
+    finally:
+        _token_name.reset(previous)
+
+
+def call_options() -> dict[str, tuple[tuple[str, str]]]:
+    """Return the keyword arguments that attribute a gRPC call. They are empty outside `acting_for`."""
+    return {"metadata": ((TOKEN_METADATA, quote(name)),)} if (name := _token_name.get()) else {}
