@@ -73,19 +73,27 @@ class AsyncTaskHandle:
         async with self._time_limit(timeout_s, asyncio.get_running_loop().time()):
             return await self._router.wait(self.id)
 
-    async def stream(self, timeout_s: float | None = None) -> AsyncGenerator[Any, None]:
-        """Yield the values passed to `ctx.emit` until the task finishes. A retry starts its output again.
+    async def stream(self, timeout_s: float | None = None, *, restart_marker: Any = None) -> AsyncGenerator[Any, None]:
+        """Yield the values passed to `ctx.emit` until the task finishes.
+
+        A task that is retried or throttled starts its output again. If `restart_marker` is given, it is yielded
+        between the abandoned output and the new. In a pipeline, only the current stage starts again.
 
         Raises:
             TaskError: The task finished without a result.
             TimedOut: It did not finish within `timeout_s`. The task is not cancelled.
         """
         started_s = asyncio.get_running_loop().time()
+        previous: task_pb2.TaskOutput | None = None
         async with aclosing(self._router.stream(self.id)) as responses:
             while True:
                 async with self._time_limit(timeout_s, started_s):
                     response = await anext(responses)
                 for output in response.output:
+                    has_restarted = previous and previous.stage == output.stage and previous.attempt != output.attempt
+                    if has_restarted and restart_marker is not None:
+                        yield restart_marker
+                    previous = output
                     yield json.loads(output.value)
                 if response.HasField("task"):
                     router.task_result(response.task)

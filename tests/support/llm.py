@@ -36,6 +36,12 @@ async def ask_all(ctx: Context, questions: list[str]) -> list[str]:
 
 
 @app.task(pool="gpt")
+async def announce_and_ask(ctx: Context) -> None:
+    await ctx.emit("asking")
+    await ctx.llm.chat("hi", stream=True)
+
+
+@app.task(pool="gpt")
 def ask_blocking(ctx: BlockingContext) -> str:
     return ctx.llm.chat("a").text + ctx.llm.complete("b").text
 

@@ -1,8 +1,8 @@
 """Read web pages in parallel tabs, and return their rendered text and links.
 
-Install Chromium and the browser extra, and start workers with `--app worker_agent.examples.browse:app`. Then:
-
-    cluster.tasks.submit("browse", {"urls": ["https://example.com"]}, user="ann").result(timeout_s=60)
+    pip install 'fleet-coordinator[browser]' && playwright install chromium
+    clusterctl dev --app worker_agent.examples.browse:app --workers 1
+    clusterctl tasks submit browse --user ann --args '{"urls": ["https://example.com"]}' --wait
 
 Callers can reach whatever the worker can reach. Restrict the URLs before you offer this task to untrusted users.
 """

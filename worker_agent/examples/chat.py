@@ -41,7 +41,8 @@ def main(user: str, message: str) -> None:
     from coordinator.client import connect
 
     with connect() as cluster:
-        for text in cluster.tasks.submit("chat", {"message": message}, user=user).stream():
+        task = cluster.tasks.submit("chat", {"message": message}, user=user)
+        for text in task.stream(restart_marker=" [interrupted]\n"):
             click.echo(text, nl=False)
     click.echo()
 

@@ -126,8 +126,12 @@ def _show_result(session: Session, handle: TaskHandle, timeout_s: float, follow:
     try:
         if follow:
             with suppress(TaskError):  # Reported below.
-                for value in handle.stream(timeout_s or None):
-                    click.echo(formatting.value_text(value))
+                restart = object()
+                for value in handle.stream(timeout_s or None, restart_marker=restart):
+                    if value is restart:
+                        click.echo("a new attempt began; its output starts again", err=True)
+                    else:
+                        click.echo(formatting.value_text(value))
         task = handle.wait(timeout_s or None)
     except KeyboardInterrupt:
         click.echo(f"the task continues; stop it with `clusterctl tasks cancel {handle.id}`", err=True)

@@ -117,3 +117,21 @@ def test_workers_share_redis(tmp_path: Path, redis: RedisServer, monkeypatch: py
         tasks = cluster.client().tasks
         tasks.submit(*call("set", "key", "shared")).result(timeout_s=30)
         assert tasks.submit("second", {"key": "key", "loaded": "unused"}).result(timeout_s=30) == "shared"
+
+
+async def test_a_loader_cannot_wait_for_itself() -> None:
+    """Nested loads work, but a cycle fails instead of blocking every reader of its keys."""
+    local = App()
+
+    @local.task
+    async def nest(ctx: Context, keys: str) -> Any:
+        async def load(rest: str) -> Any:
+            return await ctx.cache.get_or_load(rest[0], lambda: load(rest[1:])) if rest else 1
+
+        return await load(keys) + await load(keys)
+
+    async with AppTester(local) as tester:
+        for keys in ("aa", "aba"):
+            with pytest.raises(InvalidRequest, match="'a' would wait for itself"):
+                await tester.run("nest", {"keys": keys})
+        assert await tester.run("nest", {"keys": "ab"}) == 2

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 import pytest
-from anyio.from_thread import start_blocking_portal
+from anyio.from_thread import BlockingPortal, start_blocking_portal
 
 from coordinator.client import ClusterClient
 from coordinator.config.settings import ClusterConfig
@@ -18,8 +18,14 @@ HI = {"request": {"messages": "hi"}}
 
 
 @pytest.fixture(scope="module")
-def provider() -> Iterator[Provider]:
-    with start_blocking_portal() as portal, portal.wrap_async_context_manager(Provider().serving()) as serving:
+def portal() -> Iterator[BlockingPortal]:
+    with start_blocking_portal() as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def provider(portal: BlockingPortal) -> Iterator[Provider]:
+    with portal.wrap_async_context_manager(Provider().serving()) as serving:
         yield serving
 
 
@@ -65,3 +71,14 @@ def test_a_429_pauses_the_whole_pool_and_uses_no_attempt(client: ClusterClient, 
     assert {task.result(60)["text"] for task in (first, *others)} == {"HI"}
     assert min(task.get().attempts[0].started_unix_ms for task in others) >= refused.started_unix_ms + 2_000
     assert settled_tokens(client, "cy") == TOKENS
+
+
+def test_a_caller_can_tell_where_throttled_output_starts_again(
+    client: ClusterClient, provider: Provider, portal: BlockingPortal
+) -> None:
+    portal.call(provider.is_open.clear)
+    provider.script.append(failure(429, retry_after="0.1"))
+    output = client.tasks.submit("announce_and_ask", user="di").stream(60, restart_marker="restart")
+    assert next(output) == "asking"
+    portal.call(provider.is_open.set)
+    assert list(output) == ["restart", "asking", "H", "I"]

@@ -25,7 +25,9 @@ def pool() -> MachineDriver:
 
 
 def throttle(pool: MachineDriver, scope: str = "USER", delay_s: float = 2) -> str:
-    return pool.finish("RELEASED", throttle=f"THROTTLE_SCOPE_{scope}", retry_after_s=delay_s)
+    return pool.finish(
+        "RELEASED", error="Throttled: no room", throttle=f"THROTTLE_SCOPE_{scope}", retry_after_s=delay_s
+    )
 
 
 def ready(pool: MachineDriver) -> int:
@@ -44,6 +46,7 @@ def test_a_throttled_backlog_takes_no_slot_or_attempt(pool: MachineDriver, name:
     tasks = [pool.submit(name, user="ann", attempts_max=1) for _ in range(20)]
     for _ in range(5):
         assert throttle(pool) == tasks[0]
+        assert "throttled" in pool.reason(tasks[0])
         assert (pool.assigned, ready(pool)) == ([], 0)
         assert pool.submit(name, user="bob") == pool.finish()
         assert pool.submit("second", user="ann") == pool.finish()

@@ -66,7 +66,10 @@ class BrowserProcess:
             )
         except Error as error:
             _log.warning("%s", error)
-            advice = "install Chromium, and check browser.executable, browser.sandbox and browser.headless"
+            advice = (
+                "install Chromium with `playwright install chromium`, "
+                "and check browser.executable, browser.sandbox and browser.headless"
+            )
             raise ConfigError([f"cannot launch a browser ({error.message.splitlines()[0]}); {advice}"]) from None
         async with asyncio.timeout(LAUNCH_TIMEOUT_S):
             session = await self._browser.new_browser_cdp_session()

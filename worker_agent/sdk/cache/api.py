@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
+from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -16,6 +17,9 @@ from worker_agent.sdk.payloads import encode
 from worker_agent.sdk.resources import SdkSettings
 
 TTL_S_MAX = 366 * DAY_S
+
+_enclosing_loads: ContextVar[Iterable[str]] = ContextVar("cache loads", default=())
+"""The hashed keys whose loaders led to the current call."""
 
 
 @dataclass(frozen=True, repr=False)
@@ -47,9 +51,16 @@ class Cache:
         Concurrent callers share one load. An exception reaches only the caller whose loader raised it.
         """
         digest = self._digest(key)
+        if digest in _enclosing_loads.get():
+            raise InvalidRequest(f"the loader of cache key {key!r} would wait for itself; give each load its own key")
 
         async def load() -> str:
-            return self._encode(key, await self._run_loader(f"cache loader {digest}", loader))
+            token = _enclosing_loads.set(loads := {*_enclosing_loads.get(), digest})
+            try:
+                return self._encode(key, await self._run_loader(f"cache loader {digest}", loader))
+            finally:
+                loads.clear()  # An asyncio task that the loader started keeps this context.
+                _enclosing_loads.reset(token)
 
         return json.loads(await self._tiers.get_or_load(self._versions, digest, load, self._ttl_s(ttl_s)))
 

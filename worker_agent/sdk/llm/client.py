@@ -28,6 +28,14 @@ if TYPE_CHECKING:
 
 Send = Callable[[Call], Awaitable[None]]
 _LIMIT_NAMES = ("max_tokens", "max_completion_tokens")
+_UNSUPPORTED_OPTIONS = {
+    "timeout": "set llm.timeout_s",
+    "api_key": "set llm.api_key_file or OPENAI_API_KEY on the worker",
+    "base_url": "set llm.base_url",
+    "extra_headers": "add them in a proxy at llm.base_url",
+    "extra_query": "add it in a proxy at llm.base_url",
+}
+"""Options of the openai package, with their alternatives. As request fields, most servers would ignore them."""
 
 
 class Llm:
@@ -82,6 +90,13 @@ class Llm:
     def _body(self, fields: dict[str, Any], limit_name: str) -> dict[str, Any]:
         """Validate and copy a request, giving it a model and exactly one token limit."""
         settings = self._endpoint.settings
+        for name, advice in _UNSUPPORTED_OPTIONS.items():
+            if name in fields:
+                raise InvalidRequest(f"ctx.llm does not take {name}; {advice}")
+        extra = fields.pop("extra_body", None) or {}
+        if not isinstance(extra, Mapping) or extra.keys() & {"stream", *fields}:
+            raise InvalidRequest("invalid extra_body; pass a dict that has neither stream nor another argument's name")
+        fields.update(extra)
         if fields.get("n", 1) != 1:
             raise InvalidRequest(f"n={fields['n']!r} is not supported; make one call for each reply")
         limit = fields.pop("max_tokens", settings.reply_tokens_max)

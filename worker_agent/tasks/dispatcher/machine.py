@@ -527,7 +527,10 @@ class DispatchMachine:
             case Phase.THROTTLED:
                 return "throttled with the user's other tasks of this kind; see `clusterctl quota show USER`"
             case Phase.DELAYED:
-                return f"the next attempt is due in {max(0, entry.due_ms - now_ms) / 1000:.1f} s"
+                due = f"the next attempt is due in {max(0, entry.due_ms - now_ms) / 1000:.1f} s"
+                attempts = entry.record.attempts if entry.record else None
+                was_throttled = attempts and attempts[-1].error.startswith("Throttled:")
+                return f"throttled by a quota or a provider; {due}" if was_throttled else due
             case Phase.SERIAL if self.table.is_partial:
                 return "an unavailable queue may hold an earlier task of the same user"
             case Phase.SERIAL:

@@ -202,6 +202,8 @@ async def test_bad_input_sends_and_charges_nothing(tester: AppTester, provider: 
         *({"cache_ttl_s": value} for value in (-1, "1")),
         {"prompt_tokens_max": 1},
         {"n": 2},
+        *({"extra_body": value} for value in ("x", {"n": 2}, {"stream": True}, {"messages": ""}, {"max_tokens": -1})),
+        *({name: "x"} for name in ("timeout", "api_key", "base_url", "extra_headers", "extra_query")),
         {"prompt": ["a"]},
         {"prompt": "a", "stream": True},
     ]
@@ -209,6 +211,12 @@ async def test_bad_input_sends_and_charges_nothing(tester: AppTester, provider: 
         with pytest.raises(InvalidRequest):
             await ask(tester, **request)
     assert (provider.requests, tester.tokens_used["ann"]) == ([], 0)
+
+
+async def test_extra_body_is_merged_into_the_request(tester: AppTester, provider: Provider) -> None:
+    await ask(tester, top_k=3, max_tokens=5)
+    await ask(tester, extra_body={"top_k": 3, "max_tokens": 5})
+    assert provider.requests[0] == provider.requests[1]
 
 
 async def test_the_key_file_can_be_rotated(provider: Provider, tmp_path: Path) -> None:
