@@ -217,7 +217,10 @@ def test_uv_uses_the_settings_of_pip(tmp_path: Path, monkeypatch: pytest.MonkeyP
 def test_the_lock_pins_every_dependency() -> None:
     """Shows that requirements.lock names a version for everything that pyproject.toml asks for."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    wanted = project["dependencies"] + project["optional-dependencies"]["dev"]
+    extras = project["optional-dependencies"]
+    own_extras, *wanted = extras["dev"] + project["dependencies"]
+    for extra in own_extras.removeprefix(project["name"]).strip("[]").split(","):
+        wanted += extras[extra]
     names = {re.split(r"[<>=!;\[ ]", line, maxsplit=1)[0].lower().replace("_", "-") for line in wanted}
     lines = (ROOT / "requirements.lock").read_text().splitlines()
     pinned = {line.split("==")[0].lower().replace("_", "-") for line in lines if not line.startswith("#")}
