@@ -262,13 +262,15 @@ class WorkerAgent:
             min_in_sync=self._config.state.min_in_sync,
             is_stateless=self._settings.stateless,
         )
+        # --accept-cluster transfers the data to the new cluster, so the old one is rejected from now on.
+        cluster_id = self._accepted_cluster_id or ("" if stored is None else stored.cluster_id)
         self._session = WorkerSession(
             node,
             self._config.name,
             self._rng,
-            # --accept-cluster transfers the data to the new cluster, so the old one is rejected from now on.
-            cluster_id=self._accepted_cluster_id or ("" if stored is None else stored.cluster_id),
-            generation=0 if stored is None else stored.assignment.generation,
+            cluster_id=cluster_id,
+            # Generations are log indexes of one cluster. Two restores of the same backup start from the same index.
+            generation=stored.assignment.generation if stored and stored.cluster_id == cluster_id else 0,
             times=self._session_timeouts,
         )
         self._assignments = AssignmentTracker(stored)

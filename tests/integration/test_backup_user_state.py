@@ -147,17 +147,20 @@ def test_restore_keeps_newer_data_on_a_surviving_worker(tmp_path: Path) -> None:
         assert clusterctl(cluster, "backup", file) == 0
         client.state.put("newer", "key", b"written after the backup")
 
-        def restore(*flags: str) -> str:
+        def restore(*flags: str, commits: int = 0) -> str:
             cluster.stop()
             shutil.rmtree(cluster.directory / "data" / "m1")
             assert clusterctl(cluster, "restore", file, "--all", *flags) == 0
             cluster.start(["m1"])
             cluster.wait_leader()
             cluster_id = cluster.client().status().cluster_id
+            admin = cluster.client()
+            for number in range(commits):
+                admin.change_settings(launches_kept=number + 1)
             cluster.restart_with("w1", "--accept-cluster", cluster_id)
             return cluster_id
 
-        restore()
+        restore(commits=50)  # The worker's generation is then ahead of the second restore's log.
         assert contents(cluster.client(timeout_s=30)) == CONTENTS | {"newer": {"key": b"written after the backup"}}
         aside = cluster.directory / "data" / "w1" / "shards" / f"before-{restore('--user-state')}"
         assert clusterctl(cluster, "restore", file, "--load") == 0
