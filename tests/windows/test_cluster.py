@@ -44,7 +44,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
             installed("w2", "worker", "--id", "w2", config=cluster.config_path),
         ):
             cluster.wait_leader(WAIT_S)
-            # Otherwise the autoscaler would replace each worker that a test stops.
+            # Only the tests change the desired size.
             wait_until(
                 lambda: run(["--config", str(cluster.config_path), "scale", "pause", "gpt"]) == 0, WAIT_S, "the pause"
             )
@@ -99,6 +99,9 @@ def test_a_stopping_worker_service_hands_off_its_shards(client: ClusterClient) -
 
 def test_the_autoscaler_creates_and_removes_services(client: ClusterClient) -> None:
     """The instance serves its pool, appears in the counters, and is not started by Windows."""
+    # The pool may have started an instance while w1 or w2 was not running.
+    client.scaling.set_size("gpt", 2)
+    wait_until(lambda: not client.instances.list().instances, WAIT_S, "only w1 and w2 serve the pool")
     before = manager.states().keys()
     client.scaling.set_size("gpt", 3)
     try:
