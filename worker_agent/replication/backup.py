@@ -70,6 +70,8 @@ class Backup:
         self._cursor: bytes | None = None
         """While receiving a copy: the cursor after all queued store operations finish."""
         self._has_last_chunk = False
+        self._may_restart_copy = False
+        """No chunk was accepted since the last position was sent, so a first chunk is not a duplicate."""
         self.fresh_at = fresh_at
         self._fresh_next: tuple[int, Monotonic] | None = None
         self._disk.read_tail(core.node_id)
@@ -293,7 +295,7 @@ class Backup:
         starts = [operation.start for operation in disk.operations if isinstance(operation, BeginCopy)]
         start = starts[-1] if starts else position.copy_start
         is_same_copy = self._cursor is not None and start == proto.start_sequence
-        if not proto.cursor and not is_same_copy:
+        if not proto.cursor and (not is_same_copy or (self._cursor and self._may_restart_copy)):
             if not self._may_begin(proto):
                 return
             self._drop_pending()
@@ -304,7 +306,7 @@ class Backup:
             if not disk.position.is_complete:
                 self._probe_us = 0
             return
-        self._cursor = proto.next_cursor
+        self._cursor, self._may_restart_copy = proto.next_cursor, False
         self._has_last_chunk = proto.is_last
         disk.issue(MergeChunk(chunk))
 
@@ -396,7 +398,7 @@ class Backup:
         expected, own = self._primary_digest, self._disk.digest
         if expected is None or own is None or own.sequence != expected.sequence or not self._disk.position.is_complete:
             return
-        if self.is_different or self._compared_until > expected.sequence:
+        if self.is_different or self._compared_until > expected.sequence or self._disk.pending(BeginCopy):
             return
         view = self._core.view
         if own != expected:
@@ -421,6 +423,7 @@ class Backup:
             return
         position = disk.position
         self._cursor = None if position.is_complete else position.copy_cursor
+        self._may_restart_copy = True
         message = core.message(core.epoch_seen)
         message.position.CopyFrom(position_to_proto(position, self._probe_us))
         self._probe_us = None

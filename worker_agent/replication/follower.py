@@ -26,7 +26,7 @@ from coordinator.api.v1 import replication_pb2
 from coordinator.model import Monotonic, WallMs
 from worker_agent.replication.core import LONG_AGO
 from worker_agent.replication.interface import ReplicaSettings
-from worker_agent.replication.messages import record_bytes
+from worker_agent.replication.messages import record_bytes, to_us
 from worker_agent.storage.interface import CopyChunk, LogRecord, StorePosition
 
 WINDOW_RECORDS = 2_048
@@ -207,6 +207,8 @@ class Follower:
     progress_at: Monotonic = LONG_AGO
     """While it joins a serving primary: when it last made progress or was waiting for the primary."""
     copy: Copy | None = None
+    copy_begun_us: int = 0
+    """Send time of the latest first chunk. Acks of earlier messages describe the store that this chunk wipes."""
     copied_rows: int = 0
     copied_bytes: int = 0
     has_acknowledged_handoff: bool = False
@@ -307,6 +309,8 @@ class Follower:
 
     def note_chunk(self, now: Monotonic, copy: Copy, chunk: CopyChunk) -> None:
         """Record a sent copy chunk."""
+        if not chunk.cursor:
+            self.copy_begun_us, self.compared_until = max(to_us(now), self.sent_us + 1), 0
         copy.cursor, copy.is_begun, copy.is_read, copy.progress_at = chunk.next_cursor, True, chunk.is_last, now
         copy.unacknowledged.append(chunk.next_cursor)
         self.copied_rows += chunk.count

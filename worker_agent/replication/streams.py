@@ -10,6 +10,8 @@ Ordering rules:
 3. The commit point sent to followers is the primary's applied position, with the digest at that position. Each follower
    therefore compares digests at the same position, and is never ahead of the digest that it receives.
 4. Chunks are read only while serving, so they are never older than the start of the copy. Records stream concurrently.
+5. A repeated probe can start a copy twice. A matching digest counts only if it answers a message sent after the latest
+   first chunk, or a replica could be promoted just before that chunk wipes it.
 """
 
 from __future__ import annotations
@@ -221,7 +223,8 @@ class Streams:
         # It may acknowledge records that were in flight during the probe. Those will be sent again.
         follower.note_durable(now, min(acknowledge.durable_sequence, follower.next - 1))
         follower.applied = acknowledge.applied_sequence
-        follower.compared_until = acknowledge.compared_until
+        if acknowledge.sent_at_us >= follower.copy_begun_us:
+            follower.compared_until = acknowledge.compared_until
         follower.is_different = acknowledge.is_different
         if follower.is_different and follower.copy is None and follower.is_joining and not follower.is_counted:
             # The logs match but the rows differ, which only a full copy can repair.

@@ -255,8 +255,9 @@ class Shard:
             case interface.Settle(token, sequence, error):
                 self._settle(token, sequence, error)
             case interface.ReportReplica():
-                if action.progress is Progress.LOST:
+                if action.progress is Progress.LOST and not self._is_lost:
                     self._is_lost = True
+                    _log.warning("shard %d: this replica is lost: %s", self.view.shard_id, action.reason)
                 self._report(action)
             case interface.ReadChunk():
                 self._read_chunk(action, self._context.copy_rate.reserve(self._loop.time(), CHUNK_BYTES))

@@ -174,7 +174,7 @@ class SimStore:
         keys = sorted(key for key in self.now.rows if key > after)
         chosen = keys[:ROWS_PER_CHUNK]
         rows = json.dumps([(key, self.now.rows[key]) for key in chosen]).encode()
-        next_cursor = f"{chosen[-1][0]}{chosen[-1][1]}".encode() if chosen else cursor
+        next_cursor = f"{chosen[-1][0]}{chosen[-1][1]}".encode() if chosen else cursor or b"0"
         return CopyChunk(cursor, next_cursor, len(chosen) == len(keys), self.now.applied, len(chosen), rows)
 
     def begin_copy(self, start: int, start_epoch: int) -> None:
