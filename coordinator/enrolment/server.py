@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from dataclasses import replace
 
@@ -18,6 +19,7 @@ from coordinator.config.settings import ClusterConfig
 from coordinator.enrolment.machine import ENROLMENTS, INVALID_TOKEN, JOIN_TOKENS, check_enrolment, reserved_id
 from coordinator.enrolment.signing import read_ca_hash, sign_worker
 from coordinator.enrolment.token import JOIN_PATH, is_signed_by
+from coordinator.machine.state import State
 from coordinator.model.errors import ConfigError, Forbidden, InvalidRequest, Refused, Unauthenticated
 from coordinator.runtime.threads import in_thread
 from coordinator.security import audit
@@ -27,6 +29,7 @@ from coordinator.serving import Call, Master, ServerPart, Service
 
 MASTER_SECTIONS = ("alerts", "bottlenecks", "scaling", "provisioner", "provisioners", "workers")
 """Sections that workers do not receive. Some contain secrets."""
+ANONYMOUS_READ_INTERVAL_S = 0.2
 
 _log = logging.getLogger(__name__)
 
@@ -80,6 +83,23 @@ def worker_config(config: ClusterConfig, node_id: str) -> ClusterConfig:
     )
 
 
+class _AnonymousReads:
+    """Linearizable reads for unauthenticated callers, who share one read barrier per interval."""
+
+    def __init__(self, master: Master) -> None:
+        self._master = master
+        self._next: asyncio.Task[State] | None = None
+
+    async def read(self) -> State:
+        self._next = self._next or asyncio.create_task(self._read_later(), name="anonymous read")
+        return await asyncio.shield(self._next)
+
+    async def _read_later(self) -> State:
+        await asyncio.sleep(ANONYMOUS_READ_INTERVAL_S)
+        self._next = None
+        return await self._master.read(CONSISTENCY_LINEARIZABLE, None)
+
+
 async def handle_join(master: Master, body: bytes) -> bytes:
     """Answer a serialized JoinRequest with a JoinResponse. Raises CoordinatorError."""
     try:
@@ -94,8 +114,10 @@ async def _join(master: Master, body: bytes) -> bytes:
         request = api.JoinRequest.FromString(body)
     except DecodeError:
         raise InvalidRequest("the body is not a JoinRequest; use `worker-agent --join`") from None
-    # Anyone can reach this port, so authenticate against local state before doing anything that involves Raft.
+    # Anyone can reach this port, so authenticate against local state where possible.
     state = await master.read(CONSISTENCY_STALE, None)
+    if request.token_id not in JOIN_TOKENS.of(state):  # A follower may not have applied a new token yet.
+        state = await master.shared(_AnonymousReads).read()
     token = JOIN_TOKENS.of(state).get(request.token_id)
     if not token or token.expires_unix_ms <= master.clock.wall_ms() or not is_signed_by(request, token.public_key):
         raise Unauthenticated(INVALID_TOKEN)

@@ -6,6 +6,7 @@ import shutil
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,7 +16,7 @@ from coordinator.client import ClusterClient
 from coordinator.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.enrolment.join import join_cluster
-from coordinator.model.errors import Forbidden, Unreachable
+from coordinator.model.errors import CoordinatorError, Forbidden, Unreachable
 from coordinator.security.certificates import Role
 from tests.support.access import WAIT_S, certify, clusterctl, served_certificate
 from tests.support.gateway import gateway_address
@@ -86,6 +87,15 @@ def test_rotation_under_load(cluster: LocalCluster, tmp_path: Path) -> None:
     join_cluster(http_addresses, token.encode(), "late", tmp_path / "late")
     for log in cluster.directory.glob("logs/*.log"):
         assert "Traceback" not in log.read_text(), log
+
+
+def test_every_master_knows_a_new_join_token(cluster: LocalCluster, tmp_path: Path) -> None:
+    """A follower that has not applied the token yet catches up instead of refusing it."""
+    for number, master in enumerate(cluster.config.masters * 2):
+        token, _ = cluster.client().join_tokens.create()
+        has_ca_key = master.id == "m2"
+        with nullcontext() if has_ca_key else pytest.raises(CoordinatorError, match="cannot sign"):
+            join_cluster(master.http_address, token.encode(), f"new{number}", tmp_path / str(number))
 
 
 def test_a_revoked_leader_is_cut_off(cluster: LocalCluster) -> None:
