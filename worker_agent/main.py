@@ -101,9 +101,6 @@ def main(
     if not join and (token or directory):
         raise click.UsageError("--token and --dir require --join")
     config_path = find_daemon_config(config_path)
-    # Must be set before gRPC is imported. Child processes always exec, so gRPC's fork handlers would only add noise to
-    # standard error.
-    os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
     try:
         config = _join(join, token, worker_id, directory) if join else load(config_path)
         settings = worker_settings(config, worker_id)

@@ -36,7 +36,7 @@ from tests.support.programs import require_program
 from tools.dev.conda_package import CondaPackage
 
 FORKING_PROGRAM = """
-import asyncio, os, signal
+import asyncio, os, psutil, signal
 from coordinator.client import connect_async
 from coordinator.model.errors import InvalidRequest
 
@@ -60,6 +60,7 @@ if os.fork():
     loop.run_until_complete(use(inherited))
 else:
     signal.alarm(20)
+    assert psutil.Process().num_threads() == 1, "gRPC restarted its threads, which can abort this process"
     asyncio.run(child())
 os._exit(0)
 """
@@ -178,8 +179,9 @@ def test_doctor_names_a_broker_without_its_password(cluster: Cluster, monkeypatc
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
-def test_the_async_client_fails_after_a_fork(cluster: Cluster) -> None:
+def test_the_async_client_fails_after_a_fork(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Inherited and new clients explain the problem in the child, and the parent is unaffected."""
+    monkeypatch.delenv("GRPC_ENABLE_FORK_SUPPORT")
     lines = subprocess.check_output([sys.executable, "-c", FORKING_PROGRAM], text=True, timeout=40).splitlines()
     assert [line.partition(" from")[0] for line in lines] == ["worked"] * 3 + ["this process was forked"] * 6 + [
         "worked"
