@@ -99,6 +99,7 @@ class WorkerAgent:
         self._clock = clock or SystemClock()
         self._rng = rng or random.Random()
         self._session_timeouts = times
+        self._heartbeat_s = config.session.for_worker(settings.stateless).heartbeat_s
         self._accepted_cluster_id = accepted_cluster_id
         self._directory = Path(config.data_directory) / settings.id
         self._assignment_path = self._directory / ASSIGNMENT_FILE
@@ -216,9 +217,8 @@ class WorkerAgent:
         self._driver.start()
         stack.push_async_callback(self._driver.close)
         if self._probes is not None:
-            stack.push_async_callback(
-                _start_tasks(self._probes.run(local_address(grpc_bound), local_address(http_bound)))
-            )
+            probing = self._probes.run(local_address(grpc_bound), local_address(http_bound), self._heartbeat_s)
+            stack.push_async_callback(_start_tasks(probing))
         if self._executor is not None:
             self._executor.start(node.incarnation, gateway_address, self._settings.gateway_tls)
 
@@ -309,7 +309,10 @@ class WorkerAgent:
             self._cluster.quotas.policy_cache,
         )
         self._quotas = QuotaService(self._shards, self._cluster.quotas, self._clock, state.min_in_sync)
-        self._guard = Guard(self._config, node.id, credentials, cluster_id=lambda: self._session.cluster_id)
+        digests = self._cluster.leader_digests
+        self._guard = Guard(
+            self._config, node.id, credentials, cluster_id=lambda: self._session.cluster_id, digests=digests
+        )
         self._server = WorkerServer(
             self._endpoints["grpc"].bind,
             credentials,
@@ -334,6 +337,7 @@ class WorkerAgent:
             assignment_path=self._assignment_path,
             metrics=lambda: heartbeat_metrics(self._status()),
             reporter=self._reporter,
+            digests=digests,
             credentials=credentials,
         )
         return node
@@ -382,7 +386,7 @@ class WorkerAgent:
         """Sample system metrics once per heartbeat, in a thread so that a hung disk cannot delay heartbeats."""
         before = await in_thread(read_counters, self._clock.monotonic(), self._directory)
         while True:
-            await asyncio.sleep(self._config.session.heartbeat_s)
+            await asyncio.sleep(self._heartbeat_s)
             after = await in_thread(read_counters, self._clock.monotonic(), self._directory)
             self._metrics, before = compute_metrics(before, after), after
             # Routing and rebalancing need the headroom, which ends at the host's capacity or at the cgroup limit.
@@ -402,8 +406,9 @@ class WorkerAgent:
 
     async def _report_shard_stats(self) -> None:
         """Report shard statistics to the leader periodically."""
+        slowdown = self._heartbeat_s / self._config.session.heartbeat_s
         while True:
-            await asyncio.sleep(STATS_INTERVAL_S)
+            await asyncio.sleep(slowdown * STATS_INTERVAL_S)
             self._driver.report_stats(await self._shards.stats())
 
     @property

@@ -163,7 +163,7 @@ async def _run_agent(
     for number in (signal.SIGTERM, signal.SIGINT):
         signals.add_handler(number, on_signal)
     reloading = asyncio.create_task(reloader.run(agent.reload))
-    with StallMonitor(config.session.suspect_s / 3):
+    with StallMonitor(config.session.for_worker(settings.stateless).suspect_s / 3):
         end = await agent.run()
     reloading.cancel()
     _schedule_forced_exit(end)

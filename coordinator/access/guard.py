@@ -20,6 +20,7 @@ from google.protobuf.message import DecodeError
 from coordinator.access.client import fetch_policy, renew_certificate
 from coordinator.api.v1 import access_pb2 as api
 from coordinator.api.v1.access_pb2_grpc import DaemonAccessServiceServicer
+from coordinator.client.digests import ACCESS_POLICY, LeaderDigests
 from coordinator.client.masters import Masters
 from coordinator.config.settings import ClusterConfig
 from coordinator.model.errors import CoordinatorError
@@ -36,6 +37,8 @@ from coordinator.security.policy import Policy, is_trusted
 SERVICE_NAME = "coordinator.api.v1.DaemonAccessService"
 POLICY_FILE = "access-policy.bin"
 POLL_S = 1.0
+FILES_POLL_S = 5.0
+"""How often the certificate files are checked for changes. SIGHUP loads them at once."""
 FETCH_PAUSE_S = 0.05
 """Limits the load that unknown callers can put on the masters."""
 FETCH_TIMEOUT_S = 3.0
@@ -55,6 +58,7 @@ class Guard(DaemonAccessServiceServicer):
     Args:
         fetch: Reads the policy locally, on a master.
         cluster_id: Returns the cluster that a worker's data belongs to, or "". Other clusters' policies are ignored.
+        digests: On a worker, lets the leader confirm the policy instead of being polled.
     """
 
     def __init__(
@@ -65,6 +69,7 @@ class Guard(DaemonAccessServiceServicer):
         *,
         fetch: Fetch | None = None,
         cluster_id: Callable[[], str] = lambda: "",
+        digests: LeaderDigests | None = None,
     ) -> None:
         directory = Path(config.data_directory) / daemon_id
         addresses = [master.grpc_address for master in config.masters]
@@ -73,6 +78,7 @@ class Guard(DaemonAccessServiceServicer):
         self._masters = Masters(addresses, timeout_s=FETCH_TIMEOUT_S, credentials=credentials)
         self._fetch = fetch or partial(fetch_policy, self._masters)
         self._cluster_id = cluster_id
+        self._digests = digests or LeaderDigests()
         self._audit = AuditLog(directory / "audit", daemon_id)
         self._path = directory / POLICY_FILE
         self._saved_digest = b""
@@ -148,6 +154,7 @@ class Guard(DaemonAccessServiceServicer):
             done, self._next_fetch_done = self._next_fetch_done, asyncio.Event()
             is_wanted, started_s = self._fetch_wanted.is_set(), time.monotonic()
             self._fetch_wanted.clear()
+            before = credentials.policy
             try:
                 self._is_current = await self._update_policy(credentials, is_wanted)
             except CoordinatorError as error:
@@ -156,7 +163,9 @@ class Guard(DaemonAccessServiceServicer):
             self.interceptor.end_refused_streams(started_s if self._is_current else 0.0)
             done.set()
             await asyncio.sleep(FETCH_PAUSE_S)
-            await _wait(self._fetch_wanted, POLL_S)
+            # Poll once more after a change, to check the membership of streams that opened during the fetch.
+            digest = before.message.digest if self._is_current and credentials.policy is before else None
+            await self._digests.wait_for_poll(ACCESS_POLICY, digest, POLL_S, self._fetch_wanted)
 
     async def _update_policy(self, credentials: Credentials, is_linearizable: bool) -> bool:
         known = credentials.policy.message
@@ -189,7 +198,7 @@ class Guard(DaemonAccessServiceServicer):
             elif time.monotonic() >= self._renew_at_s:
                 self._renew_at_s = time.monotonic() + self._renewal_backoff.next_s()
                 await self._attempt("renew the certificate", self._renew(credentials))
-            await _wait(self._policy_changed, POLL_S)
+            await _wait(self._policy_changed, POLL_S if self._problems else FILES_POLL_S)
 
     async def _attempt(self, action: str, work: Awaitable[None]) -> None:
         try:

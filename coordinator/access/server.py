@@ -12,6 +12,8 @@ from coordinator.api.v1.access_pb2_grpc import AccessServiceServicer, add_Access
 from coordinator.api.v1.access_types_pb2 import Revocation
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_LINEARIZABLE, CONSISTENCY_STALE
 from coordinator.api.v1.command_pb2 import Command
+from coordinator.client import digests
+from coordinator.machine.state import State
 from coordinator.model.errors import ConfigError, Forbidden, InvalidRequest, NoLeader, RefusalReason, Refused
 from coordinator.runtime.threads import in_thread
 from coordinator.security import certificates
@@ -38,9 +40,14 @@ class AccessService(AccessServiceServicer):
         # An isolated master must not keep its callers from learning of a revocation.
         if not state.cluster_id or (context is not None and not self._master.leader_id):
             raise NoLeader(f"master {self._master.self_id} has no leader yet; try again")
+        policy = self.encode(state)
+        return api.GetAccessPolicyResponse(policy=None if policy.digest == request.known_digest else policy)
+
+    def encode(self, state: State) -> api.AccessPolicy:
+        """Return the policy, which is built once per change."""
         if not all(map(operator.is_, sources := policy_sources(state), self._sources)):
             self._policy, self._sources = build_policy(state), sources
-        return api.GetAccessPolicyResponse(policy=None if self._policy.digest == request.known_digest else self._policy)
+        return self._policy
 
     async def RevokeCertificates(
         self, request: api.RevokeCertificatesRequest, context: Call
@@ -86,5 +93,6 @@ def _require_tls(context: Call) -> Peer:
 
 
 PART = ServerPart(
-    services=[Service("coordinator.api.v1.AccessService", AccessService, add_AccessServiceServicer_to_server)]
+    services=[Service("coordinator.api.v1.AccessService", AccessService, add_AccessServiceServicer_to_server)],
+    cache_digests={digests.ACCESS_POLICY: lambda master, state: master.shared(AccessService).encode(state).digest},
 )

@@ -22,6 +22,7 @@ from grpc import aio
 from coordinator.api.v1 import cluster_pb2, cluster_pb2_grpc
 from coordinator.client.call_batcher import CallBatcher
 from coordinator.client.channels import channel_options
+from coordinator.client.digests import LeaderDigests
 from coordinator.client.errors import CLOSED, translate_rpc_errors
 from coordinator.client.forks import check_not_forked
 from coordinator.client.retry import WAIT_S_FIRST, WAIT_S_MAX, RetryBudget, may_retry
@@ -93,6 +94,8 @@ class Masters:
             raise InvalidRequest("a client needs the address of at least one master, as host:port")
         self.addresses = tuple(dict.fromkeys(addresses))
         self.timeout_s = timeout_s
+        self.digests = LeaderDigests()
+        """Only a worker feeds these, from its session."""
         self._credentials = credentials
         self._rng = rng or random.Random()
         self._budget = RetryBudget()

@@ -5,7 +5,7 @@ environment overrides follow from that field. Run `python -m tools.dev.generate`
 """
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Annotated, Literal
 
 from coordinator.alerts.settings import AlertSettings
@@ -146,12 +146,15 @@ class SecuritySettings:
     CA key, authority.key, only to renew certificates and accept join tokens. Workers never need it."""
 
 
+STATELESS_SLOWDOWN_MAX = 4.0
+
+
 @dataclass(frozen=True, slots=True)
 class SessionSettings:
     """Worker sessions with the leader."""
 
     heartbeat_s: Annotated[float, Range(0.01, 60)] = 0.5
-    """Interval between a worker's heartbeats."""
+    """Interval between a worker's heartbeats. Stateless workers multiply this and suspect_s by up to four."""
     session_lease_s: Annotated[float, Range(0.1, 3600), Compare("at least", "heartbeat_s", 3)] = 10.0
     """How long a worker may act without hearing from the leader."""
     suspect_s: Annotated[
@@ -160,6 +163,17 @@ class SessionSettings:
     """The primaries of a worker fail over after it has been silent for this long."""
     lease_margin: Annotated[float, Range(1.25, 10)] = 1.25
     """The grantor of a lease waits this many times its duration, to allow for clock drift."""
+
+    def for_worker(self, is_stateless: bool) -> "SessionSettings":
+        """Return the timers for one kind of worker.
+
+        Nothing fails over from a stateless worker, and its tasks have their own leases. Such workers make up most of a
+        large fleet, so they send fewer heartbeats. Both timers stay well within the lease.
+        """
+        if not is_stateless:
+            return self
+        factor = max(1.0, min(STATELESS_SLOWDOWN_MAX, 0.6 * self.session_lease_s / self.suspect_s))
+        return replace(self, heartbeat_s=factor * self.heartbeat_s, suspect_s=factor * self.suspect_s)
 
 
 @dataclass(frozen=True, slots=True)

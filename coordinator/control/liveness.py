@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from coordinator.api.v1 import session_pb2, types_pb2
+from coordinator.config.settings import SessionSettings
 from coordinator.control.interface import SessionOpened
 from coordinator.machine.codec import node_from_proto
 from coordinator.model import Monotonic, Node, NodeState
@@ -83,25 +84,32 @@ class LivenessRecord:
         ) or record.configured_weight != reported.weight
 
 
-def responsive_workers(records: Mapping[str, LivenessRecord], now: Monotonic, suspect_s: float) -> frozenset[str]:
+def responsive_workers(
+    records: Mapping[str, LivenessRecord], now: Monotonic, settings: SessionSettings
+) -> frozenset[str]:
     """Return the workers with an open session and a heartbeat in the last `suspect_s / 2`.
 
     When one worker becomes suspect, another that stopped at the same moment has been silent for at least `suspect_s`
     minus one heartbeat interval. That is at least `suspect_s / 2`, so it is excluded.
     """
+    silence_s_max = {kind: settings.for_worker(kind).suspect_s / 2 for kind in (False, True)}
     return frozenset(
         node_id
         for node_id, liveness in records.items()
-        if liveness.welcomed and liveness.heartbeat_at is not None and now - liveness.heartbeat_at < suspect_s / 2
+        if liveness.welcomed
+        and liveness.heartbeat_at is not None
+        and now - liveness.heartbeat_at < silence_s_max[liveness.node.is_stateless]
     )
 
 
-def hello_problem(now: Monotonic, older: LivenessRecord | None, hello: session_pb2.Hello, suspect_s: float) -> str:
+def hello_problem(
+    now: Monotonic, older: LivenessRecord | None, hello: session_pb2.Hello, settings: SessionSettings
+) -> str:
     """Return an error message if another live process is using this worker id, otherwise an empty string."""
     node = hello.node
     if older is None or older.session is None or older.incarnation == node.incarnation:
         return ""
-    is_responsive = now - older.last_seen_at < suspect_s
+    is_responsive = now - older.last_seen_at < settings.for_worker(older.node.is_stateless).suspect_s
     if is_responsive and older.goodbye is None and older.node.grpc_address != node.grpc_address:
         return (
             f"worker id {node.id!r} is in use by a live process at {older.node.grpc_address}; give the one at "

@@ -13,6 +13,7 @@ Invariants
 4. Discovery gates admission but never evicts. With Consul, a JOINING worker waits until Consul is reachable and reports
    it healthy. After admission, only the session matters.
 5. Overload is not failure. While many workers are late at once, both timeouts are longer (damping.py).
+6. Stateless workers have longer heartbeat and suspicion timers (`SessionSettings.for_worker`), but the same lease.
 
 If two processes use one id, the newest Hello wins, so restarts take effect immediately. The exception is an older
 process that is still responsive at a different gRPC address. That is a misconfiguration, so the newcomer is refused and
@@ -125,7 +126,7 @@ class Membership:
 
     def responsive(self, now: Monotonic) -> frozenset[str]:
         """Return the workers with an open session and a recent heartbeat."""
-        return responsive_workers(self._liveness, now, self._settings.suspect_s)
+        return responsive_workers(self._liveness, now, self._settings)
 
     def metrics(self, node_id: str) -> session_pb2.NodeMetrics | None:
         """Return a worker's latest metrics, or None before its first heartbeat in this term."""
@@ -214,7 +215,7 @@ class Membership:
     def _on_opened(self, now: Monotonic, event: SessionOpened) -> list[Action]:
         node_id = event.hello.node.id
         older = self._liveness.get(node_id)
-        problem = hello_problem(now, older, event.hello, self._settings.suspect_s)
+        problem = hello_problem(now, older, event.hello, self._settings)
         if problem:
             return [CloseSession(event.session, problem)]
         actions: list[Action] = []
@@ -336,7 +337,7 @@ class Membership:
             welcome = session_pb2.Welcome(
                 leader_id=self._leader_id,
                 term=self._term,
-                heartbeat_s=self._settings.heartbeat_s,
+                heartbeat_s=self._settings.for_worker(liveness.node.is_stateless).heartbeat_s,
                 session_lease_s=self._settings.session_lease_s,
                 cluster_id=self._state.cluster_id,
             )
@@ -373,7 +374,7 @@ class Membership:
     def _may_activate(self, now: Monotonic, record: Node, liveness: LivenessRecord) -> bool:
         if not liveness.welcomed or liveness.heartbeat_at is None:
             return False
-        if now - liveness.heartbeat_at >= self._settings.suspect_s:
+        if now - liveness.heartbeat_at >= self._settings.for_worker(record.is_stateless).suspect_s:
             return False
         if record.state is NodeState.JOINING:
             return not self._needs_discovery or (self._healthy is not None and record.id in self._healthy)
@@ -383,7 +384,7 @@ class Membership:
         self, record: Node, liveness: LivenessRecord | None, slowdown: int = 1
     ) -> tuple[Monotonic, Monotonic]:
         """Return the times at which a worker that stays silent becomes suspect and expires."""
-        settings = self._settings
+        settings = self._settings.for_worker(record.is_stateless)
         suspect_at = self._elected_at + 2 * slowdown * settings.suspect_s
         leased_at: float = self._elected_at
         if liveness is not None:

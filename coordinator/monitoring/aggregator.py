@@ -71,6 +71,8 @@ class Aggregator:
     def __init__(self, config: ClusterConfig) -> None:
         self._interval_s = config.monitoring.interval_s
         self._stale_s = max(STALE_S_MIN, STALE_REPORTS * config.session.heartbeat_s)
+        slowest = config.session.for_worker(is_stateless=True)
+        self._worker_stale_s = max(STALE_S_MIN, STALE_REPORTS * slowest.heartbeat_s)
         self._workers: defaultdict[str, _Worker] = defaultdict(_Worker)
         self._partitions: dict[str, _Partition] = {}
         self._published: dict[Subject, dict[str, float]] = {}
@@ -132,7 +134,7 @@ class Aggregator:
         sampled_s = heard_s - STALE_REPORTS * self._interval_s
         self._partitions = {name: each for name, each in self._partitions.items() if each.heard_at_s >= heard_s}
         for name, worker in list(self._workers.items()):
-            if worker.heard_at_s < heard_s:
+            if worker.heard_at_s < now_s - self._worker_stale_s:
                 del self._workers[name]
             elif worker.sampled_at_s < sampled_s:
                 worker.own, worker.by_pool = Sample(), {}

@@ -28,7 +28,7 @@ class AsyncQuotasClient:
     def __init__(self, masters: Masters, calls: StateCalls) -> None:
         self._masters = masters
         self.router = router.LedgerRouter(calls, masters.timeout_s)
-        self.policy_cache = PolicyCache(lambda request: self._get_policy(request, REFRESH_TIMEOUT_S))
+        self.policy_cache = PolicyCache(lambda request: self._get_policy(request, REFRESH_TIMEOUT_S), masters.digests)
         self._leases = Leases(self.router, SystemClock())
         self.cleanup = AsyncExitStack()
         """Returns the leased slices and stops the background work when the cluster client closes."""

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_LINEARIZABLE, CONSISTENCY_STALE
 from coordinator.api.v1.quota_pb2 import GetQuotaPolicyRequest, GetQuotaPolicyResponse
+from coordinator.client.digests import QUOTA_POLICY, LeaderDigests
 from coordinator.model.errors import CoordinatorError, InvalidRequest, Unreachable
 from coordinator.quotas.policy import Policy, Rule
 
@@ -17,8 +17,11 @@ POLL_S = 2.0
 class PolicyCache:
     """Polls the masters from its first use until it is closed. Bound to one event loop."""
 
-    def __init__(self, fetch: Callable[[GetQuotaPolicyRequest], Awaitable[GetQuotaPolicyResponse]]) -> None:
+    def __init__(
+        self, fetch: Callable[[GetQuotaPolicyRequest], Awaitable[GetQuotaPolicyResponse]], digests: LeaderDigests
+    ) -> None:
         self._fetch = fetch
+        self._digests = digests
         self._policy = Policy()
         self._digest: bytes | None = None
         """None until the first successful fetch."""
@@ -63,9 +66,7 @@ class PolicyCache:
             if self._digest is None:  # Without a leader, old rules are better than none.
                 await self._update(GetQuotaPolicyRequest(consistency=CONSISTENCY_STALE))
             done.set()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(POLL_S):
-                    await self._fetch_wanted.wait()
+            await self._digests.wait_for_poll(QUOTA_POLICY, self._digest, POLL_S, self._fetch_wanted)
 
     async def _update(self, request: GetQuotaPolicyRequest) -> None:
         try:

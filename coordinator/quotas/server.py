@@ -9,6 +9,8 @@ from coordinator.api.v1 import quota_pb2
 from coordinator.api.v1.command_pb2 import Command
 from coordinator.api.v1.quota_pb2 import GetQuotaPolicyResponse
 from coordinator.api.v1.quota_pb2_grpc import QuotaPolicyServiceServicer, add_QuotaPolicyServiceServicer_to_server
+from coordinator.client import digests
+from coordinator.machine.state import State
 from coordinator.quotas.machine import RULES, RULES_MAX, check_rule
 from coordinator.quotas.policy import Rule
 from coordinator.serving import Call, Master, ServerPart, Service
@@ -19,7 +21,6 @@ class QuotaPolicyService(QuotaPolicyServiceServicer):
 
     def __init__(self, master: Master) -> None:
         self._master = master
-        # Every instance polls, so the table is encoded once per change.
         self._encoded_rows: object = None
         self._encoded = GetQuotaPolicyResponse()
 
@@ -29,13 +30,15 @@ class QuotaPolicyService(QuotaPolicyServiceServicer):
         return quota_pb2.SetQuotaResponse()
 
     async def GetQuotaPolicy(self, request: quota_pb2.GetQuotaPolicyRequest, context: Call) -> GetQuotaPolicyResponse:
-        state = await self._master.read(request.consistency, context)
+        policy = self.encode(await self._master.read(request.consistency, context))
+        return GetQuotaPolicyResponse(digest=policy.digest) if request.known_digest == policy.digest else policy
+
+    def encode(self, state: State) -> GetQuotaPolicyResponse:
+        """Return all rules, which are encoded once per change."""
         if RULES.of(state) is not self._encoded_rows:
             data = b"".join(map(_encode, RULES.sorted_rows(state)))
             self._encoded_rows, self._encoded = RULES.of(state), GetQuotaPolicyResponse.FromString(data)
             self._encoded.digest = hashlib.sha256(data).digest()
-        if request.known_digest == self._encoded.digest:
-            return GetQuotaPolicyResponse(digest=request.known_digest)
         return self._encoded
 
 
@@ -48,5 +51,6 @@ def _encode(rule: Rule) -> bytes:
 PART = ServerPart(
     services=[
         Service("coordinator.api.v1.QuotaPolicyService", QuotaPolicyService, add_QuotaPolicyServiceServicer_to_server)
-    ]
+    ],
+    cache_digests={digests.QUOTA_POLICY: lambda master, state: master.shared(QuotaPolicyService).encode(state).digest},
 )

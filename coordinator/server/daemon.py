@@ -112,7 +112,8 @@ class Master:
             credentials=self._credentials,
             count_proposal=self._metrics.count_proposal,
         )
-        self._guard = guard.Guard(config, self_id, self._credentials, fetch=AccessService(self._master).GetAccessPolicy)
+        access = self._master.shared(AccessService)
+        self._guard = guard.Guard(config, self_id, self._credentials, fetch=access.GetAccessPolicy)
         self._discovery = make_discovery(config)
         self._metrics.registry.register(ConsulCollector(self._discovery))
         self._event_log = EventLog(self._raft, self._stopping)
@@ -203,7 +204,7 @@ class Master:
         cluster_pb2_grpc.add_ClusterServiceServicer_to_server(ClusterServicer(parts), generic)
         for part in server_parts():
             for service in part.services:
-                service.add_to_server(service.servicer(self._master), generic)
+                service.add_to_server(self._master.shared(service.servicer), generic)
         session_pb2_grpc.add_SessionServiceServicer_to_server(sessions, generic)
         access_pb2_grpc.add_DaemonAccessServiceServicer_to_server(self._guard, generic)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, generic)

@@ -105,9 +105,15 @@ class LeaderDriver:
     def heartbeat(self, node_id: str) -> session_pb2.NodeMetrics | None:
         """Return a worker's latest metrics, or None unless they are recent."""
         live = self.control.live(node_id, self._clock.monotonic()) if self.control else None
-        if live is None or live.heartbeat_age_s is None or live.heartbeat_age_s > self._config.session.suspect_s:
+        node = self._raft.state.nodes.get(node_id)
+        suspect_s = self._config.session.for_worker(node is not None and node.is_stateless).suspect_s
+        if live is None or live.heartbeat_age_s is None or live.heartbeat_age_s > suspect_s:
             return None
         return live.metrics
+
+    def _cache_digests(self) -> dict[str, bytes]:
+        state = self._raft.state
+        return {name: read(self._master, state) for part in server_parts() for name, read in part.cache_digests.items()}
 
     def leader_redirect(self, reason: str) -> session_pb2.Redirect:
         """Build a redirect to the last known leader."""
@@ -292,7 +298,10 @@ class LeaderDriver:
             case interface.SendToNode():
                 # Without the leader lease this master may have been deposed. The new leader relies on it granting no
                 # more worker leases.
-                if not action.message.HasField("lease_grant") or self._raft.has_lease:
+                is_grant = action.message.HasField("lease_grant")
+                if not is_grant or self._raft.has_lease:
+                    if is_grant:
+                        action.message.lease_grant.cache_digests.update(self._cache_digests())
                     action.message.leader_clock_us = self._clock_us()
                     self._hub.send(action.session, action.message)
             case interface.SendAssignment():

@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 from coordinator.api.v1 import catalog_pb2
 from coordinator.api.v1.catalog_pb2_grpc import CatalogServiceStub
+from coordinator.client.digests import CATALOG
 from coordinator.client.forks import check_not_forked
 from coordinator.client.masters import LINEARIZABLE, STALE, Consistency, Masters
 from coordinator.client.retry import may_retry
@@ -23,6 +24,7 @@ class CatalogCache:
     def __init__(self, masters: Masters) -> None:
         self._masters = masters
         self._version: int | None = None
+        self._digest = b""
         self._fetch: asyncio.Task[None] | None = None
         self._fetched_at_s = -math.inf
         self.current = catalog_pb2.Catalog()
@@ -42,7 +44,8 @@ class CatalogCache:
         if self._version is None:
             return await self.refresh()
         now_s = asyncio.get_running_loop().time()
-        if now_s - self._fetched_at_s > AGE_S_MAX:
+        confirmed_until_s = self._masters.digests.confirmed_until_s(CATALOG, self._digest)
+        if now_s > max(self._fetched_at_s + AGE_S_MAX, confirmed_until_s):
             self._start_fetch()
         # A fetch that started before this call may miss a registration that the caller has seen.
         while not is_complete(self.current):
@@ -75,7 +78,7 @@ class CatalogCache:
             response = await self._request(STALE, FETCH_TIMEOUT_S)
             if response.version < (self._version or 0):
                 return
-        self._version = response.version
+        self._version, self._digest = response.version, response.digest
         if response.HasField("catalog"):
             self.current = response.catalog
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 import operator
 
 from coordinator.api.v1 import catalog_pb2, cluster_pb2, command_pb2
 from coordinator.api.v1.catalog_pb2_grpc import CatalogServiceServicer, add_CatalogServiceServicer_to_server
+from coordinator.client import digests
 from coordinator.machine.state import State
 from coordinator.model.errors import Forbidden
 from coordinator.security.interceptor import caller_of
@@ -24,14 +26,19 @@ class CatalogService(CatalogServiceServicer):
 
     async def GetCatalog(self, request: catalog_pb2.GetCatalogRequest, context: Call) -> catalog_pb2.GetCatalogResponse:
         """Return the catalog, unless the caller already has this version."""
-        state = await self._master.read(request.consistency, context)
+        response = self.encode(await self._master.read(request.consistency, context))
+        if request.known_version == response.version:
+            return catalog_pb2.GetCatalogResponse(version=response.version, digest=response.digest)
+        return response
+
+    def encode(self, state: State) -> catalog_pb2.GetCatalogResponse:
+        """Return the catalog, which is built once per change."""
         sources = (state.nodes, *(table.of(state) for table in catalog.PART.tables))
         if not all(map(operator.is_, sources, self._sources)):
             # The version is a Raft index at which this catalog was current, so it is comparable between masters.
             self._response = catalog_pb2.GetCatalogResponse(catalog=catalog.build_catalog(state), version=state.index)
-            self._sources = sources
-        if request.known_version == self._response.version:
-            return catalog_pb2.GetCatalogResponse(version=request.known_version)
+            content = self._response.catalog.SerializeToString(deterministic=True)
+            self._response.digest, self._sources = hashlib.sha256(content).digest(), sources
         return self._response
 
     async def RegisterApp(
@@ -53,5 +60,6 @@ def _fill_status(response: cluster_pb2.GetStatusResponse, state: State) -> None:
 
 PART = ServerPart(
     services=[Service("coordinator.api.v1.CatalogService", CatalogService, add_CatalogServiceServicer_to_server)],
+    cache_digests={digests.CATALOG: lambda master, state: master.shared(CatalogService).encode(state).digest},
     fill_status=_fill_status,
 )

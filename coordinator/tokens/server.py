@@ -7,6 +7,8 @@ import hashlib
 from coordinator.api.v1 import token_pb2, token_pb2_grpc, token_types_pb2
 from coordinator.api.v1.cluster_pb2 import CONSISTENCY_LINEARIZABLE
 from coordinator.api.v1.command_pb2 import Command
+from coordinator.client import digests
+from coordinator.machine.state import State
 from coordinator.serving import Call, Master, ServerPart, Service
 from coordinator.tokens.machine import TOKENS
 
@@ -16,7 +18,6 @@ class TokenService(token_pb2_grpc.TokenServiceServicer):
 
     def __init__(self, master: Master) -> None:
         self._master = master
-        # Every gateway polls, so the table is encoded once per change.
         self._encoded_rows: object = None
         self._encoded = token_pb2.SyncTokensResponse()
 
@@ -42,7 +43,10 @@ class TokenService(token_pb2_grpc.TokenServiceServicer):
         return response
 
     async def _read(self, context: Call) -> token_pb2.SyncTokensResponse:
-        state = await self._master.read(CONSISTENCY_LINEARIZABLE, context)
+        return self.encode(await self._master.read(CONSISTENCY_LINEARIZABLE, context))
+
+    def encode(self, state: State) -> token_pb2.SyncTokensResponse:
+        """Return all tokens, which are encoded once per change."""
         if TOKENS.of(state) is not self._encoded_rows:
             encoded = token_pb2.SyncTokensResponse(tokens=[token.to_proto() for token in TOKENS.sorted_rows(state)])
             encoded.digest = hashlib.sha256(encoded.SerializeToString()).digest()
@@ -53,5 +57,6 @@ class TokenService(token_pb2_grpc.TokenServiceServicer):
 PART = ServerPart(
     services=[
         Service("coordinator.api.v1.TokenService", TokenService, token_pb2_grpc.add_TokenServiceServicer_to_server)
-    ]
+    ],
+    cache_digests={digests.TOKENS: lambda master, state: master.shared(TokenService).encode(state).digest},
 )

@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 
 from coordinator.api.v1.token_pb2 import SyncTokensResponse
+from coordinator.client.digests import TOKENS, LeaderDigests
 from coordinator.model import Clock
 from coordinator.model.errors import CoordinatorError, Forbidden, Unauthenticated, Unreachable
 from coordinator.security.authorization import is_allowed
@@ -28,8 +28,14 @@ _log = logging.getLogger(__name__)
 class TokenVerifier:
     """Authorizes HTTP requests. Pass `cluster.tokens.sync` as `fetch`, and keep `run` running."""
 
-    def __init__(self, fetch: Callable[[bytes], Awaitable[SyncTokensResponse]], clock: Clock) -> None:
+    def __init__(
+        self,
+        fetch: Callable[[bytes], Awaitable[SyncTokensResponse]],
+        clock: Clock,
+        digests: LeaderDigests | None = None,
+    ) -> None:
         self._fetch = fetch
+        self._digests = digests or LeaderDigests()
         self._clock = clock
         self._by_hash: dict[bytes, Token] = {}
         self._digest = b""
@@ -46,9 +52,7 @@ class TokenVerifier:
             await self._update()
             done.set()
             await asyncio.sleep(FETCH_PAUSE_S)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(POLL_S - FETCH_PAUSE_S):
-                    await self._fetch_wanted.wait()
+            await self._digests.wait_for_poll(TOKENS, self._digest, POLL_S - FETCH_PAUSE_S, self._fetch_wanted)
 
     async def authorize(self, authorization: str, method: str) -> Token:
         """Return the token in an Authorization header if its role may call the given gRPC method.

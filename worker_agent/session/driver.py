@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Protocol, assert_never
 
 from coordinator.api.v1 import session_pb2, types_pb2
+from coordinator.client.digests import LeaderDigests
 from coordinator.discovery.interface import Discovery
 from coordinator.model import Clock, Monotonic
 from coordinator.runtime.files import write_durably
@@ -108,6 +109,7 @@ class SessionDriver:
         assignment_path: Path,
         metrics: Callable[[], session_pb2.NodeMetrics],
         reporter: MetricsReporter,
+        digests: LeaderDigests,
         credentials: Credentials | None,
     ) -> None:
         self._session = session
@@ -119,6 +121,7 @@ class SessionDriver:
         self._assignment_path = assignment_path
         self._metrics = metrics
         self._reporter = reporter
+        self._digests = digests
         self._credentials = credentials
         self._loop = asyncio.get_running_loop()
         self.ended: asyncio.Future[interface.End] = self._loop.create_future()
@@ -375,6 +378,7 @@ class SessionDriver:
             _log.warning("the leader rejected this worker; retrying: %s", reason)
         if response.HasField("lease_grant"):
             self._reporter.on_lease_grant(response.lease_grant.heartbeat_sequence)
+            self._digests.announce(response.lease_grant.cache_digests, self._session.heartbeat_s)
         self._feed(interface.Received(stream, response))
 
     def _log_changes(self) -> None:

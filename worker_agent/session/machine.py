@@ -177,6 +177,11 @@ class WorkerSession:
         return self._leader_id if self._phase in (Phase.OPEN, Phase.LEAVING) else ""
 
     @property
+    def heartbeat_s(self) -> float:
+        """The heartbeat interval that the leader asked for; 0 before the first session."""
+        return self._heartbeat_s
+
+    @property
     def last_problem(self) -> str:
         """Why the last stream closed or failed to open; empty if none has."""
         return self._last_problem

@@ -16,8 +16,6 @@ from coordinator.discovery.interface import LayerCheck
 
 WORKER_PATH = "/health/worker"
 """The worker's health without its application."""
-PUBLISH_INTERVAL_S = 0.5
-"""How soon routing follows a change that no probe reports, such as a lost session."""
 
 _log = logging.getLogger(__name__)
 
@@ -66,8 +64,8 @@ class HealthProbes:
             *(LayerCheck(layer.name, f"/health/{layer.name}") for layer in deep),
         )
 
-    async def run(self, grpc_address: str, http_address: str) -> None:
-        """Probe until cancelled."""
+    async def run(self, grpc_address: str, http_address: str, publish_interval_s: float) -> None:
+        """Probe until cancelled. Changes that no probe reports, such as a lost session, are published periodically."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._repeat("tcp", lambda: _probe_tcp(grpc_address)))
             group.create_task(self._repeat("http", lambda: _probe_http(http_address)))
@@ -75,7 +73,7 @@ class HealthProbes:
             await self._has_started.wait()  # Dependency checks may use what the startup hooks create.
             group.create_task(self._repeat("dependencies", self._probe_dependencies))
             while True:
-                await asyncio.sleep(PUBLISH_INTERVAL_S)
+                await asyncio.sleep(publish_interval_s)
                 self._publish()
 
     async def _repeat(self, name: str, probe: Callable[[], Awaitable[str]]) -> None:

@@ -7,6 +7,7 @@ hung disk, so run it in a thread.
 from __future__ import annotations
 
 import os
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -30,6 +31,7 @@ class ResourceSampler:
         self._directory = directory
         self._root = root
         self._process = psutil.Process()
+        self._parent_ids: dict[int, int] = {}
         self._counters: dict[object, float] = {}
         self._previous: dict[object, float] = {}
         self._sampled_at_s = self._elapsed_s = 0.0
@@ -69,7 +71,7 @@ class ResourceSampler:
     def _process_tree(self) -> tuple[float | None, int]:
         """Return the cores and bytes that this process and its descendants use."""
         total_s, memory_bytes, rates = 0.0, 0, []
-        for process in (self._process, *self._process.children(recursive=True)):
+        for process in (self._process, *self._descendants()):
             with suppress(psutil.Error), process.oneshot():
                 times, memory = process.cpu_times(), process.memory_info()
                 total_s += times.user + times.system + times.children_user + times.children_system
@@ -81,6 +83,24 @@ class ResourceSampler:
         total = self._rate("tree", total_s)
         has_rates = any(rate is not None for rate in rates)
         return max(total or 0, sum(filter(None, rates))) if has_rates else None, memory_bytes
+
+    def _descendants(self) -> list[psutil.Process]:
+        if not psutil.LINUX:
+            return self._process.children(recursive=True)
+        # On Linux that reads a file for every process of the host. Read only those that are new since the last sample.
+        known, self._parent_ids = self._parent_ids, {}
+        children: defaultdict[int, list[int]] = defaultdict(list)
+        for process_id in psutil.pids():
+            with suppress(psutil.Error):
+                parent_id = known[process_id] if process_id in known else psutil.Process(process_id).ppid()
+                self._parent_ids[process_id] = parent_id
+                children[parent_id].append(process_id)
+        found, waiting = [], children.pop(self._process.pid, [])
+        while waiting:
+            waiting += children.pop(process_id := waiting.pop(), [])
+            with suppress(psutil.Error):
+                found.append(psutil.Process(process_id))
+        return found
 
     def _host_cpu(self) -> Readings:
         times = psutil.cpu_times()._asdict()

@@ -459,8 +459,11 @@ class GetCatalogResponse(_message.Message):
 
     CATALOG_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """Grows whenever the catalog changes, including the instance fields that the masters set."""
+    digest: _builtins.bytes
+    """A hash of the catalog. Unlike `version`, it is the same on all masters."""
     @_builtins.property
     def catalog(self) -> Global___Catalog:
         """Not set if `version` equals `known_version`."""
@@ -470,10 +473,11 @@ class GetCatalogResponse(_message.Message):
         *,
         catalog: Global___Catalog | None = ...,
         version: _builtins.int = ...,
+        digest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["catalog", b"catalog"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["catalog", b"catalog", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["catalog", b"catalog", "digest", b"digest", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

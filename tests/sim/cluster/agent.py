@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
 
 from coordinator.api.v1 import session_pb2, state_pb2, types_pb2
+from coordinator.client.digests import LeaderDigests
 from coordinator.config.settings import MasterSettings, StateSettings
 from coordinator.discovery.embedded import EmbeddedDiscovery
 from coordinator.model import Monotonic
@@ -96,6 +97,7 @@ class Agent:
             assignment_path=assignment_path,
             metrics=self._metrics,
             reporter=MetricsReporter(worker, RecordedMetrics(worker.monotonic()), tuple, lambda: 0),
+            digests=LeaderDigests(),
             credentials=None,
         )
 

@@ -142,7 +142,7 @@ class Dispatchers:
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
             with suppress(CoordinatorError):
-                await self.router.catalog.refresh()
+                await self.router.catalog.get()
             for partition in _partitions(self.router.catalog.current):
                 with suppress(NotPrimary):
                     self._ensure(partition)

@@ -19,7 +19,7 @@ from coordinator.control.interface import (
 )
 from coordinator.control.membership import Membership
 from coordinator.control.shards.reports import FailoverHints
-from coordinator.model import NodeState
+from coordinator.model import Monotonic, NodeState
 from coordinator.model.errors import NoLeader, OutcomeUnknown
 from tests.support.control_driver import ControlDriver, grants, heartbeat, hello, only, operations, welcomes
 from tests.support.machine_driver import MachineDriver
@@ -369,3 +369,27 @@ def test_nothing_happens_before_the_cluster_exists() -> None:
     assert driver.tell(SessionOpened(1, hello("w1"))) == []
     bootstrap = command_pb2.BootstrapCluster(cluster_id="c1", shards=1, settings=types_pb2.Settings(replicas=1))
     assert operations(driver.run(bootstrap_cluster=bootstrap)) == ["register_node"]
+
+
+def test_a_stateless_worker_has_slower_timers_and_the_same_lease() -> None:
+    """It is asked for a heartbeat every 2 s, is suspected after 6 s of silence, and is down when its lease ends."""
+    scene, greeting = Scene(), hello("w1")
+    greeting.node.is_stateless = True
+    actions = scene.settle(scene.tell(SessionOpened(1, greeting)))
+    welcome = next(action.message.welcome for action in actions if hasattr(action, "message"))
+    assert (welcome.heartbeat_s, welcome.session_lease_s) == (2.0, 10.0)
+    scene.settle(scene.tell(heartbeat(1, "w1")))
+    heard_at = scene.now
+    assert scene.membership.responsive(Monotonic(heard_at + 2.5)) == {"w1"}
+    for operation, silence_s in (("suspect_node", 6.0), ("expire_node", LEASE_S)):
+        actions = scene.advance_until_proposal()
+        assert (operations(actions), scene.now - heard_at) == ([operation], pytest.approx(silence_s, abs=0.11))
+        scene.settle(actions)
+
+
+@pytest.mark.parametrize(("heartbeat_s", "suspect_s", "lease_s"), [(0.25, 1, 4), (1, 2, 3), (0.5, 9, 10), (1, 2, 100)])
+def test_stateless_timers_fit_in_the_lease(heartbeat_s: float, suspect_s: float, lease_s: float) -> None:
+    """The slower timers obey the same constraints as the configured ones."""
+    timers = SessionSettings(heartbeat_s, lease_s, suspect_s).for_worker(is_stateless=True)
+    assert heartbeat_s <= timers.heartbeat_s <= lease_s / 3
+    assert 2 * timers.heartbeat_s <= timers.suspect_s < lease_s

@@ -1,0 +1,57 @@
+"""What idle workers cost the masters."""
+
+import re
+import time
+from pathlib import Path
+from urllib.error import HTTPError
+from urllib.request import Request, urlopen
+
+from coordinator.dev.local_cluster import LocalCluster, wait_until
+from tests.support.gateway import gateway_address, gateway_cluster
+
+POLLS = re.compile(
+    r'^coordinator_grpc_calls_total\{method="\w+/(?:GetAccessPolicy|GetCatalog|GetQuotaPolicy|SyncTokens)".* (\S+)$',
+    re.MULTILINE,
+)
+QUIET_S = 2.5
+"""Longer than the interval of each poll."""
+WAIT_S = 40.0
+
+
+def count_polls(cluster: LocalCluster) -> float:
+    total = 0.0
+    for master in cluster.config.masters:
+        with urlopen(f"http://{master.http_address}/metrics", timeout=WAIT_S) as response:
+            total += sum(map(float, POLLS.findall(response.read().decode())))
+    return total
+
+
+def wait_until_polls_stop(cluster: LocalCluster) -> None:
+    first_seen_s: dict[float, float] = {}
+
+    def is_quiet() -> bool:
+        now_s, count = time.monotonic(), count_polls(cluster)
+        return count > 0 and now_s - first_seen_s.setdefault(count, time.monotonic()) >= QUIET_S
+
+    wait_until(is_quiet, WAIT_S, "the workers stop polling")
+
+
+def is_accepted(cluster: LocalCluster, worker_id: str, token: str) -> bool:
+    url = f"http://{gateway_address(cluster, worker_id)}/v1/tasks"
+    try:
+        with urlopen(Request(url, headers={"Authorization": f"Bearer {token}"}), timeout=WAIT_S):
+            return True
+    except HTTPError as error:
+        error.close()
+        return error.code != 401
+
+
+def test_idle_workers_stop_polling_and_still_learn_of_changes(tmp_path: Path) -> None:
+    """Lease grants confirm the workers' caches, and a revoked token is noticed without a poll in between."""
+    with gateway_cluster(tmp_path, {}, {"stateless": True}) as cluster:
+        tokens = cluster.client().tokens
+        token = tokens.create("website")
+        assert all(is_accepted(cluster, name, token) for name in cluster.worker_ids)
+        wait_until_polls_stop(cluster)
+        tokens.revoke("website")
+        wait_until(lambda: not any(is_accepted(cluster, name, token) for name in cluster.worker_ids), WAIT_S, "refusal")

@@ -1,0 +1,30 @@
+"""When a cache polls, given the digests in lease grants."""
+
+import asyncio
+
+import pytest
+
+from coordinator.client import digests
+from coordinator.client.digests import TOKENS, LeaderDigests
+
+FOREVER_S = 3_600.0
+
+
+@pytest.mark.parametrize("ending", ["change", "older master", "request", "silence"])
+async def test_a_confirmed_cache_waits_until_something_happens(ending: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A poll that is due waits for a different or missing digest, an explicit request, or the end of the grants."""
+    monkeypatch.setattr(digests, "GRANT_DELAY_S_MAX", 0.01)
+    leader, wanted = LeaderDigests(), asyncio.Event()
+    leader.announce({TOKENS: b"1"}, FOREVER_S)
+    waiting = asyncio.create_task(leader.wait_for_poll(TOKENS, b"1", 0, wanted))
+    assert (await asyncio.wait([waiting], timeout=0.05))[1] == {waiting}
+    match ending:
+        case "change":
+            leader.announce({TOKENS: b"2"}, FOREVER_S)
+        case "older master":
+            leader.announce({}, FOREVER_S)
+        case "request":
+            wanted.set()
+        case "silence":
+            leader.announce({TOKENS: b"1"}, 0)
+    await waiting
