@@ -27,17 +27,25 @@ from tools.benchmarks.scale.scenario import Fleet, Scenario
 
 def run(emit: Emit) -> None:
     """Measure both clusters at full size. Needs an idle machine with memory for 100 instances."""
-    measure(emit, partial(ProtocolFleet, workers=1_000, shards=16_384), restart_s=25, kill_interval_s=15)
-    measure(emit, partial(Instances, workers=100, users=500), restart_s=50, kill_interval_s=15)
+
+    async def both() -> None:  # On one event loop, because gRPC may complete calls after their channel has closed.
+        await measure(emit, partial(ProtocolFleet, workers=1_000, shards=16_384), restart_s=25, kill_interval_s=15)
+        await measure(emit, partial(Instances, workers=100, users=500), restart_s=50, kill_interval_s=15)
+
+    uvloop.run(both())
 
 
 def run_quick(emit: Emit) -> None:
     """Measure two small clusters, to check the benchmark. Kills are too short for a request to time out."""
-    measure(emit, partial(ProtocolFleet, workers=50, shards=1_024), restart_s=3, kill_interval_s=3)
-    measure(emit, partial(Instances, workers=6, users=100), restart_s=6, kill_interval_s=3)
+
+    async def both() -> None:
+        await measure(emit, partial(ProtocolFleet, workers=50, shards=1_024), restart_s=3, kill_interval_s=3)
+        await measure(emit, partial(Instances, workers=6, users=100), restart_s=6, kill_interval_s=3)
+
+    uvloop.run(both())
 
 
-def measure(emit: Emit, create: Callable[[Path], Fleet], *, restart_s: float, kill_interval_s: float) -> None:
+async def measure(emit: Emit, create: Callable[[Path], Fleet], *, restart_s: float, kill_interval_s: float) -> None:
     """Run the scenario on one cluster."""
     raise_open_file_limit()
     gc.set_threshold(50_000, 5, 1_000)  # A full collection would pause every protocol worker at once.
@@ -49,4 +57,4 @@ def measure(emit: Emit, create: Callable[[Path], Fleet], *, restart_s: float, ki
             emit(OURS, metric, value, unit, {"fleet": fleet.name, "workers": len(fleet.worker_ids), "phase": phase})
 
         with fleet.cluster:
-            uvloop.run(Scenario(fleet, report).run(restart_s, kill_interval_s))
+            await Scenario(fleet, report).run(restart_s, kill_interval_s)

@@ -25,8 +25,9 @@ from coordinator.client.client import TIMEOUT_S, AsyncClusterClient
 from coordinator.dev.local_cluster import LocalCluster, WaitTimeout
 from coordinator.model.errors import CoordinatorError
 
-START_TIMEOUT_S = 240.0
-RECOVERY_TIMEOUT_S = 30.0
+START_TIMEOUT_S = 600.0
+"""Starting 100 instances takes about 300 s of CPU time."""
+RECOVERY_TIMEOUT_S = 90.0
 POLL_S = 0.5
 
 
