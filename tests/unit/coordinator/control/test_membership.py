@@ -383,7 +383,8 @@ def test_a_stateless_worker_has_slower_timers_and_the_same_lease() -> None:
     assert scene.membership.responsive(Monotonic(heard_at + 2.5)) == {"w1"}
     for operation, silence_s in (("suspect_node", 6.0), ("expire_node", LEASE_S)):
         actions = scene.advance_until_proposal()
-        assert (operations(actions), scene.now - heard_at) == ([operation], pytest.approx(silence_s, abs=0.11))
+        assert operations(actions) == [operation]
+        assert scene.now - heard_at == pytest.approx(silence_s, abs=0.11)
         scene.settle(actions)
 
 
