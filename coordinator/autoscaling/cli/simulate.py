@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 
 from coordinator.autoscaling.replay.policies import POLICIES, make_policy
-from coordinator.autoscaling.replay.simulation import BAND_PERCENT, Outcome, Workload, replay
+from coordinator.autoscaling.replay.simulation import BAND_PERCENT, Outcome, Workload, missing_metrics, replay
 from coordinator.autoscaling.replay.trace import read_trace
 from coordinator.autoscaling.settings import PoolScalingSettings
 from coordinator.cli.formatting import duration
@@ -100,6 +100,9 @@ def simulate(
     )
     if peak > settings.instances_max:
         click.echo(f"warning: the peak exceeds the maximum of {settings.instances_max}; use --peak or --max", err=True)
+    for rule in settings.rules:
+        if rule in settings.active_rules() and (missing := ", ".join(missing_metrics(rule))):
+            click.echo(f"warning: the replay has no data for {missing}, which rule {rule.name} uses", err=True)
     workload, forecasts = Workload(slots, startup_s, service_s, cpu_percent), replay_forecasts(trace, settings)
     outcomes = {
         name: replay(trace, make_policy(name, settings), settings, workload, forecasts) for name in policies or POLICIES

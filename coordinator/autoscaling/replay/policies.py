@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import math
+from collections import deque
 from dataclasses import replace
+from itertools import takewhile
 from typing import Protocol
 
 from coordinator.autoscaling.autoscaler import Autoscaler, Observation
 from coordinator.autoscaling.model import PoolScale
 from coordinator.autoscaling.settings import PoolScalingSettings
 from coordinator.autoscaling.windows import MeanWindow, PeakWindow
+from coordinator.monitoring.expression import WINDOW_S_MAX, Expression
 
 POLICIES = ("tracking", "rules", "hpa")
 
@@ -28,13 +31,26 @@ class AutoscalerPolicy:
     def __init__(self, settings: PoolScalingSettings) -> None:
         self._autoscaler = Autoscaler(settings)
         self._scale: PoolScale | None = None
+        self._recent: deque[Observation] = deque()
+        """The observations that a rule's window can cover, newest first."""
 
     def size(self, current: int, seen: Observation) -> int:
+        self._recent.appendleft(seen)
+        while self._recent[-1].now_s <= seen.now_s - WINDOW_S_MAX:
+            self._recent.pop()
         self._scale = self._scale or PoolScale("replay", current)
-        decision = self._autoscaler.decide(self._scale, seen)
+        decision = self._autoscaler.decide(self._scale, seen._replace(evaluate=self._evaluate))
         if self._autoscaler.should_record(self._scale, decision, seen.now_s):
             self._scale = self._scale.apply(decision)
         return self._scale.desired
+
+    def _evaluate(self, condition: Expression) -> bool | None:
+        return condition.evaluate(self._recent[0].metrics, self._window)
+
+    def _window(self, metric: str, seconds: float) -> list[float]:
+        start_s = self._recent[0].now_s - seconds
+        covered = takewhile(lambda seen: seen.now_s > start_s, self._recent)
+        return [seen.metrics[metric] for seen in covered if metric in seen.metrics]
 
 
 class HpaPolicy:

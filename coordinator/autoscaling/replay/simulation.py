@@ -17,7 +17,8 @@ from coordinator.autoscaling.autoscaler import Observation
 from coordinator.autoscaling.limits import Fleet
 from coordinator.autoscaling.replay.policies import Policy
 from coordinator.autoscaling.replay.trace import Trace
-from coordinator.autoscaling.settings import PoolScalingSettings
+from coordinator.autoscaling.settings import PoolScalingSettings, ScalingRule
+from coordinator.monitoring.expression import parse
 
 STEP_S = 5.0
 BAND_PERCENT = (60, 80)
@@ -117,6 +118,12 @@ def replay(
             size, largest, changes = wanted, max(largest, wanted), changes + 1
     backlog_max = max(point.backlog for point in points)
     return Outcome(paid * step_s / 3_600, in_band / steps, overloaded / steps, backlog_max, largest, changes, points)
+
+
+def missing_metrics(rule: ScalingRule) -> list[str]:
+    """Return the metrics that a rule uses and the replay does not model."""
+    modelled = _metrics(Workload(), ready=1, load=0, busy=0, backlog=0)
+    return [name for name in parse(rule.when, "pool").metrics if name not in modelled]
 
 
 def _metrics(workload: Workload, ready: int, load: float, busy: float, backlog: float) -> dict[str, float]:

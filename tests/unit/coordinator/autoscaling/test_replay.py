@@ -11,7 +11,7 @@ from coordinator.autoscaling.replay.forecasts import replay_forecasts
 from coordinator.autoscaling.replay.policies import POLICIES, make_policy
 from coordinator.autoscaling.replay.simulation import Workload, replay
 from coordinator.autoscaling.replay.trace import Trace, read_trace
-from coordinator.autoscaling.settings import PoolScalingSettings
+from coordinator.autoscaling.settings import PoolScalingSettings, ScalingRule
 from coordinator.cli import main
 
 SETTINGS = PoolScalingSettings()
@@ -88,6 +88,15 @@ def test_hpa_has_its_tolerance_and_stabilization() -> None:
     assert [sizes[time_s] for time_s in (1_195, 1_795, 2_080, 2_130)] == [10, 14, 14, 5]
 
 
+@pytest.mark.parametrize(("busy_minutes", "size"), [(1, 1), (4, 2)])
+def test_rules_see_their_windows(busy_minutes: int, size: int) -> None:
+    """A five-minute mean ignores a short spike and follows a longer one, as it does on a cluster."""
+    rule = ScalingRule("sustained", "avg(busy_slots, 5m) > 4", for_s=0)
+    settings = PoolScalingSettings(instances_max=2, rules=(rule,))
+    trace = Trace(0, 60, [1.0] * 20 + [6.0] * busy_minutes + [1.0])
+    assert replay(trace, make_policy("rules", settings), settings, Workload()).instances_max == size
+
+
 def test_forecasts_prevent_overload_without_seeing_the_future() -> None:
     """An hourly peak is learned, and changing later values changes no earlier forecast."""
     values = [100.0 if minute % 60 >= 50 else 30.0 for minute in range(600)]
@@ -110,3 +119,16 @@ def test_simulate_compares_policies_and_draws(path: Path, capsys: pytest.Capture
     assert main.run([*command, "--policy", "rules", "--plot", str(chart)]) == 0
     assert "INSTANCE-HOURS" in capsys.readouterr().out
     assert "rules: " in chart.read_text()
+
+
+def test_simulate_warns_about_metrics_that_it_lacks(path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """Only a configured rule that needs such a metric is reported."""
+    path.write_text("0,1\n60,2\n")
+    config = path.with_name("cluster.toml")
+    config.write_text(
+        '[masters.m1]\ngrpc_address = "127.0.0.1:1"\npeer_address = "127.0.0.1:2"\nhttp_address = "127.0.0.1:3"\n'
+        '[scaling.pools.gpt.rules.slow]\nwhen = "response_time > 2s or queue_depth > 5"\n'
+        '[scaling.pools.gpt.rules.waiting]\nwhen = "wait_time > 2s"\n'
+    )
+    assert main.run(["--config", str(config), "scale", "simulate", str(path), "--pool", "gpt"]) == 0
+    assert capsys.readouterr().err == "warning: the replay has no data for response_time, which rule slow uses\n"
