@@ -141,7 +141,9 @@ class ScalingLeader:
         failures = status.failures if status.is_failing else 0
         # Successors of crashed instances are not pending: they stand for lost capacity.
         added = scale.added_since(self._master.clock.wall_ms() - self._provisioner(pool).start_timeout_s * 1_000)
-        pending = 0 if failures else min(added, len(status.starting))
+        # This includes instances that the reconciler has not started yet.
+        missing = max(0, scale.desired - len(status.ready) - len(status.unmanaged))
+        pending = 0 if failures else min(added, missing)
         self._monitor.publish(
             Subject("pool", pool), desired_instances=scale.desired, pending_instances=pending, start_failures=failures
         )
