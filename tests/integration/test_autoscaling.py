@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -18,6 +19,7 @@ from coordinator.config.environment import CONFIG_VARIABLE
 from coordinator.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, make_config, wait_until
 from coordinator.dev.quickstart import save_directory
+from coordinator.provisioning.settings import ProvisionerSettings
 from coordinator.tasks.client import TaskHandle
 from tests.integration.test_quickstart import ROOT, Running
 from tests.integration.test_task_api import Cli
@@ -178,6 +180,27 @@ def test_slow_starts_are_pending_until_they_fail(tmp_path: Path) -> None:
         pool.cluster.wait_leader()
         wait_until(lambda: counts() == (2, 0), WAIT_S, "the desired size is published")
         assert not pool.client.scaling.status().pools[0].HasField("decision")
+
+
+def test_the_status_names_a_failing_provisioner(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The error appears even though no start has failed."""
+    succeed, fail = (sys.executable, "-c", "pass"), (sys.executable, "-c", "raise SystemExit(3)")
+    provisioner = ProvisionerSettings(
+        kind="command", app="unused:app", start_command=succeed, stop_command=succeed, list_command=fail
+    )
+
+    def change(config: ClusterConfig) -> ClusterConfig:
+        return replace(config, scaling=ScalingSettings((FAST,)), provisioner=provisioner)
+
+    with (
+        pytest.MonkeyPatch.context() as patch,
+        LocalCluster(tmp_path, masters=1, workers=0, change=change) as cluster,
+    ):
+        patch.setenv(CONFIG_VARIABLE, str(cluster.config_path))
+        cluster.start()
+        cluster.wait_leader()
+        assert not Pool(cluster).wait("the provisioner fails", lambda now: now.start_error).start_failures
+        assert "list_command exited with status 3" in Cli(capsys)("scale status")
 
 
 @pytest.mark.full

@@ -111,7 +111,7 @@ class ScalingStatus(_message.Message):
     start_failures: _builtins.int
     """Consecutive failed starts."""
     start_error: _builtins.str
-    """Why the last start failed."""
+    """Why the last start failed. Without failed starts, the provisioner's current error, if any."""
     scale_out_at_unix_ms: _builtins.int
     """When the scale-out cooldown ends or ended; 0 if there was none."""
     scale_in_at_unix_ms: _builtins.int

@@ -123,6 +123,8 @@ def _format_status(pool: ScalingStatus) -> str:
         pairs.append(("last change", f"{age(pool.last_change.at_unix_ms, now_ms)} ago: {_describe(pool.last_change)}"))
     if pool.start_failures:
         pairs.append(("failed starts", f"{pool.start_failures} in a row: {pool.start_error}"))
+    elif pool.start_error:
+        pairs.append(("provisioner", pool.start_error))
     return facts(pairs)
 
 

@@ -75,8 +75,10 @@ async def test_a_copy_in_progress_and_a_forecast() -> None:
     cluster.moves.list.return_value = ListMovesResponse(
         moves=[Move(id=1, phase=MOVE_PHASE_COPYING)], progress=[MoveProgress(move_id=1, copied_rows=1, copy_rows=4)]
     )
-    pool = ScalingStatus(pool="gpt", forecast=DemandForecast(slots=12, shadow=True))
+    pool = ScalingStatus(pool="gpt", forecast=DemandForecast(slots=12, shadow=True), start_error="no engine")
     cluster.scaling.status.return_value = GetScalingStatusResponse(pools=[pool])
     pages = {page.path: page for page in PAGES}
     assert "1 of about 4 rows (25.0%)" in await render(pages["/workers"], cluster, cache)
-    assert "12 busy slots in 15 minutes" in await render(pages["/scaling"], cluster, cache)
+    scaling = await render(pages["/scaling"], cluster, cache)
+    assert "12 busy slots in 15 minutes" in scaling
+    assert "The provisioner is failing: no engine" in scaling
