@@ -46,7 +46,7 @@ def change_alert_rules(draft: Draft, command: alert_types_pb2.ChangeAlertRules) 
     """Change rules. Their alerts stay until the next evaluation."""
     for name in command.deleted:
         if name not in RULES.of(draft):
-            advice = "to turn off a built-in rule, apply it with `disabled: true`"
+            advice = "to turn off a built-in rule, copy it from `alerts rules -o yaml` and set `disabled: true`"
             raise Refused(RefusalReason.NOT_FOUND, f"there is no applied alert rule {name[:64]!r}; {advice}")
         RULES.delete(draft, name)
         draft.record("alert", name, f"alert rule {name} deleted")

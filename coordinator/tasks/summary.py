@@ -98,7 +98,8 @@ def _pool(partitions: Sequence[PartitionStats]) -> PoolSummary:
     problems = list(dict.fromkeys(queue.problem for queue in queues if queue.problem))
     # An idle pool may have scaled to zero on purpose.
     if not slots and (ready := sum(queue.ready for queue in queues)):
-        advice = f"see `clusterctl pools show {partitions[0].pool}`" if offers else "start a worker with --app"
+        start = "start a worker with --app, unless the pool is autoscaled"
+        advice = f"see `clusterctl pools show {partitions[0].pool}`" if offers else start
         problems.append(f"no instance accepts tasks ({ready} ready); {advice}")
     return PoolSummary(
         name=partitions[0].pool,

@@ -548,7 +548,8 @@ class DispatchMachine:
             if entry.name in each.task_names
         }
         if not reasons:
-            return f"no instance in pool {self.pool.name} offers {entry.name}; start a worker with --app"
+            advice = "start a worker with --app, unless the pool is autoscaled"
+            return f"no instance in pool {self.pool.name} offers {entry.name}; {advice}"
         if all(reasons.values()):
             return "no instance can take it: " + "; ".join(f"{name}: {why}" for name, why in list(reasons.items())[:5])
         queued = sum(self._count(each, Phase.READY, Phase.PUBLISHED) for each in CLASSES if each <= entry.priority)

@@ -43,6 +43,7 @@ def test_class_defaults(pool: MachineDriver, name: str, queue: str, sla_s: float
     pool.wait(1)
     assert pool.stored[task].state == EXPIRED
     assert "no instance in pool default offers work" in pool.stored[task].error
+    assert "unless the pool is autoscaled" in pool.stored[task].error
     for _ in range(2):
         pool.submit(priority=name)
         pool.wait(sla_s * 0.6)
