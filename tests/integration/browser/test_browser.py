@@ -167,6 +167,13 @@ async def test_missing_browser_or_extra(monkeypatch: pytest.MonkeyPatch) -> None
         monkeypatch.setitem(sys.modules, "playwright.async_api", None)
 
 
+async def test_a_driver_that_exits_at_startup(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The error names the memory limit, under which Node.js aborts before it replies."""
+    monkeypatch.setenv("PLAYWRIGHT_NODEJS_PATH", sys.executable)  # Python exits on the driver's JavaScript.
+    with pytest.raises(ConfigError, match="memory_gb"):
+        await AppTester(App(browser=True)).__aenter__()
+
+
 async def test_example_on_a_worker(settings: BrowserSettings, site: Site, tmp_path: Path) -> None:
     """The worker pre-launches Chromium, the example caches the page, and killing the worker ends the browser."""
     app = "worker_agent.examples.browse:app"

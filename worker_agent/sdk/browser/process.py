@@ -54,7 +54,11 @@ class BrowserProcess:
         if settings.sandbox and is_root:
             _log.warning("Chromium has no sandbox when it runs as root; run the worker as another user")
         rules = ",".join(f"MAP {prefix}{host} ~NOTFOUND" for host in settings.blocked_hosts for prefix in ("", "*."))
-        self._playwright = await async_playwright().start()
+        try:
+            self._playwright = await async_playwright().start()
+        except Exception as error:  # Playwright raises a plain Exception when its Node.js process exits.
+            advice = "see the worker's log, and allow at least 1 GiB if the instance has a memory_gb quota"
+            raise ConfigError([f"cannot start Playwright's driver ({error}); {advice}"]) from None
         try:
             self._browser = await self._playwright.chromium.launch(
                 executable_path=settings.executable or next(filter(None, map(shutil.which, programs)), None),
