@@ -121,7 +121,7 @@ class _TaskInfo:
         self.user = invocation.user
         """Empty if the task was submitted without a user."""
         self.attempt = invocation.attempt
-        """Starts at 1."""
+        """Starts at 1. It also counts runs that do not use up `attempts_max`, such as throttled ones."""
         self.idempotency_key = invocation.idempotency_key
         """The same in every attempt of this task. Pass it to external services so that they can drop duplicates."""
 
