@@ -9,6 +9,7 @@ Choose a model endpoint as in chat.py. To answer real mail, have your mail serve
 """
 
 import base64
+import codecs
 import hashlib
 import os
 import smtplib
@@ -48,6 +49,10 @@ def parse(raw: bytes) -> Mail | None:
     if "@" not in sender or body is None:
         raise PermanentError("the message has no From address or no text")
     subject = " ".join(message.get("Subject", "").split())
+    try:
+        codecs.lookup(body.get_content_charset(""))
+    except LookupError:  # Real mail omits the charset, or has one like "unknown-8bit".
+        body.set_param("charset", "utf-8")
     return Mail(sender, subject, message.get("Message-ID", ""), body.get_content()[:TEXT_CHARS_MAX])
 
 

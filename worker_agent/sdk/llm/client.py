@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
-import math
 import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -17,6 +16,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, cast
 
 from coordinator.model.errors import InvalidRequest, TaskCancelled
+from worker_agent.sdk.cache.api import TTL_S_MAX
 from worker_agent.sdk.errors import Throttled
 from worker_agent.sdk.llm.endpoint import Call, Endpoint
 from worker_agent.sdk.llm.messages import Message, Reply, estimate_tokens, trim_history
@@ -106,8 +106,10 @@ class Llm:
         return dict(json.loads(encode({"model": settings.model} | fields, "the model request", sys.maxsize)))
 
     async def _run(self, send: Send, call: Call, cache_ttl_s: float) -> Reply:
-        if not isinstance(cache_ttl_s, int | float) or not 0 <= cache_ttl_s < math.inf:
-            raise InvalidRequest(f"cache_ttl_s must be a finite number of at least 0, got {cache_ttl_s!r}")
+        if not isinstance(cache_ttl_s, int | float) or not 0 <= cache_ttl_s <= TTL_S_MAX:
+            raise InvalidRequest(f"cache_ttl_s must be a number from 0 to {TTL_S_MAX}, got {cache_ttl_s!r}")
+        if cache_ttl_s and not self._context.user:
+            raise InvalidRequest("cache_ttl_s caches replies per user; submit the task with one, or use ctx.cache")
         was_sent = False
 
         async def request() -> dict[str, Any]:

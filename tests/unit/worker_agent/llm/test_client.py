@@ -77,6 +77,12 @@ async def test_caching_is_opt_in_and_per_user_and_request(tester: AppTester, pro
     assert not (await ask(tester, cache_ttl_s=600, model="other"))["is_cached"]
 
 
+@pytest.mark.parametrize(("user", "cache_ttl_s"), [("", 600), ("ann", 1e9)])
+async def test_caching_errors_name_the_argument(tester: AppTester, user: str, cache_ttl_s: float) -> None:
+    with pytest.raises(InvalidRequest, match="cache_ttl_s"):
+        await ask(tester, user, cache_ttl_s=cache_ttl_s)
+
+
 async def test_concurrent_calls_keep_their_replies_when_one_is_throttled(tester: AppTester, provider: Provider) -> None:
     tester.token_budgets["ann"] = 250  # Two reservations at a time.
     with pytest.raises(Throttled):
@@ -255,3 +261,12 @@ async def test_the_email_example_does_not_answer_its_own_reply(
             assert await tester.run("email", {"raw": raw}, user="ann") is None
     headers = [email.message_from_bytes(raw)[name] for name in ("To", "Subject", "In-Reply-To", "Message-ID")]
     assert headers == ["ann@example.com", "Re: Trip", "<1@example.com>", message_id]
+
+
+@pytest.mark.parametrize(
+    ("parameter", "encoding"), [("; charset=iso-8859-1", "latin-1"), ("; charset=unknown-8bit", "utf-8"), ("", "utf-8")]
+)
+async def test_an_email_without_a_known_charset_is_read_as_utf8(parameter: str, encoding: str) -> None:
+    raw = f"From: ann@example.com\nContent-Type: text/plain{parameter}\n\nCafé".encode(encoding)
+    async with AppTester(mail.app) as tester:
+        assert (await tester.run("parse", {"raw": raw}))["text"] == "Café"
