@@ -162,6 +162,20 @@ class TaskRouter:
         """Return a task's record. Raises TaskNotFound."""
         return await self._follow(task_id, lambda id_: self._task_call("GetTask", task_pb2.GetTaskRequest(id=id_)))
 
+    async def stages(self, task_id: str) -> list[Task]:
+        """Return the retained records of a pipeline item's stages in order, or a plain task's. Raises TaskNotFound."""
+
+        async def fetch(id_: str) -> Task:
+            return await self._task_call("GetTask", task_pb2.GetTaskRequest(id=id_))
+
+        stages = [await fetch(task_id)]
+        while stages[-1].next_task_id:
+            stages.append(await fetch(stages[-1].next_task_id))
+        with suppress(errors.TaskNotFound):  # Earlier stages can expire first.
+            while stages[0].pipeline.stage:
+                stages.insert(0, await fetch(stages[0].parent_id))
+        return stages
+
     async def cancel(self, task_id: str) -> Task:
         """Request cancellation and return the task, which may still be running. Raises TaskNotFound."""
         return await self._follow(

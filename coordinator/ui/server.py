@@ -153,7 +153,7 @@ class _Dashboard:
                 async for batch in batches:
                     await authorize()
                     for output in batch.output:
-                        event = {"run": f"{output.stage}.{output.attempt}", "text": output_text(output)}
+                        event = {"stage": output.stage, "attempt": output.attempt, "text": output_text(output)}
                         await response.write(f"data: {json.dumps(event)}\n\n".encode())
             await response.write(b"event: end\ndata:\n\n")
         return response

@@ -34,7 +34,8 @@ def _is_used(queue: QueueSummary) -> bool:
 
 
 async def _task(view: View) -> Context:
-    return {"task": await view.read(view.cluster.task_router.get, view.text("id"))}
+    stages = await view.read(view.cluster.task_router.stages, view.text("id"))
+    return {"stages": stages, "task": stages and stages[-1]}
 
 
 async def _form(view: View) -> Context:

@@ -100,15 +100,25 @@ function followOutput() {
   followed = element;
   stream?.close();
   if (!element) return;
-  let currentRun;
+  let previous, scrollRequest;
   stream = new EventSource(element.dataset.stream);
-  stream.addEventListener("open", () => (currentRun = null));
+  stream.addEventListener("open", () => (previous = null));
   stream.addEventListener("end", () => stream.close());
   stream.addEventListener("message", (event) => {
-    const { run, text } = JSON.parse(event.data);
-    if (run !== currentRun) element.replaceChildren(); // A retry or a reconnection starts the output again.
-    currentRun = run;
-    element.append(text);
+    if (!scrollRequest) {
+      // Follow the output unless the user has scrolled up. Measuring forces a layout, so do it once per frame.
+      const isAtEnd = element.scrollHeight - element.scrollTop - element.clientHeight < 2;
+      scrollRequest = requestAnimationFrame(() => {
+        if (isAtEnd) element.scrollTop = element.scrollHeight;
+        scrollRequest = null;
+      });
+    }
+    const output = JSON.parse(event.data);
+    if (!previous) element.replaceChildren(); // A reconnection starts all output again.
+    if (output.stage !== previous?.stage) element.append(document.createElement("samp"));
+    else if (output.attempt !== previous.attempt) element.lastChild.replaceChildren(); // A retry restarts its stage.
+    element.lastChild.append(output.text);
+    previous = output;
   });
 }
 

@@ -30,4 +30,11 @@ async def shout(text: str) -> str:
     return text.upper()
 
 
+@app.task()
+async def hold(ctx: Context, text: str) -> None:
+    await ctx.emit("holding")
+    await asyncio.sleep(100)
+
+
 app.pipeline("announce", echo, shout)
+app.pipeline("relay", echo, hold)

@@ -119,6 +119,30 @@ async def test_submit_stream_and_cancel(page: Page, errors: list[str]) -> None:
     assert "400" in errors.pop()
 
 
+async def test_a_pipeline_keeps_every_stage(page: Page, client: ClusterClient) -> None:
+    """Earlier stages keep their output and attempts, during the run and after it."""
+    handle = client.tasks.submit("relay", {"text": "first stage"})
+    await page.goto(f"/tasks/{handle.id}")
+    await expect(card(page, "Output")).to_contain_text("holding")
+    await expect(card(page, "Output")).to_contain_text("first stage")
+    await click(page, "Cancel task")
+    await expect(card(page, "Summary").locator(".badge")).to_contain_text("cancelled")
+    await expect(card(page, "Output")).to_contain_text("first stage")
+    await page.goto("/tasks?state=cancelled")
+    await click(card(page, "Latest tasks"), "hold")  # This link has the id of the last stage.
+    for text in ("Stage 1: echo", "succeeded", "Stage 2: hold"):
+        await expect(card(page, "Timeline")).to_contain_text(text)
+
+
+async def test_long_output_scrolls_to_its_end(page: Page, client: ClusterClient) -> None:
+    """The newest output stays in view."""
+    handle = client.tasks.submit("echo", {"text": "line\n" * 200, "seconds": 100})
+    await page.goto(f"/tasks/{handle.id}")
+    await expect(output := card(page, "Output").locator("pre")).to_contain_text("line")
+    await expect(output).not_to_have_js_property("scrollTop", 0)
+    handle.cancel()
+
+
 async def test_dead_letter_timeline_replay_and_quota(page: Page, client: ClusterClient) -> None:
     """Markup in a user id, step, log or error is shown as text."""
     client.tasks.submit("fail_once", {"text": MARKUP}, user=MARKUP).wait(30)
