@@ -10,9 +10,9 @@ from coordinator.ui.routing import Context, Page, View
 EVENTS_READ = 500
 
 
-async def latest_events(cluster: AsyncClusterClient, kind: str) -> list[Event]:
+async def latest_events(cluster: AsyncClusterClient, kind: str, count: int = EVENTS_READ) -> list[Event]:
     """Return the latest events of one kind, or of all, newest first."""
-    return [event async for event in cluster.events(latest=EVENTS_READ, kind=kind)][::-1]
+    return [event async for event in cluster.events(latest=count, kind=kind)][::-1]
 
 
 async def _events(view: View) -> Context:

@@ -2,26 +2,36 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
+from itertools import chain
 
 from coordinator.api.v1.types_pb2 import Event
 from coordinator.client import STALE
 from coordinator.monitoring.capacity import INDICATORS
 from coordinator.tasks.cli.formatting import pool_problems
 from coordinator.ui.charts import indicator_figure, read_history
-from coordinator.ui.pages.events import latest_events
+from coordinator.ui.pages.events import EVENTS_READ, latest_events
 from coordinator.ui.routing import Context, Page, View, gather
 from coordinator.ui.security import STATUS
 
 DECISIONS_BY_KIND = {"scale": 3, "remediation": 2, "alert": 2, "node": 2, "move": 1, "master": 1, "settings": 1}
 """How many events of each kind to show, so that a busy kind does not hide the others."""
+OLDER_REFRESH_S = 60.0
+"""Finding a rare kind makes a master scan its whole event log."""
 
 
-def _decisions(events: Sequence[Event]) -> list[Event]:
-    chosen = []
-    for kind, count in DECISIONS_BY_KIND.items():
-        chosen += [event for event in events if event.kind == kind][:count]
-    return sorted(chosen, key=lambda event: -event.sequence)
+async def _decisions(view: View, events: Sequence[Event]) -> list[Event]:
+    """Choose decisions from the latest events, and look further back for kinds that are not among them."""
+
+    async def latest(kind: str, count: int) -> list[Event]:
+        found = [event for event in events if event.kind == kind][:count]
+        if found or len(events) < EVENTS_READ:
+            return found
+        return await view.read(latest_events, view.cluster, kind, count, interval_s=OLDER_REFRESH_S) or []
+
+    chosen = await asyncio.gather(*(latest(kind, count) for kind, count in DECISIONS_BY_KIND.items()))
+    return sorted(chain(*chosen), key=lambda event: -event.sequence)
 
 
 async def _overview(view: View) -> Context:
@@ -45,7 +55,7 @@ async def _overview(view: View) -> Context:
         "problems": [*(status.problems if status else ()), *pool_problems(context["pools"] or ())],
         "firing": [each for each in alerts.alerts if each.state == "firing"] if alerts else [],
         "full_pools": [pool for pool in context["pools"] or () if pool.waiting and 0 < pool.slots <= pool.running],
-        "decisions": _decisions(context["events"] or ()),
+        "decisions": await _decisions(view, context["events"] or ()),
         "figure": indicator_figure,
     }
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from unittest.mock import AsyncMock
 
 import pytest
 
+from coordinator.api.v1.alert_pb2 import ListAlertsResponse
 from coordinator.api.v1.cluster_pb2 import ListMovesResponse, ListShardsResponse, MoveProgress
+from coordinator.api.v1.metrics_pb2 import CapacityIndicator, GetCapacityResponse
 from coordinator.api.v1.scaling_pb2 import DemandForecast, GetScalingStatusResponse, ScalingStatus
 from coordinator.api.v1.scaling_types_pb2 import ScalingDecision
-from coordinator.api.v1.types_pb2 import MOVE_PHASE_COPYING, Move, Shard
+from coordinator.api.v1.types_pb2 import MOVE_PHASE_COPYING, Event, Move, Shard
 from coordinator.client import AsyncClusterClient
 from coordinator.model import SystemClock
 from coordinator.tokens.model import Token
@@ -82,3 +85,53 @@ async def test_a_copy_in_progress_and_a_forecast() -> None:
     scaling = await render(pages["/scaling"], cluster, cache)
     assert "12 busy slots in 15 minutes" in scaling
     assert "The provisioner is failing: no engine" in scaling
+
+
+def quiet_cluster(log: list[Event]) -> AsyncMock:
+    """Return a client that has an event log and no other data for the overview."""
+
+    async def events(latest: int, kind: str) -> AsyncIterator[Event]:
+        for event in [each for each in log if kind in ("", each.kind)][-latest:]:
+            yield event
+
+    cluster = AsyncMock(events=events)
+    for read in (cluster.status, cluster.pools.list, cluster.bottlenecks.list, cluster.metrics.capacity):
+        read.return_value = None
+    cluster.alerts.list.return_value = cluster.alerts.rules.return_value = None
+    cluster.metrics.current.return_value = cluster.metrics.query.return_value = {}
+    return cluster
+
+
+async def render_path(path: str, cluster: AsyncClusterClient) -> str:
+    return await render(next(page for page in PAGES if page.path == path), cluster, ReadCache(SystemClock()))
+
+
+async def test_cron_launches_do_not_hide_decisions() -> None:
+    """A decision stays on the overview after any number of routine events."""
+    log = [Event(kind="move", subject="8", message="done: added replica on w1"), *[Event(kind="launch")] * 2_000]
+    assert "Move 8: done: added replica on w1" in await render_path("/", quiet_cluster(log))
+
+
+async def test_a_capacity_emergency_has_a_cause_and_a_next_step() -> None:
+    """The health card names only the metrics behind its verdict."""
+    cluster = quiet_cluster([])
+    cluster.metrics.capacity.return_value = GetCapacityResponse(
+        level="emergency",
+        indicators=[
+            CapacityIndicator(metric="error_rate", title=title, unit="%", value=40, level=level, thresholds=[1])
+            for title, level in (("Error rate", "emergency"), ("Disk usage", "ok"))
+        ],
+    )
+    text = await render_path("/", cluster)
+    assert "Error rate is 40%" in text
+    assert "Disk usage is" not in text
+    assert "Next: run" in text
+
+
+@pytest.mark.parametrize("path", ["/", "/alerts"])
+async def test_commands_in_an_alert_are_shown_as_code(path: str) -> None:
+    """The built-in rules quote commands with backticks."""
+    cluster = quiet_cluster([])
+    cluster.alerts.list.return_value = alerts = ListAlertsResponse()
+    alerts.alerts.add(state="firing", summary="See `clusterctl <health>`.")
+    assert "<code>clusterctl &lt;health&gt;</code>" in await render_path(path, cluster)
