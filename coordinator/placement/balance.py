@@ -161,6 +161,16 @@ class _Balancer:
     def _explain(self) -> None:
         """Record why each remaining worker is outside its band."""
         projection = self._projection
+        stalled = [
+            name
+            for name in sorted(projection.stalled)
+            if name in projection.eligible and projection.load[name] < projection.bands[name].low
+        ]
+        for name in stalled:
+            projection.refusals.add(
+                f"{name} receives no shards because the last copy to it stalled; check its address and disk with "
+                "`clusterctl doctor`, and see `clusterctl events`"
+            )
         total = sum(projection.load[name] for name in projection.eligible)
         if total < sum(projection.bands[name].low for name in projection.eligible):
             return
@@ -188,5 +198,7 @@ class _Balancer:
             what = f"{len(unbalanced)} workers ({format_names(unbalanced)}) are outside their load bounds"
         if cooldown or busy_workers:
             projection.refusals.defer(f"{what}: {cooldown or 'other moves must finish first'}")
+        elif stalled:
+            projection.refusals.defer(f"{what}: waiting for {format_names(stalled)}")
         else:
             projection.refusals.add(f"{what}: every move would break a rule or another worker's bound")

@@ -276,6 +276,21 @@ def test_who_took_nothing_of_a_copy_is_passed_over() -> None:
     assert start.target == lost
 
 
+def test_a_new_worker_that_receives_no_copy_is_named() -> None:
+    """The plan blames a worker that its peers cannot reach, not the workers that stay overloaded because of it."""
+    scene = Scene()
+    scene.assign_all("w1", "w2")
+    scene.settle(scene.advance(0.1))
+    scene.stalls.note(scene.now, "w3")
+    scene.come("w3")
+    assert scene.advance(0.2) == []
+    plan = scene.balance.plan()
+    assert plan is not None
+    [problem] = set(plan.refusals) - set(plan.deferred)
+    assert problem.startswith("w3 receives no shards")
+    assert "clusterctl doctor" in problem
+
+
 def test_a_shard_that_cannot_be_read_waits_alone() -> None:
     """Its repair is put off for a while, with the reason; that of another shard goes to the same worker at once."""
     scene = Scene()
