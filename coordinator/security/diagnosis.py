@@ -14,6 +14,8 @@ from coordinator.security.credentials import Credentials
 from coordinator.security.tls import reason_of
 
 PROBE_TIMEOUT_S = 1.0
+UNKNOWN_ISSUER = 20
+"""OpenSSL's X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT_LOCALLY."""
 
 
 def tls_problem(address: str, credentials: Credentials | None, role: Role = Role.MASTER) -> str:
@@ -42,6 +44,11 @@ def _handshake_problem(connection: socket.socket, credentials: Credentials | Non
             # In TLS 1.3 a client learns that its certificate was rejected only after its handshake completes.
             return "" if tls.recv(1) else "the server closed the connection; it may have rejected our certificate"
     except ssl.SSLError as error:
+        if isinstance(error, ssl.SSLCertVerificationError) and error.verify_code == UNKNOWN_ISSUER:
+            return (
+                f"peer certificate not accepted: its CA is not in {credentials.files.ca}; use this cluster's "
+                "certificates, or get new ones with `clusterctl certs issue` after a CA rotation"
+            )
         return reason_of(error)
     except TimeoutError:
         return ""

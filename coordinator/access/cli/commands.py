@@ -42,6 +42,8 @@ def revoke(session: Session, role: str, identifier: str) -> None:
     Its calls are refused and its open streams end. A revoked daemon is cut off until it gets a new certificate, so
     revoke one master at a time. Certificates issued later are valid.
 
+    The cluster keeps no list of issued certificates, so a mistyped role or ID is accepted and revokes nothing.
+
     \b
     Examples:
       clusterctl certs revoke --role operator --id ann
@@ -55,6 +57,7 @@ def revoke(session: Session, role: str, identifier: str) -> None:
         skipped = (identifier,) if Role(role) in certificates.DAEMON_ROLES else ()
         pending = wait_for_daemons(client, lambda each: each.revoked_unix_ms >= revoked_ms, CONFIRM_TIMEOUT_S, skipped)
     lines = [f"warning: not confirmed by {each}" for each in pending] or ["All daemons refuse them."]
+    lines.append("Check the role and ID: the cluster cannot tell whether this holder has any certificates.")
     session.show(
         {"role": role, "id": identifier, "unconfirmed": [*pending]},
         lambda: "\n".join([f"Revoked the certificates of {role}/{identifier}.", *lines]),
@@ -73,9 +76,12 @@ def rotate(session: Session, step: str, skip: tuple[str, ...]) -> None:
     Run all three steps on one machine, whose certificate directory receives the new CA's key. Each step waits for all
     daemons and can be repeated. Masters that have authority.key receive the new key too.
 
+    Every other client must run `certs refresh` between start and switch. Otherwise it cannot connect after switch.
+
     \b
     Examples:
       clusterctl certs rotate start       create a CA and trust both
+      clusterctl certs refresh            with every other client certificate
       clusterctl certs rotate switch      renew the daemons' certificates with it
       clusterctl certs rotate finish      stop trusting the old CA
     """

@@ -46,9 +46,13 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 def test_rotation_under_load(cluster: LocalCluster, tmp_path: Path) -> None:
-    """No request of a long-running client fails, and afterwards only the new CA is accepted."""
+    """No request of a long-running client fails, and afterwards only the new CA is accepted.
+
+    A client that missed `certs refresh` is told why it cannot connect, and can catch up before `finish`.
+    """
     addresses, done = [master.grpc_address for master in cluster.config.masters], threading.Event()
     service, outdated = (certify(cluster, tmp_path / name, Role.SERVICE, name) for name in ("web", "outdated"))
+    certify(cluster, tmp_path / "missed", Role.OPERATOR, "missed")
     old_key = (cluster.certificates / "authority.key").read_bytes()
 
     def send_requests() -> int:
@@ -70,9 +74,15 @@ def test_rotation_under_load(cluster: LocalCluster, tmp_path: Path) -> None:
                 clusterctl(cluster, f"certs rotate {step}")
             assert "rotate switch" in clusterctl(cluster, "certs rotate finish", exit_code=1)
             clusterctl(cluster, f"--certificate-directory {tmp_path / 'web'} certs refresh")
-            for step in ("switch", "switch", "finish", "finish"):
+            clusterctl(cluster, "certs rotate switch")
+            as_late = f"--certificate-directory {tmp_path / 'missed'}"
+            assert "after a CA rotation" in " ".join(clusterctl(cluster, f"{as_late} status", exit_code=1).split())
+            shutil.copy(cluster.certificates / "authority.crt", tmp_path / "missed")
+            clusterctl(cluster, f"{as_late} certs refresh")
+            for step in ("switch", "finish", "finish"):
                 clusterctl(cluster, f"certs rotate {step}")
             cluster.wait_ready()
+            clusterctl(cluster, f"{as_late} nodes list")
         finally:
             done.set()
         assert load.result()
