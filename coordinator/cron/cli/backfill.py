@@ -36,6 +36,8 @@ def backfill(session: Session, job: str, from_ms: int, to_ms: int, rerun: bool, 
     LAUNCH_SCHEDULED_AT, plus a fraction of a second that makes the launch unique. A time that is no longer in the
     history (see `cron keep`) counts as not run.
 
+    Times without a UTC offset are in this machine's time zone, not the job's. A date means its first moment, 00:00.
+
     \b
     Example:
       clusterctl cron backfill nightly_report --from 2026-11-01 --to 2026-11-08

@@ -32,7 +32,8 @@ def convert_manifests(documents: Iterable[Any], time_zone: str) -> Conversion:
     for number, manifest in enumerate(manifests, start=1):
         location = f"manifest {number}"
         try:
-            location = f"{manifest['kind']} {manifest['metadata']['name']}"
+            name, namespace = manifest["metadata"]["name"], manifest["metadata"].get("namespace")
+            location = f"{manifest['kind']} {f'{namespace}/' if namespace else ''}{name}"
             job, ignored = _convert(manifest, time_zone)
             conversion.add(location, job)
         except ValueError as error:

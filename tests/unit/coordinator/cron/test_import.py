@@ -122,7 +122,9 @@ def test_a_kubernetes_cron_job_is_converted(tmp_path: Path) -> None:
     assert (job.id, job.schedule, job.time_zone) == ("billing-report", "5-59/20 3 1-31/2 * MON", "Asia/Tokyo")
     assert job.command == ("report", "full", "$(MODE)")
     assert (job.overlap, job.attempts_max, result.exit_code) == (OverlapPolicy.CANCEL_PREVIOUS, 2, 0)
-    assert "without volumes, image, the variable KEY" in result.stderr
+    assert "CronJob billing/report: the command runs on a worker without volumes, image, the variable KEY" in (
+        result.stderr
+    )
 
 
 @pytest.mark.parametrize(
