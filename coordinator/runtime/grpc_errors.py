@@ -7,6 +7,7 @@ receives INTERNAL and an id that identifies the traceback in the log.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import secrets
 import time
@@ -68,9 +69,13 @@ def log_internal_error(error: BaseException, where: str) -> CoordinatorError:
 
 
 async def abort(context: Context, error: CoordinatorError) -> None:
-    """End the call with the status and detail of `error`. Always raises `grpc.aio.AbortError`."""
+    """End the call with the status and detail of `error`. Always raises `grpc.aio.AbortError` or CancelledError."""
     trailing = ((ERROR_METADATA, encode_error(error).SerializeToString()),)
-    await context.abort(error_status(error), str(error), trailing)
+    try:
+        await context.abort(error_status(error), str(error), trailing)
+    except aio.InternalError:
+        # The call has already expired or been cancelled. gRPC would log any other exception with a traceback.
+        raise asyncio.CancelledError from None
 
 
 class ErrorInterceptor(aio.ServerInterceptor):
