@@ -147,7 +147,16 @@ def start(service_id: str) -> None:
     """Start a service unless it is running."""
     running = (winerror.ERROR_SERVICE_ALREADY_RUNNING,)
     with open_service(service_id) as handle, os_errors(service_name(service_id), ignore=running):
-        win32service.StartService(handle, None)
+        deadline_s = time.monotonic() + TRANSITION_TIMEOUT_S
+        while True:
+            try:
+                win32service.StartService(handle, None)
+                return
+            except win32service.error as error:
+                # The service database can be locked while another service starts.
+                if error.winerror != winerror.ERROR_SERVICE_DATABASE_LOCKED or time.monotonic() >= deadline_s:
+                    raise
+            time.sleep(POLL_S)
 
 
 def reload(service_id: str) -> None:

@@ -89,6 +89,7 @@ def test_a_stopping_worker_service_hands_off_its_shards(client: ClusterClient) -
     wait_until(lambda: any(each.primary == "w2" for each in client.shards.list().shards), WAIT_S, "w2 is a primary")
     assert chat(client, "bob").startswith("Message 1:")
     assert run(["service", "install", "worker", "--id", "w2"]) == 1
+    wait_until(lambda: all(len(each.in_sync) == 2 for each in client.shards.list().shards), WAIT_S, "w1 is in sync")
     clusterctl("service", "stop", "w2")
     assert "worker w2 ended: left" in log_of("w2")
     assert {shard.primary for shard in client.shards.list().shards} == {"w1"}
