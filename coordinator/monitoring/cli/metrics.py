@@ -124,6 +124,8 @@ def query(
     unit, step_s = find_metric(metric, scope).unit, parse_duration_s(step or "0s")
     if step_s is None:
         raise click.BadParameter(f'{step!r} is not a duration; use "10s", "5m" or "1d"', param_hint="--step")
+    if since and since > (until or now_unix_ms()):
+        raise click.UsageError("--since is later than --until, which defaults to now; give an earlier time")
     if as_csv and not step_s and not selection["by"] and since and (until or now_unix_ms()) - since > _LONG_RANGE_MS:
         step_s = 60  # Longer means would hide the peaks from `scale simulate`.
     found = session.client().metrics.query(
