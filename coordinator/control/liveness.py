@@ -91,8 +91,12 @@ def responsive_workers(
 
     When one worker becomes suspect, another that stopped at the same moment has been silent for at least `suspect_s`
     minus one heartbeat interval. That is at least `suspect_s / 2`, so it is excluded.
+
+    A stateless worker's heartbeat may be overdue by the same time as any other's. With a longer allowance, a stalled
+    fleet would not count as late (damping.py) until its shard holders had been suspected.
     """
-    silence_s_max = {kind: settings.for_worker(kind).suspect_s / 2 for kind in (False, True)}
+    overdue_s_max = settings.suspect_s / 2 - settings.heartbeat_s
+    silence_s_max = {False: settings.suspect_s / 2, True: settings.for_worker(True).heartbeat_s + overdue_s_max}
     return frozenset(
         node_id
         for node_id, liveness in records.items()

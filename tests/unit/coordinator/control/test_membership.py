@@ -380,7 +380,7 @@ def test_a_stateless_worker_has_slower_timers_and_the_same_lease() -> None:
     assert (welcome.heartbeat_s, welcome.session_lease_s) == (2.0, 10.0)
     scene.settle(scene.tell(heartbeat(1, "w1")))
     heard_at = scene.now
-    assert scene.membership.responsive(Monotonic(heard_at + 2.5)) == {"w1"}
+    assert scene.membership.responsive(Monotonic(heard_at + 2.2)) == {"w1"}
     for operation, silence_s in (("suspect_node", 6.0), ("expire_node", LEASE_S)):
         actions = scene.advance_until_proposal()
         assert operations(actions) == [operation]
@@ -394,3 +394,19 @@ def test_stateless_timers_fit_in_the_lease(heartbeat_s: float, suspect_s: float,
     timers = SessionSettings(heartbeat_s, lease_s, suspect_s).for_worker(is_stateless=True)
     assert heartbeat_s <= timers.heartbeat_s <= lease_s / 3
     assert 2 * timers.heartbeat_s <= timers.suspect_s < lease_s
+
+
+def test_overdue_stateless_workers_damp_the_failover_of_the_others() -> None:
+    """When a whole fleet stalls, its stateless majority counts as late before the first shard holder is suspected."""
+    scene = Scene()
+    for session in range(1, 21):
+        greeting = hello(f"s{session}")
+        greeting.node.is_stateless = True
+        scene.settle(scene.tell(SessionOpened(session, greeting)))
+        scene.settle(scene.tell(heartbeat(session, f"s{session}")))
+        scene.settle(scene.advance(0.1))  # Spread the heartbeats over their interval of 2 s.
+        if session == 16:
+            scene.join(21, "w1")
+    for _ in range(16):
+        assert operations(scene.advance(0.1)) == []
+    assert scene.membership.damping.is_active(scene.now)
