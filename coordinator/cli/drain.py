@@ -1,8 +1,8 @@
 """Track a draining worker. Its shards and jobs move away; its tasks and cron runs finish in place.
 
 A draining worker gets no launches while another worker is available, and none at all once it owns no jobs. Launches
-committed before that are due within a second. The worker is therefore empty only if nothing is running SETTLE_S after
-its last job has moved. Likewise, a task may still be on its way when the worker stops accepting tasks.
+committed before that are due within a second. The worker is therefore empty only if a heartbeat reports no runs SETTLE_S
+after its last job has moved. Likewise, a task may still be on its way when the worker stops accepting tasks.
 """
 
 from __future__ import annotations
@@ -101,7 +101,8 @@ class DrainMonitor:
             self._refresh(count)
         if runs := "; ".join(filter(None, [_tasks_text(view), self._runs_text()])):
             return f"{self._node_id}: {runs}"
-        is_settled = now_s >= self._jobless_since_s + SETTLE_S
+        reported_at_s = now_s - (max(0, view.heartbeat_age_ms) / 1_000 if view.connected else 0)
+        is_settled = reported_at_s >= self._jobless_since_s + SETTLE_S
         return None if is_settled else f"{self._node_id}: no shards and no jobs left; a run may be about to begin"
 
     def left_behind(self) -> str:

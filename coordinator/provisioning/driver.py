@@ -96,7 +96,10 @@ class _PoolDriver:
         self._scope = scope
         self._provisioner = provisioner
         settings = scope.settings
-        self._planner = PoolPlanner(scope.pool, settings.start_timeout_s, settings.app, scope.config.worker.app)
+        heartbeat_s = scope.config.session.for_worker(is_stateless=True).heartbeat_s
+        self._planner = PoolPlanner(
+            scope.pool, settings.start_timeout_s, settings.app, scope.config.worker.app, heartbeat_s=heartbeat_s
+        )
         self._starts, self._stops, self._lists = Calls[None](), Calls[None](), Calls[Mapping[str, str]]()
         self._listed: Mapping[str, str] | None = None
         self._listed_at_s = -math.inf

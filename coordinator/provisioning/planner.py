@@ -8,8 +8,8 @@
 Invariants
 1. An id is started at most once, by the leader that committed its record. A crashed instance gets a successor with a
    new id. Every plan is a compare-and-set on the pool's revision, so two leaders cannot fill the same vacancy.
-2. A worker that may hold tasks is stopped only after it has reported for IDLE_MS that it runs none and accepts none.
-   Missing reports never count as idle.
+2. A worker that may hold tasks is stopped only after it has reported that it runs none and accepts none, for
+   IDLE_MS plus one heartbeat interval. Missing reports never count as idle.
 3. Membership outranks the provisioner's list. An unlisted worker with a session may be on the previous leader's
    machine. It stays in service, and is later stopped by eviction from the cluster.
 """
@@ -22,6 +22,7 @@ from dataclasses import dataclass, field, replace
 
 from coordinator.api.v1.provisioning_types_pb2 import UpdateInstances
 from coordinator.api.v1.session_pb2 import NodeMetrics
+from coordinator.config.settings import SessionSettings
 from coordinator.enrolment.machine import ENROLMENTS
 from coordinator.machine.shard_index import shards_naming
 from coordinator.machine.state import State
@@ -32,8 +33,8 @@ from coordinator.provisioning.status import unmanaged_instances
 from coordinator.runtime.backoff import backoff_s
 from coordinator.tasks.catalog import INSTANCES
 
-IDLE_MS = 1_500
-"""Covers an assignment that was in transit when the worker began to drain, and the heartbeat that reports it."""
+IDLE_MS = 1_000
+"""Covers an assignment that was in transit when the worker began to drain. Reporting it takes a heartbeat interval."""
 STABLE_MS = 30_000
 """A crash sooner than this after becoming ready counts as a failed start."""
 UNLISTED_MS = 30_000
@@ -77,6 +78,7 @@ class PoolPlanner:
     app: str = ""
     default_app: str = ""
     new_id: Callable[[str], str] = new_instance_id
+    heartbeat_s: float = SessionSettings().for_worker(is_stateless=True).heartbeat_s
     idle_since_ms: dict[str, int] = field(default_factory=dict)
 
     def plan(self, state: State, desired: int, seen: Observation, now_ms: int) -> Plan:
@@ -159,7 +161,7 @@ class _Round:
         node, exit_reason = self._member(row.id), self._listed.get(row.id)
         if row.phase is Phase.DRAINING:
             idle_ms = self._now_ms - self._planner.idle_since_ms.get(row.id, self._now_ms)
-            if node is None or exit_reason or idle_ms >= IDLE_MS:
+            if node is None or exit_reason or idle_ms >= IDLE_MS + 1_000 * self._planner.heartbeat_s:
                 self._move(row, Phase.STOPPING, row.reason)
             elif not node.drain_requested:
                 self._put(row)  # Requests the drain again.

@@ -37,6 +37,7 @@ class PlayedCluster:
         """How many runs the worker says that it has, if not those."""
         self.looks = 0
         self.tasks, self.accepts_tasks = 0, False
+        self.heartbeat_age_ms = 0
 
     def close(self) -> None:
         """Nothing to end."""
@@ -50,6 +51,7 @@ class PlayedCluster:
         node = types_pb2.Node(id="w1", state=types_pb2.NODE_STATE_DRAINING, drain_requested=True)
         view = cluster_pb2.NodeView(node=node, replicas=self.shards, connected=True)
         view.metrics.running_launches = len(self.running) if self.counted is None else self.counted
+        view.heartbeat_age_ms = self.heartbeat_age_ms
         view.metrics.running_tasks, view.metrics.accepts_tasks = self.tasks, self.accepts_tasks
         return cluster_pb2.ListNodesResponse(nodes=[view])
 
@@ -113,6 +115,17 @@ def test_a_drain_waits_for_tasks() -> None:
     assert monitor.left() == "w1: tasks left: 2"
     assert monitor.left_behind() == "tasks left: 2; if w1 is stopped now, its tasks are interrupted"
     cluster.tasks = 0
+    assert monitor.left() is None
+
+
+def test_a_drain_waits_for_a_later_heartbeat() -> None:
+    """A stateless worker reports every 2 s, so its first idle heartbeat may miss a task that was on its way."""
+    cluster, now_s = PlayedCluster(), [0.0]
+    monitor = DrainMonitor(cluster, "w1", now=lambda: now_s[0])  # type: ignore[arg-type]
+    assert monitor.left() is not None
+    now_s[0], cluster.heartbeat_age_ms = 1.9, 1_900
+    assert monitor.left() is not None
+    now_s[0], cluster.heartbeat_age_ms = 2.1, 100
     assert monitor.left() is None
 
 

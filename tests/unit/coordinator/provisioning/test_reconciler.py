@@ -100,6 +100,16 @@ def test_five_shrink_to_three_while_two_are_busy() -> None:
     assert len(fleet.started) == 5
 
 
+def test_an_instance_is_not_stopped_on_one_heartbeat() -> None:
+    """With the default interval of 2 s, the first idle heartbeat may miss a task that was on its way."""
+    fleet = Fleet(1)
+    fleet.converge(0, 1)
+    seen, planner = Observation(fleet.metrics.get, fleet.listed), PoolPlanner("gpt", 60)
+    for elapsed_ms in (0, 2_000):
+        assert planner.plan(fleet.state, 0, seen, fleet.time_ms + elapsed_ms).stop == ()
+    assert planner.plan(fleet.state, 0, seen, fleet.time_ms + 3_000).stop == tuple(fleet.started)
+
+
 @pytest.mark.parametrize("outcome", ["crash", "hang", "lost"])
 def test_failed_starts_back_off_across_leaders(outcome: str) -> None:
     """While new instances fail, old ones stay and retries are single and rare. The pool recovers afterwards."""
