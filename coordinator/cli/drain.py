@@ -1,8 +1,8 @@
 """Track a draining worker. Its shards and jobs move away; its tasks and cron runs finish in place.
 
 A draining worker gets no launches while another worker is available, and none at all once it owns no jobs. Launches
-committed before that are due within a second. The worker is therefore empty only if a heartbeat reports no runs SETTLE_S
-after its last job has moved. Likewise, a task may still be on its way when the worker stops accepting tasks.
+committed before that are due within a second. The worker is therefore empty only if a heartbeat reports no runs
+SETTLE_S after its last job has moved. Likewise, a task may still be on its way when the worker stops accepting tasks.
 """
 
 from __future__ import annotations
