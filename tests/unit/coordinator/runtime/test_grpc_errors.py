@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import grpc
 import pytest
@@ -16,7 +17,7 @@ from coordinator.client.channels import MESSAGE_BYTES_MAX, channel_options, serv
 from coordinator.client.errors import detail_of, error_of, error_of_detail
 from coordinator.model import errors
 from coordinator.model.errors import CoordinatorError, NotLeader, RefusalReason, Refused
-from coordinator.runtime.grpc_errors import ErrorInterceptor, encode_error
+from coordinator.runtime.grpc_errors import ErrorInterceptor, abort, encode_error
 
 SECRET = "password=hunter2"
 Ended = list[tuple[str, str]]
@@ -217,29 +218,7 @@ async def test_a_message_above_the_limit_is_not_asked_for_again(direction: str) 
     assert "ask or send less at once" in str(rebuilt)
 
 
-async def test_an_error_for_an_ended_call_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
-    """An overloaded server often fails a call after gRPC has ended it. That is not a fault of the server."""
-    handled = asyncio.Event()
-
-    async def stall(request: bytes, context: Any) -> bytes:
-        task = asyncio.current_task()
-        assert task is not None
-        task.add_done_callback(lambda _: handled.set())
-        call.cancel()
-        with suppress(asyncio.CancelledError):  # In the real race, the cancellation arrives after the error.
-            await asyncio.Event().wait()
-        raise errors.TimedOut("too late")
-
-    server = aio.server(interceptors=(ErrorInterceptor(),))
-    server.add_generic_rpc_handlers(
-        (grpc.method_handlers_generic_handler("t", {"stall": grpc.unary_unary_rpc_method_handler(stall)}),)
-    )
-    port = server.add_insecure_port("127.0.0.1:0")
-    await server.start()
-    try:
-        async with aio.insecure_channel(f"127.0.0.1:{port}") as channel:
-            call = _call(channel.unary_unary("/t/stall"))
-            await handled.wait()
-    finally:
-        await server.stop(None)
-    assert [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR] == []
+async def test_an_error_for_an_ended_call_becomes_a_cancellation() -> None:
+    """gRPC would log a traceback. A real server does so only in a race with the deadline, so the context is a mock."""
+    with pytest.raises(asyncio.CancelledError):
+        await abort(Mock(abort=AsyncMock(side_effect=aio.InternalError())), errors.TimedOut("too late"))
