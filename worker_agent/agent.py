@@ -98,8 +98,10 @@ class WorkerAgent:
         self._settings = settings
         self._clock = clock or SystemClock()
         self._rng = rng or random.Random()
-        self._session_timeouts = times
         self._heartbeat_s = config.session.for_worker(settings.stateless).heartbeat_s
+        self._slowdown = self._heartbeat_s / config.session.heartbeat_s
+        """Above 1 for a stateless worker."""
+        self._session_timeouts = times or SessionTimeouts().slowed(self._slowdown)
         self._accepted_cluster_id = accepted_cluster_id
         self._directory = Path(config.data_directory) / settings.id
         self._assignment_path = self._directory / ASSIGNMENT_FILE
@@ -406,9 +408,8 @@ class WorkerAgent:
 
     async def _report_shard_stats(self) -> None:
         """Report shard statistics to the leader periodically."""
-        slowdown = self._heartbeat_s / self._config.session.heartbeat_s
         while True:
-            await asyncio.sleep(slowdown * STATS_INTERVAL_S)
+            await asyncio.sleep(self._slowdown * STATS_INTERVAL_S)
             self._driver.report_stats(await self._shards.stats())
 
     @property

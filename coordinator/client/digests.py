@@ -1,7 +1,8 @@
 """Digests of the data that workers cache, as announced by the leader in every lease grant.
 
-A cache whose digest matches skips its polls, so an idle worker sends the masters only heartbeats. When grants stop, or
-a client has no session at all, nothing is confirmed and every cache polls at its own interval.
+A cache whose digest matches skips its polls, so an idle worker sends the masters only heartbeats. When grants stop,
+polling resumes with exponential backoff. All workers lose their sessions together in an election, and polls at the full
+rate would keep the new leader overloaded. A client that has never had a grant polls at a fixed interval.
 """
 
 from __future__ import annotations
@@ -16,36 +17,43 @@ CATALOG = "catalog"
 QUOTA_POLICY = "quota_policy"
 TOKENS = "tokens"
 
-GRANT_DELAY_S_MAX = 1.0
-"""How late the next grant may be before polling resumes."""
+GRANT_DELAY_S_MAX = 10.0
+ACCESS_GRANT_DELAY_S_MAX = 2.0
+"""How late the next grant may be before polling resumes. Certificate revocations are the most urgent."""
+BACKOFF_S_MAX = 30.0
 
 
 class LeaderDigests:
-    """The latest announcement. Bound to one event loop."""
+    """The latest announcement. Bound to one event loop, whose clock all times use."""
 
     def __init__(self) -> None:
         self._digests: dict[str, bytes] = {}
-        self._valid_until_s = -math.inf
+        self._grant_due_s = math.inf
         self._listeners: set[Callable[[], None]] = set()
 
     def announce(self, digests: Mapping[str, bytes], heartbeat_s: float) -> None:
         """Record the digests of a lease grant. The next grant is expected after `heartbeat_s`."""
         self._digests = dict(digests)
-        self._valid_until_s = asyncio.get_running_loop().time() + heartbeat_s + GRANT_DELAY_S_MAX
+        self._grant_due_s = asyncio.get_running_loop().time() + heartbeat_s
         for listener in self._listeners:
             listener()
 
-    def confirmed_until_s(self, name: str, digest: bytes | None) -> float:
-        """Return the event loop time until which a cache with this digest needs no poll."""
-        return self._valid_until_s if digest and self._digests.get(name) == digest else -math.inf
+    def next_poll_s(self, name: str, digest: bytes | None, polled_at_s: float, interval_s: float) -> float:
+        """Return when the cache `name`, which holds `digest`, is due for its next poll."""
+        overdue_s = polled_at_s - self._grant_due_s
+        due_s = polled_at_s + max(interval_s, min(overdue_s, BACKOFF_S_MAX))
+        if not digest or self._digests.get(name) != digest:
+            return due_s
+        delay_s_max = ACCESS_GRANT_DELAY_S_MAX if name == ACCESS_POLICY else GRANT_DELAY_S_MAX
+        return max(due_s, self._grant_due_s + delay_s_max)
 
     async def wait_for_poll(self, name: str, digest: bytes | None, interval_s: float, wanted: asyncio.Event) -> None:
-        """Wait for `interval_s`, and then while the leader confirms `digest`. End early once `wanted` is set."""
-        earliest_s = asyncio.get_running_loop().time() + interval_s
+        """After a poll, wait until the next one is due or `wanted` is set."""
+        polled_at_s = asyncio.get_running_loop().time()
 
         def reschedule() -> None:
             if not timeout.expired():
-                timeout.reschedule(max(earliest_s, self.confirmed_until_s(name, digest)))
+                timeout.reschedule(self.next_poll_s(name, digest, polled_at_s, interval_s))
 
         with suppress(TimeoutError):
             async with asyncio.timeout(None) as timeout:

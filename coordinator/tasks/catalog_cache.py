@@ -44,8 +44,7 @@ class CatalogCache:
         if self._version is None:
             return await self.refresh()
         now_s = asyncio.get_running_loop().time()
-        confirmed_until_s = self._masters.digests.confirmed_until_s(CATALOG, self._digest)
-        if now_s > max(self._fetched_at_s + AGE_S_MAX, confirmed_until_s):
+        if now_s > self._masters.digests.next_poll_s(CATALOG, self._digest, self._fetched_at_s, AGE_S_MAX):
             self._start_fetch()
         # A fetch that started before this call may miss a registration that the caller has seen.
         while not is_complete(self.current):

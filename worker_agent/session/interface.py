@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from coordinator.api.v1 import session_pb2
 from coordinator.model import Monotonic
@@ -41,6 +41,16 @@ class SessionTimeouts:
     reads its pending messages first."""
     resend_s: float = 5.0
     """Interval for resending unacknowledged launch reports."""
+
+    def slowed(self, factor: float) -> SessionTimeouts:
+        """Return timeouts that reconnect `factor` times more slowly. Each attempt costs a TLS handshake."""
+        return replace(
+            self,
+            connect_s=factor * self.connect_s,
+            welcome_s=factor * self.welcome_s,
+            backoff_s_min=factor * self.backoff_s_min,
+            backoff_s_max=factor * self.backoff_s_max,
+        )
 
 
 # Events

@@ -28,3 +28,16 @@ async def test_a_confirmed_cache_waits_until_something_happens(ending: str, monk
         case "silence":
             leader.announce({TOKENS: b"1"}, 0)
     await waiting
+
+
+async def test_polls_back_off_while_there_is_no_leader() -> None:
+    """The intervals double up to a limit, and the next grant restores the normal one."""
+    leader, intervals_s = LeaderDigests(), []
+    polled_at_s = asyncio.get_running_loop().time()
+    leader.announce({}, 0)
+    for _ in range(7):
+        intervals_s.append(leader.next_poll_s(TOKENS, b"1", polled_at_s, 2) - polled_at_s)
+        polled_at_s += intervals_s[-1]
+    assert intervals_s == pytest.approx([2, 2, 4, 8, 16, 30, 30], abs=1.9)
+    leader.announce({}, FOREVER_S)
+    assert leader.next_poll_s(TOKENS, b"1", polled_at_s, 2) == polled_at_s + 2
