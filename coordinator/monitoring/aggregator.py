@@ -72,7 +72,7 @@ class Aggregator:
         self._interval_s = config.monitoring.interval_s
         self._stale_s = max(STALE_S_MIN, STALE_REPORTS * config.session.heartbeat_s)
         slowest = config.session.for_worker(is_stateless=True)
-        self._worker_stale_s = max(STALE_S_MIN, STALE_REPORTS * slowest.heartbeat_s)
+        self._stateless_stale_s = max(STALE_S_MIN, STALE_REPORTS * slowest.heartbeat_s)
         self._workers: defaultdict[str, _Worker] = defaultdict(_Worker)
         self._partitions: dict[str, _Partition] = {}
         self._published: dict[Subject, dict[str, float]] = {}
@@ -103,7 +103,7 @@ class Aggregator:
 
     def snapshot(self, state: State, now_s: float) -> Snapshot:
         """Compute the current values."""
-        self._drop_stale(now_s)
+        self._drop_stale(state, now_s)
         self._update_instances(state)
         partitions = {
             pool.name: pool_partitions(pool.name, pool.partitions) for pool in catalog.POOLS.of(state).values()
@@ -129,14 +129,15 @@ class Aggregator:
         self._complete_cluster(snapshot["cluster"][""], list(snapshot["pool"].values()), state)
         return snapshot
 
-    def _drop_stale(self, now_s: float) -> None:
+    def _drop_stale(self, state: State, now_s: float) -> None:
         heard_s = now_s - self._stale_s
-        sampled_s = heard_s - STALE_REPORTS * self._interval_s
         self._partitions = {name: each for name, each in self._partitions.items() if each.heard_at_s >= heard_s}
         for name, worker in list(self._workers.items()):
-            if worker.heard_at_s < now_s - self._worker_stale_s:
+            node = state.nodes.get(name)
+            cutoff_s = now_s - self._stateless_stale_s if node is not None and node.is_stateless else heard_s
+            if worker.heard_at_s < cutoff_s:
                 del self._workers[name]
-            elif worker.sampled_at_s < sampled_s:
+            elif worker.sampled_at_s < cutoff_s - STALE_REPORTS * self._interval_s:
                 worker.own, worker.by_pool = Sample(), {}
 
     def _update_instances(self, state: State) -> None:

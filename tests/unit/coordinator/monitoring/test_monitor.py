@@ -81,6 +81,15 @@ def test_silent_workers_and_stuck_samplers_become_no_data(leader: Leader) -> Non
         leader.check(A, cpu_percent=expected)
 
 
+def test_a_stateless_worker_may_be_silent_for_three_of_its_longer_heartbeats(leader: Leader) -> None:
+    stateless = replace(leader.state.nodes["w1"], is_stateless=True)
+    leader.state = replace(leader.state, nodes=leader.state.nodes.set("w1", stateless))
+    leader.report("w1", cpu_percent=90)
+    for seconds, expected in ((5, 90), (2, None)):
+        leader.clock.advance(seconds)
+        leader.check(A, cpu_percent=expected)
+
+
 def test_sums_need_every_partition_and_means_are_weighted(leader: Leader) -> None:
     leader.dispatch("a.0", 1, queue_depth=5, busy_slots=10, slots=10, error_rate=100)
     leader.check(A, demand=None)
