@@ -59,6 +59,8 @@ class MetricsReporter:
             values = await in_thread(sample)
             if round_trips_ms := sorted(self._round_trips_ms):
                 values["network_latency"] = round_trips_ms[len(round_trips_ms) // 2]
+            elif "network_latency" in self.resources:  # Heartbeats can be less frequent than samples.
+                values["network_latency"] = self.resources["network_latency"]
             if expires_ms := self._certificate_expires_ms():
                 values["certificate_days_left"] = (expires_ms - self._clock.wall_ms()) / 1000 / DAY_S
             self._recorded.add([("", "gc_frequency", collections.take(), 1)])
