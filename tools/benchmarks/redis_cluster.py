@@ -27,7 +27,7 @@ from redis.exceptions import RedisClusterException, RedisError
 
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.local_cluster import WaitTimeout, wait_until
-from coordinator.dev.ports import free_ports
+from coordinator.dev.ports import LAST, free_ports
 from tools.benchmarks.state_systems import ATTEMPT_EVERY_S, NotAcknowledged, Store, key_of, user_of
 from tools.dev import debian_package
 from tools.dev.debian_package import Package
@@ -67,10 +67,10 @@ def redis_key(number: int) -> str:
 
 
 def bus_ports(count: int) -> list[int]:
-    """Free ports whose cluster bus, 10,000 above, is a port too."""
+    """Return free ports whose cluster bus, 10,000 above, is also below the ports of outgoing connections."""
     found: list[int] = []
     for _ in range(100):
-        found += [port for port in free_ports(count) if port + BUS_PORT_OFFSET <= 65_535 and port not in found]
+        found += [port for port in free_ports(count) if port + BUS_PORT_OFFSET <= LAST and port not in found]
         if len(found) >= count:
             return found[:count]
     # The system gives ports from a range of its own; where all of that is too high, any below will do.
