@@ -11,7 +11,7 @@ from coordinator.cli.formatting import local_time
 from coordinator.cli.masters import masters_table
 from coordinator.cli.session import Command, Session, pass_session
 from coordinator.cli.table import facts, paragraph
-from coordinator.model.errors import CoordinatorError, IndefiniteError, NoLeader, NotLeader
+from coordinator.model.errors import CoordinatorError, Expired, IndefiniteError, NoLeader, NotLeader, Overloaded
 from coordinator.tasks.cli.formatting import pool_problems
 from coordinator.tasks.summary import PoolSummary
 
@@ -75,7 +75,7 @@ def status(session: Session) -> int:
     client = session.client()
     try:
         response, exit_status = client.status(), 0
-    except (NoLeader, NotLeader, IndefiniteError) as error:
+    except (NoLeader, NotLeader, Expired, Overloaded, IndefiniteError) as error:
         response, exit_status = client.status(consistency=STALE), 1
         response.problems.insert(0, f"{error}; showing one master's view, which may be stale")
     pools: list[PoolSummary] = []

@@ -28,6 +28,7 @@ from coordinator.client.forks import check_not_forked
 from coordinator.client.retry import WAIT_S_FIRST, WAIT_S_MAX, RetryBudget, may_retry
 from coordinator.model.errors import (
     CoordinatorError,
+    Expired,
     IndefiniteError,
     InvalidRequest,
     NotLeader,
@@ -248,6 +249,8 @@ class CallAttempts:
 
     def _remember(self, error: CoordinatorError) -> None:
         """Record an error. A write's indefinite outcome is never replaced by a later error."""
+        if isinstance(error, Expired) and self._best_error is not None:
+            return  # The last attempt often has too little time left. An earlier error names the cause.
         is_indefinite = self._is_mutation and self._best_error is not None and not self._best_error.DEFINITE
         if not isinstance(error, Unreachable) and not is_indefinite:
             self._best_error = error

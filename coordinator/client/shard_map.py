@@ -16,16 +16,9 @@ from dataclasses import dataclass
 from coordinator.api.v1 import cluster_pb2, types_pb2
 from coordinator.client.forks import check_not_forked
 from coordinator.client.masters import Masters
+from coordinator.client.retry import may_retry
 from coordinator.model import check_key, key_hash
-from coordinator.model.errors import (
-    IndefiniteError,
-    InvalidRequest,
-    NoLeader,
-    NotLeader,
-    NotPrimary,
-    TimedOut,
-    Unreachable,
-)
+from coordinator.model.errors import CoordinatorError, IndefiniteError, InvalidRequest, NotPrimary, TimedOut
 
 LEADER_TIMEOUT_S = 0.5
 FETCH_TIMEOUT_S = 2.0
@@ -163,8 +156,12 @@ class ShardMap:
         self._fetched_at_s = loop.time()
         try:
             table = await self._fetch_table(cluster_pb2.CONSISTENCY_LINEARIZABLE, LEADER_TIMEOUT_S)
-        except (NoLeader, NotLeader, TimedOut, Unreachable):
-            table = await self._fetch_table(cluster_pb2.CONSISTENCY_STALE, FETCH_TIMEOUT_S)
+        except CoordinatorError as error:
+            if not may_retry(error):
+                raise
+            # If the first fetch fails, its callers fail too, so it gets the client's whole timeout.
+            timeout_s = FETCH_TIMEOUT_S if self._table is not None else max(FETCH_TIMEOUT_S, self._masters.timeout_s)
+            table = await self._fetch_table(cluster_pb2.CONSISTENCY_STALE, timeout_s)
         if self._table is None or table.generation >= self._table.generation:
             self._table = table
         return self._table

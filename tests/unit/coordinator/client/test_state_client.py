@@ -24,6 +24,7 @@ from coordinator.client import (
     StateClient,
     Write,
     Written,
+    shard_map,
     state_calls,
 )
 from coordinator.client.shard_map import ShardTable
@@ -311,6 +312,17 @@ async def test_without_masters_the_last_map_serves() -> None:
             await c.client.get(ANN, "a", timeout_s=0.3)
         shard.is_serving = True
         assert await c.client.get(ANN, "a")
+
+
+@pytest.mark.parametrize("error", [errors.Expired("too late"), errors.Overloaded("busy"), errors.NoLeader("none")])
+async def test_the_first_call_outlasts_busy_masters(error: CoordinatorError, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The short timeouts of a map fetch do not fail a call that has time left."""
+    monkeypatch.setattr(shard_map, "LEADER_TIMEOUT_S", 0.02)
+    monkeypatch.setattr(shard_map, "FETCH_TIMEOUT_S", 0.02)
+    async with cluster(one_shard()) as c:
+        c.world.error = error
+        asyncio.get_running_loop().call_later(0.2, setattr, c.world, "error", None)
+        assert await c.client.get(ANN, "a") is None
 
 
 async def test_a_client_without_any_master_says_so() -> None:
