@@ -28,6 +28,11 @@ SHARDS_PER_PAUSE_S = 20_000
 """Fetches are at least 50 ms apart, plus 50 ms per 1,000 shards (about 100 kB)."""
 
 
+def stale_timeout_s(masters: Masters, *, is_first: bool) -> float:
+    """Return the timeout of a cache's stale fetch. The first gets the client's, because its callers fail with it."""
+    return max(FETCH_TIMEOUT_S, masters.timeout_s) if is_first else FETCH_TIMEOUT_S
+
+
 @dataclass(frozen=True, slots=True)
 class Target:
     """The location of a user's shard."""
@@ -159,8 +164,7 @@ class ShardMap:
         except CoordinatorError as error:
             if not may_retry(error):
                 raise
-            # If the first fetch fails, its callers fail too, so it gets the client's whole timeout.
-            timeout_s = FETCH_TIMEOUT_S if self._table is not None else max(FETCH_TIMEOUT_S, self._masters.timeout_s)
+            timeout_s = stale_timeout_s(self._masters, is_first=self._table is None)
             table = await self._fetch_table(cluster_pb2.CONSISTENCY_STALE, timeout_s)
         if self._table is None or table.generation >= self._table.generation:
             self._table = table

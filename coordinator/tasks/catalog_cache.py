@@ -12,7 +12,7 @@ from coordinator.client.digests import CATALOG
 from coordinator.client.forks import check_not_forked
 from coordinator.client.masters import LINEARIZABLE, STALE, Consistency, Masters
 from coordinator.client.retry import may_retry
-from coordinator.client.shard_map import FETCH_PAUSE_S, FETCH_TIMEOUT_S, LEADER_TIMEOUT_S
+from coordinator.client.shard_map import FETCH_PAUSE_S, LEADER_TIMEOUT_S, stale_timeout_s
 from coordinator.model.errors import CoordinatorError
 
 AGE_S_MAX = 2.0
@@ -74,7 +74,7 @@ class CatalogCache:
         except CoordinatorError as error:
             if not may_retry(error):
                 raise
-            response = await self._request(STALE, FETCH_TIMEOUT_S)
+            response = await self._request(STALE, stale_timeout_s(self._masters, is_first=self._version is None))
             if response.version < (self._version or 0):
                 return
         self._version, self._digest = response.version, response.digest
