@@ -8,12 +8,24 @@ KEEPALIVE_MS = 10_000
 """The keepalive interval. Pings detect a peer that vanished without closing the connection."""
 KEEPALIVE_TIMEOUT_MS = 5_000
 
+WINDOW_BYTES = 4 << 20
+"""The flow control window of a stream. It allows 80 MB/s at a round trip time of 50 ms."""
+
 Options = list[tuple[str, int]]
+
+FIXED_WINDOW: Options = [
+    # To size the window itself, gRPC follows small messages with pings and settings, which tripled the packets of a
+    # heartbeat.
+    ("grpc.http2.bdp_probe", 0),
+    ("grpc.http2.lookahead_bytes", WINDOW_BYTES),
+    ("grpc.http2.max_frame_size", WINDOW_BYTES),
+]
 
 
 def channel_options() -> Options:
     """Return channel options. Reconnect backoff is capped at one second instead of gRPC's two minutes."""
     return [
+        *FIXED_WINDOW,
         ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
         ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
         ("grpc.keepalive_time_ms", KEEPALIVE_MS),
@@ -32,6 +44,7 @@ def channel_options() -> Options:
 def server_options() -> Options:
     """Return server options. Binding a port that is in use fails."""
     return [
+        *FIXED_WINDOW,
         ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
         ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
         ("grpc.so_reuseport", 0),

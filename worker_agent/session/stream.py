@@ -14,6 +14,7 @@ import grpc
 from grpc import aio
 
 from coordinator.api.v1 import session_pb2, session_pb2_grpc
+from coordinator.client.channels import FIXED_WINDOW
 from coordinator.runtime.send_queue import SendQueue
 from coordinator.runtime.threads import in_thread
 from coordinator.security.credentials import Credentials, open_channel
@@ -24,6 +25,7 @@ MESSAGE_BYTES_MAX = 64 << 20
 BULK_MESSAGES = ("launch_report", "goodbye")
 """All other messages overtake these. Goodbye is listed because it must follow the last report."""
 CHANNEL_OPTIONS = (
+    *FIXED_WINDOW,
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
     ("grpc.use_local_subchannel_pool", 1),
