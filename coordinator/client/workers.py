@@ -32,6 +32,8 @@ from coordinator.security.credentials import Credentials, open_channel
 CONNECT_TIMEOUT_S = 1.5
 IDLE_S = 600.0
 """Longer than any call except an open-ended stream."""
+FAILED_IDLE_S = 10.0
+"""An unused channel that cannot connect is closed after this long. gRPC would redial every second forever."""
 SHARD_METADATA = "coordinator-shard"
 """The metadata key for "ID:EPOCH": the target shard and the sender's latest known epoch."""
 
@@ -70,6 +72,16 @@ class WorkerLink:
                 return self.state.DescribeUser(request, timeout=timeout_s, metadata=metadata)
         return self.pipeline.ask(operation, timeout_s, shard_id, epoch)
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether the last connection attempt failed."""
+        return self.channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
+
+    def is_idle(self, now_s: float) -> bool:
+        """Return whether the link has been unused for long enough to close it."""
+        unused_s = now_s - self.used_at_s
+        return not self.streams and (unused_s > IDLE_S or (unused_s > FAILED_IDLE_S and self.has_failed))
+
     async def close(self) -> None:
         """Close the pipeline and the channel."""
         try:
@@ -88,9 +100,12 @@ class WorkerLinks:
         self._retired: list[WorkerLink] = []
         """Connections with an earlier certificate. They stay open for the calls in progress."""
         self._closing: set[asyncio.Task[None]] = set()
+        self._sweep: asyncio.TimerHandle | None = None
 
     async def close(self) -> None:
         """Close all connections."""
+        if self._sweep is not None:
+            self._sweep.cancel()
         links, self._retired = [*self._links.values(), *self._retired], []
         self._links.clear()
         await asyncio.gather(*(link.close() for link in links), *self._closing)
@@ -103,12 +118,14 @@ class WorkerLinks:
     def expect(self, address: str) -> None:
         """Open the stream to a worker in advance, so that the first operation does not wait for it."""
         self._link(address).pipeline.open()
+        self._schedule_sweep()
 
     async def connect(self, address: str, timeout_s: float) -> WorkerLink:
         """Connect to a worker. Raise Unreachable if that fails or exceeds CONNECT_TIMEOUT_S."""
         link = self._link(address)
         if link.channel.get_state() is grpc.ChannelConnectivity.READY:
             return link
+        self._schedule_sweep()
         try:
             async with asyncio.timeout(min(CONNECT_TIMEOUT_S, max(timeout_s, 0.001))):
                 while (state := link.channel.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
@@ -144,8 +161,18 @@ class WorkerLinks:
         link.used_at_s = now_s
         return link
 
+    def _schedule_sweep(self) -> None:
+        if self._sweep is None:
+            self._sweep = asyncio.get_running_loop().call_later(FAILED_IDLE_S, self._close_failed)
+
+    def _close_failed(self) -> None:
+        self._sweep = None
+        self._close_idle(asyncio.get_running_loop().time())
+        if any(link.has_failed for link in self._links.values()):
+            self._schedule_sweep()
+
     def _close_idle(self, now_s: float) -> None:
-        for link in [link for link in self._links.values() if now_s - link.used_at_s > IDLE_S and not link.streams]:
+        for link in [link for link in self._links.values() if link.is_idle(now_s)]:
             del self._links[link.address]
             closing = asyncio.create_task(link.close(), name=f"close the idle connection to {link.address}")
             self._closing.add(closing)

@@ -8,6 +8,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager
 
+import grpc
 import pytest
 
 from coordinator.api.v1 import state_pb2
@@ -17,6 +18,7 @@ from coordinator.client.outbox import PART_BYTES, UNREAD_MAX, Outbox
 from coordinator.client.pipeline import OPERATION_BYTES_MAX, Pipeline
 from coordinator.client.retry import may_retry
 from coordinator.client.workers import WorkerLinks
+from coordinator.dev.local_cluster import wait_until
 from coordinator.model.errors import (
     CoordinatorError,
     IndefiniteError,
@@ -408,4 +410,17 @@ async def test_a_connection_that_is_followed_is_never_idle(monkeypatch: pytest.M
         await asyncio.sleep(0.001)
         links.expect(address)
     assert list(links._links) == [followed, new]
+    await links.close()
+
+
+async def test_a_dead_worker_is_not_redialled_forever(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(workers, "FAILED_IDLE_S", 0.05)
+    links = WorkerLinks(None)
+    async with played_workers(one_shard()) as [worker]:
+        link = await links.connect(worker.address, 5.0)
+    async with asyncio.timeout(20):
+        await link.channel.wait_for_state_change(grpc.ChannelConnectivity.READY)
+        with pytest.raises(Unreachable):
+            await links.connect(worker.address, 5.0)
+    await asyncio.to_thread(wait_until, lambda: worker.address not in links._links, 20, "the channel is closed")
     await links.close()
