@@ -226,7 +226,8 @@ class LeaderControl:
         self._now = now
         actions: list[Action] = []
         for controller, wake in self._wakes.items():
-            if wake is not None and wake <= now:
+            # The exclusions of the balancer change on other controllers' timers, and an idle cluster has few events.
+            if controller is self._balance or (wake is not None and wake <= now):
                 self._collect(actions, controller, controller.on_advance(now, wall))
         return self._finish(now, wall, actions)
 

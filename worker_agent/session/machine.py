@@ -39,6 +39,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import assert_never
 
 from coordinator.api.v1 import session_pb2, types_pb2
@@ -71,6 +72,7 @@ from worker_agent.session.interface import (
     StreamEnded,
     StreamOpened,
 )
+from worker_agent.session.stats import StatsFilter
 from worker_agent.session.transit import DelayEstimator
 
 PROTOCOL_VERSION = 1
@@ -161,6 +163,7 @@ class WorkerSession:
         self._resend_at = NO_LEASE
         self._lease, self._delay = SessionLease(), DelayEstimator()
         self._held_dispatches: list[session_pb2.LaunchDispatch] = []
+        self._stats = StatsFilter()
         self._last_problem = ""
         self._actions: list[Action] = []
 
@@ -233,9 +236,10 @@ class WorkerSession:
                     self._on_stream_ended(now, code, reason)
             case AssignmentApplied(generation):
                 self._applied_generation = max(self._applied_generation, generation)
+                self._stats.reset()  # Another worker may have reported one of these shards in the meantime.
             case ReportsReady():
-                for request in event.requests() if self._phase in (Phase.OPEN, Phase.LEAVING) else ():
-                    self._send(request)
+                if self._phase in (Phase.OPEN, Phase.LEAVING):
+                    self._send_reports(event)
             case StopRequested(reason):
                 self._on_stop(now, reason)
             case _:
@@ -395,6 +399,7 @@ class WorkerSession:
         self._lease_s = welcome.session_lease_s
         self._sequence = self._sequence_at_last_message = 0
         self._phase = Phase.OPEN
+        self._stats.reset()
         self._actions.append(CollectReports(everything=True))
         self._resend_at = _after(now, self._times.resend_s)
         self._send_heartbeat(now)
@@ -432,6 +437,12 @@ class WorkerSession:
             return
         self._generation_next_min = assignment.generation + 1
         self._actions.append(Apply(assignment, self._cluster_id))
+
+    def _send_reports(self, reports: ReportsReady) -> None:
+        if reports.stats is not None:
+            reports = replace(reports, stats=self._stats.changes(reports.stats))
+        for request in reports.requests():
+            self._send(request)
 
     def _send(self, request: session_pb2.OpenRequest) -> None:
         self._actions.append(Send(self._stream, request))

@@ -887,7 +887,7 @@ class ShardStatsReport(_message.Message):
     COPIES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardStats]:
-        """The shards."""
+        """The shards. Those that are unchanged since the last report in this session may be omitted."""
 
     @_builtins.property
     def copies(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.ShardCopy]:

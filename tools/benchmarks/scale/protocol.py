@@ -14,6 +14,7 @@ import asyncio
 import random
 import time
 import uuid
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -54,13 +55,15 @@ class ProtocolWorker:
         self._timer: asyncio.TimerHandle | None = None
         self._closing: set[asyncio.Task[None]] = set()
         self._reports: dict[int, session_pb2.ReplicaReport] = {}
-        self._stats = session_pb2.OpenRequest()
+        self._writes: Counter[int] = Counter()
         self._stats_due_s = 0.0
         self._ended = asyncio.Event()
         self.assigned = asyncio.Event()
 
     def start(self) -> None:
-        """Connect as a new process."""
+        """Connect as a new process, unless already running."""
+        if self._session is not None:
+            return
         self._node.incarnation = uuid.uuid4().hex
         self._session = WorkerSession(self._node, self._config.name, random.Random(), times=TIMEOUTS)
         self._ended.clear()
@@ -82,6 +85,10 @@ class ProtocolWorker:
     def serves(self, shard_id: int) -> bool:
         """Return whether this worker is running as the shard's primary."""
         return shard_id in self._reports and self._reports[shard_id].progress == SERVING
+
+    def count_write(self, shard_id: int) -> None:
+        """Change a shard's statistics, as a real write does."""
+        self._writes[shard_id] += 1
 
     def _step(self, event: interface.Event | None = None) -> None:
         if self._session is None:
@@ -109,7 +116,7 @@ class ProtocolWorker:
                 self._send(session_pb2.OpenRequest(heartbeat=heartbeat))
                 if self._reports and time.monotonic() >= self._stats_due_s:
                     self._stats_due_s = time.monotonic() + 0.9 * STATS_INTERVAL_S
-                    self._send(self._stats)
+                    self._report_stats()
             case interface.CollectReports(everything=True):
                 self._send_reports(list(self._reports.values()))
             case interface.Apply(assignment):
@@ -139,10 +146,16 @@ class ProtocolWorker:
     def _apply(self, assignment: session_pb2.Assignment) -> None:
         before, self._reports = self._reports, {entry.shard.id: _report(entry) for entry in assignment.shards}
         self._send_reports([report for report in self._reports.values() if before.get(report.shard_id) != report])
-        stats = [session_pb2.ShardStats(shard_id=each, users=500) for each in self._reports if self.serves(each)]
-        self._stats = session_pb2.OpenRequest(shard_stats=session_pb2.ShardStatsReport(shards=stats))
         self._step(interface.AssignmentApplied(assignment.generation))
         self.assigned.set()
+
+    def _report_stats(self) -> None:
+        stats = [
+            session_pb2.ShardStats(shard_id=each, users=500, last_sequence=self._writes[each])
+            for each in self._reports
+            if self.serves(each)
+        ]
+        self._step(interface.ReportsReady(stats=session_pb2.ShardStatsReport(shards=stats)))
 
     def _send_reports(self, reports: list[session_pb2.ReplicaReport]) -> None:
         if reports:
@@ -215,5 +228,6 @@ class ProtocolFleet:
         while True:
             [location] = (await client.shards.locate([f"user-{number}"])).locations
             if location.primary and self._workers[location.primary].serves(location.shard_id):
+                self._workers[location.primary].count_write(location.shard_id)
                 return
             await asyncio.sleep(RETRY_S)
