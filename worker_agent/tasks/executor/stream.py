@@ -21,6 +21,7 @@ from worker_agent.tasks.executor.attempt import Attempt, Outcome, Report, Servic
 HEARTBEAT_S_MAX = 2.5
 SILENCE_S_MIN = 1.0
 """Reconnect when the dispatcher has been silent for two heartbeats, but not sooner than this."""
+RECONNECT_S_MAX = 5.0
 _FIELDS = {
     dispatch_pb2.StepCheckpoint: "steps",
     dispatch_pb2.EmittedOutput: "output",
@@ -28,6 +29,14 @@ _FIELDS = {
 }
 
 _log = logging.getLogger(__name__)
+
+
+def outage_delay_s(outage_s: float) -> float:
+    """Return the longest wait between connection attempts, which prolongs an outage by at most a quarter.
+
+    Every attempt fetches the shard map, so frequent attempts by a whole fleet would overload the masters.
+    """
+    return min(outage_s / 4, RECONNECT_S_MAX)
 
 
 class DispatcherStream:
@@ -116,6 +125,7 @@ class DispatcherStream:
 
     async def _stay_attached(self) -> None:
         failure: CoordinatorError | None = None
+        started_s = self._clock.monotonic()
         while True:
             try:
                 await self._attach(failure)
@@ -127,7 +137,11 @@ class DispatcherStream:
             if self.detached_since_s is None:
                 self.detached_since_s = self._clock.monotonic()
                 _log.info("%s; reconnecting", self.problem)
-            await asyncio.sleep(self._backoff.next_s())
+            now_s, delay_s = self._clock.monotonic(), self._backoff.next_s()
+            if not self.held or now_s >= self._lease_until_s:  # Otherwise a late reconnect would lose running attempts.
+                outage_s = now_s - max(started_s, self.detached_since_s)
+                delay_s = max(delay_s, outage_delay_s(outage_s) * random.uniform(0.5, 1.0))
+            await asyncio.sleep(delay_s)
 
     async def _attach(self, failure: CoordinatorError | None) -> None:
         """Run one connection, and raise the CoordinatorError that ends it."""
