@@ -12,6 +12,7 @@ import base64
 import codecs
 import hashlib
 import os
+import re
 import smtplib
 import ssl
 import sys
@@ -53,7 +54,10 @@ def parse(raw: bytes) -> Mail | None:
         codecs.lookup(body.get_content_charset(""))
     except LookupError:  # Real mail omits the charset, or has one like "unknown-8bit".
         body.set_param("charset", "utf-8")
-    return Mail(sender, subject, message.get("Message-ID", ""), body.get_content()[:TEXT_CHARS_MAX])
+    # Read the raw header, because the parser raises IndexError for some malformed ids.
+    header = next((value for name, value in message.raw_items() if name.lower() == "message-id"), "")
+    message_id = re.search(r"<[^<>\s]+>", header, re.ASCII)
+    return Mail(sender, subject, message_id[0] if message_id else "", body.get_content()[:TEXT_CHARS_MAX])
 
 
 @app.task(pool="gpt")

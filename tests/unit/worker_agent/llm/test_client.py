@@ -270,3 +270,8 @@ async def test_an_email_without_a_known_charset_is_read_as_utf8(parameter: str, 
     raw = f"From: ann@example.com\nContent-Type: text/plain{parameter}\n\nCafé".encode(encoding)
     async with AppTester(mail.app) as tester:
         assert (await tester.run("parse", {"raw": raw}))["text"] == "Café"
+
+
+async def test_a_malformed_message_id_is_ignored() -> None:
+    async with AppTester(mail.app) as tester:
+        assert (await tester.run("parse", {"raw": b"From: ann@example.com\nMessage-ID: <\n\nHi"}))["message_id"] == ""
