@@ -1,9 +1,9 @@
-"""Availability and master load in two large clusters on this machine. There is no peer.
+"""Availability and master load in large clusters on this machine. There is no peer.
 
-- `instances`: 100 real workers, 96 of them stateless, run tasks for 500 users (instances.py).
+- `instances`: 50 and then 100 real workers, all but four stateless, run tasks for 500 users (instances.py).
 - `protocol`: 1,000 workers that speak the session protocol but store nothing hold 16,384 shards (protocol.py).
 
-Both have three real masters, and go through start-up, a rolling restart and kills (scenario.py). The targets are 99.99%
+All have three real masters, and go through start-up, a rolling restart and kills (scenario.py). The targets are 99.99%
 of requests answered and no unplanned election. Results also go to standard error as they are measured.
 """
 
@@ -26,11 +26,12 @@ from tools.benchmarks.scale.scenario import Fleet, Scenario
 
 
 def run(emit: Emit) -> None:
-    """Measure both clusters at full size. Needs an idle machine with memory for 100 instances."""
+    """Measure the clusters at full size. Needs an idle machine with memory for 100 instances."""
 
     async def both() -> None:  # On one event loop, because gRPC may complete calls after their channel has closed.
         await measure(emit, partial(ProtocolFleet, workers=1_000, shards=16_384), restart_s=25, kill_interval_s=15)
-        await measure(emit, partial(Instances, workers=100, users=500), restart_s=50, kill_interval_s=15)
+        for workers in (50, 100):
+            await measure(emit, partial(Instances, workers=workers, users=500), restart_s=50, kill_interval_s=15)
 
     uvloop.run(both())
 
@@ -53,7 +54,11 @@ async def measure(emit: Emit, create: Callable[[Path], Fleet], *, restart_s: flo
         fleet = create(Path(directory))
 
         def report(phase: str, metric: str, value: float, unit: str) -> None:
-            print(f"{fleet.name}, {phase}: {metric} = {value:.6g} {unit}", file=sys.stderr, flush=True)
+            print(
+                f"{fleet.name} {len(fleet.worker_ids)}, {phase}: {metric} = {value:.6g} {unit}",
+                file=sys.stderr,
+                flush=True,
+            )
             emit(OURS, metric, value, unit, {"fleet": fleet.name, "workers": len(fleet.worker_ids), "phase": phase})
 
         with fleet.cluster:

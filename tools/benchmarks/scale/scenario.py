@@ -83,6 +83,8 @@ class Scenario:
                     await self._restart(restart_s)
                 async with self._phase("kills"), self._load("kills", kills=3):
                     await self._kill(kill_interval_s)
+                async with self._phase("recovery without load"), asyncio.timeout(START_TIMEOUT_S):
+                    await self._wait_until_serving()
             finally:
                 await asyncio.gather(*map(fleet.kill, fleet.worker_ids))
 
@@ -133,6 +135,15 @@ class Scenario:
         async with asyncio.timeout(RECOVERY_TIMEOUT_S):
             await self._fleet.start(self._client, worker_ids)
             await self._wait_until_whole()
+
+    async def _wait_until_serving(self) -> None:
+        """Wait for a whole cluster and a successful request. An unfinished phase may have left daemons stopped."""
+        self._cluster.start(self._cluster.master_ids)
+        await self._fleet.start(self._client, self._fleet.worker_ids)
+        while True:
+            await self._wait_until_whole()
+            with suppress(TimeoutError, CoordinatorError):
+                return await asyncio.wait_for(self._fleet.request(self._client, 0), TIMEOUT_S)
 
     async def _wait_until_whole(self) -> None:
         while True:
