@@ -1,13 +1,18 @@
 """What idle workers cost the masters."""
 
 import re
+import sys
 import time
 from pathlib import Path
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
+import psutil
+import pytest
+
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from tests.support.gateway import gateway_address, gateway_cluster
+from worker_agent.main import STATELESS_NICE
 
 POLLS = re.compile(
     r'^coordinator_grpc_calls_total\{method="\w+/(?:GetAccessPolicy|GetCatalog|GetQuotaPolicy|SyncTokens)".* (\S+)$',
@@ -55,3 +60,13 @@ def test_idle_workers_stop_polling_and_still_learn_of_changes(tmp_path: Path) ->
         wait_until_polls_stop(cluster)
         tokens.revoke("website")
         wait_until(lambda: not any(is_accepted(cluster, name, token) for name in cluster.worker_ids), WAIT_S, "refusal")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the priority is lowered only on Linux")
+def test_only_stateless_workers_yield_the_cpu(tmp_path: Path) -> None:
+    with gateway_cluster(tmp_path, {}, {"stateless": True}) as cluster:
+        stateful, stateless = (psutil.Process(cluster.process(name).process_id) for name in cluster.worker_ids)
+        normal = psutil.Process().nice()
+        wait_until(lambda: stateless.nice() == max(normal, STATELESS_NICE), WAIT_S, "a lower priority")
+        assert all(child.nice() >= STATELESS_NICE for child in stateless.children())
+        assert stateful.nice() == normal

@@ -103,6 +103,7 @@ class Shards:
         self._parent_locks: dict[int, asyncio.Lock] = {}
         """Held while a child is built from the parent's store."""
         self._retained = RetainedCopies(node_id, directory, clock, settings.delete_delay_s, self._is_in_use)
+        self._renewing: asyncio.Task[None] | None = None
         self._sweeping: asyncio.Task[None] | None = None
         self._redirects = Redirects()
         self._addresses: dict[str, str] = {}
@@ -172,9 +173,10 @@ class Shards:
                 shard.assign(view)
         self._by_range = sorted(self._shards.values(), key=lambda shard: shard.view.lo)
         self._lows = [shard.view.lo for shard in self._by_range]
+        if self._shards and self._renewing is None:  # A stateless worker never needs this frequent timer.
+            self._renewing = self._spawn(self._renew_leases(), "renew leases")
         if self._sweeping is None:
             self._sweeping = self._spawn(self._sweep(), "sweep old stores")
-            self._spawn(self._renew_leases(), "renew leases")
             if self._settings.scrub_interval_s:
                 scrub = Scrub(
                     lambda: [shard.integrity for shard in self.shards],
