@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -20,6 +22,7 @@ from coordinator.config.settings import ClusterConfig
 from coordinator.cron.model import CronJobSpec
 from coordinator.dev.dashboard import running_dashboard
 from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.model.errors import Refused
 from coordinator.tokens.sign_in import sign_in_link
 from tests.support.app_cluster import app_cluster
 
@@ -96,6 +99,11 @@ def row(page: Page, title: str, text: str) -> Locator:
     return card(page, title).get_by_role("row").filter(has_text=text).first
 
 
+def master_row(page: Page, master_id: str) -> Locator:
+    """Match the first cell only: an uptime such as 1m35s also contains "m3"."""
+    return card(page, "Masters").get_by_role("row").filter(has_text=re.compile(rf"^\s*{master_id}"))
+
+
 async def click(scope: Page | Locator, name: str) -> None:
     await (
         scope.get_by_role("button", name=name, exact=True).or_(scope.get_by_role("link", name=name, exact=True)).click()
@@ -165,7 +173,8 @@ async def test_cron(page: Page, client: ClusterClient) -> None:
     await expect(card(page, "Runs")).to_contain_text(skipped.reason)
     await click(row(page, "Jobs", "slow"), "Pause")
     await expect(row(page, "Jobs", "slow")).to_contain_text("paused")
-    client.cron.cancel("slow")
+    with suppress(Refused):  # The last run may have just ended.
+        client.cron.cancel("slow")
     await page.goto("/cron?job=report")
     await click(page, "Run now")
     await page.locator(".runs").get_by_title("succeeded").click()
@@ -261,12 +270,12 @@ async def test_leader_change_and_outage(page: Page, cluster: LocalCluster) -> No
     """An open page follows a new leader, keeps its data as stale without masters, and recovers."""
     await click(page, "Overview")
     cluster.kill(leader := cluster.wait_leader())
-    await expect(row(page, "Masters", cluster.wait_leader(other_than=leader))).to_contain_text("leader")
+    await expect(master_row(page, cluster.wait_leader(other_than=leader))).to_contain_text("leader")
     await expect(page.locator("#live")).to_contain_text("Live")
     for master_id in cluster.master_ids:
         cluster.kill(master_id)
     await expect(page.get_by_role("alert")).to_contain_text("The data below is stale")
-    await expect(row(page, "Masters", leader)).to_contain_text("unreachable")
+    await expect(master_row(page, leader)).to_contain_text("unreachable")
     cluster.start(cluster.master_ids)
-    await expect(row(page, "Masters", leader)).not_to_contain_text("unreachable")
+    await expect(master_row(page, leader)).not_to_contain_text("unreachable")
     await expect(page.locator("#live")).to_contain_text("Live")
