@@ -52,7 +52,7 @@ class MasterStream:
         self._on_ended = on_ended
         self._outgoing: SendQueue[session_pb2.OpenRequest] = SendQueue()
         self._has_outgoing = asyncio.Event()
-        self._task = asyncio.create_task(self._run(), name=f"session stream to {address}")
+        self._task: asyncio.Task[None] | None = asyncio.create_task(self._run(), name=f"session stream to {address}")
 
     def send(self, request: session_pb2.OpenRequest) -> None:
         """Queue a message. A stalled stream cannot grow the queue for long: unanswered heartbeats close it."""
@@ -61,8 +61,12 @@ class MasterStream:
 
     async def close(self) -> None:
         """Close the stream and its connection without calling `on_ended`."""
-        self._task.cancel()
-        await asyncio.gather(self._task, return_exceptions=True)
+        # gRPC keeps the connection open until the call object is freed. The cancelled task's traceback refers to the
+        # call and to this object, so keeping the task would form a cycle that lasts until the next garbage collection.
+        task, self._task = self._task, None
+        if task is not None:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
 
     async def _run(self) -> None:
         channel = open_channel(self._address, CHANNEL_OPTIONS, self._credentials)
