@@ -27,7 +27,7 @@ from coordinator.config.settings import ClusterConfig, WorkerSettings
 from coordinator.model.errors import CoordinatorError
 from coordinator.runtime import logs, signals
 from coordinator.runtime.open_files import raise_open_file_limit
-from coordinator.runtime.priority import lower_cpu_priority
+from coordinator.runtime.priority import yield_cpu
 from coordinator.runtime.reload import Reloader
 from coordinator.runtime.stalls import StallMonitor
 from worker_agent.session.interface import End
@@ -36,10 +36,6 @@ EXIT_TIMEOUT_S = 3.0
 """How long remaining threads may run after the agent has stopped."""
 GC_THRESHOLD = 10_000
 """Python's default of 700 triggers a collection every few requests."""
-STATELESS_NICE = 10
-"""One machine can run hundreds of stateless workers. At equal priority they would starve its masters and its workers
-with shards, and then keep it saturated by reconnecting to them.
-"""
 
 _log = logging.getLogger(__name__)
 
@@ -180,7 +176,7 @@ async def _run_agent(
 
 async def _lower_priority_when(ready: asyncio.Event) -> None:
     await ready.wait()  # Start at normal priority, so that scaling out stays fast on a busy machine.
-    lower_cpu_priority(STATELESS_NICE)
+    await yield_cpu()
 
 
 def _schedule_forced_exit(end: End) -> None:
