@@ -125,8 +125,8 @@ class ServerPart:
     """I/O that only the leader does. Cancelled when its term ends; an uncaught exception stops the master."""
     heartbeat_observers: Sequence[Callable[[Master], Callable[[str, session_pb2.Heartbeat], None]]] = ()
     """Each returns a function that the leader calls with the worker id and message of every heartbeat."""
-    cache_digests: Mapping[str, Callable[[Master, State], bytes]] = field(default_factory=dict)
-    """Each returns the digest of data that workers cache (client/digests.py). Called for every heartbeat."""
+    cache_digests: Mapping[str, Callable[[Master, State, str], bytes]] = field(default_factory=dict)
+    """Each returns the digest of what the worker with this id caches (client/digests.py). Called per heartbeat."""
     expositions: Sequence[Callable[[Master], Coroutine[Any, Any, str]]] = ()
     """Each returns text for `/metrics` that is too large to render without yielding."""
     register_metrics: Callable[[MetricsContext], None] = lambda context: None

@@ -26,6 +26,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import psutil
+
 from coordinator import __version__
 from coordinator.access.guard import Guard
 from coordinator.api.v1 import session_pb2, types_pb2
@@ -40,6 +42,7 @@ from coordinator.runtime.files import read_if_exists
 from coordinator.runtime.http import HttpServer
 from coordinator.runtime.lock import DirectoryLock
 from coordinator.runtime.threads import in_thread
+from coordinator.runtime.ticks import next_tick
 from coordinator.security import certificates
 from coordinator.security.credentials import Credentials, daemon_credentials
 from worker_agent.cron.launcher import Launcher, LaunchStats
@@ -173,6 +176,7 @@ class WorkerAgent:
         discovery = self._discovery = make_discovery(self._config)
         masters = [master.grpc_address for master in self._config.masters]
         self._cluster = await stack.enter_async_context(AsyncClusterClient(masters, credentials=credentials))
+        self._cluster.task_router.catalog.instance_id = self._settings.id
         if self._settings.app:
             # Load the app before joining the cluster, so that a broken one does not move any shards.
             from worker_agent.tasks.executor.executor import Executor
@@ -311,9 +315,9 @@ class WorkerAgent:
             self._cluster.quotas.policy_cache,
         )
         self._quotas = QuotaService(self._shards, self._cluster.quotas, self._clock, state.min_in_sync)
-        digests = self._cluster.leader_digests
+        masters = self._cluster.master_connections
         self._guard = Guard(
-            self._config, node.id, credentials, cluster_id=lambda: self._session.cluster_id, digests=digests
+            self._config, node.id, credentials, cluster_id=lambda: self._session.cluster_id, masters=masters
         )
         self._server = WorkerServer(
             self._endpoints["grpc"].bind,
@@ -339,7 +343,7 @@ class WorkerAgent:
             assignment_path=self._assignment_path,
             metrics=lambda: heartbeat_metrics(self._status()),
             reporter=self._reporter,
-            digests=digests,
+            digests=masters.digests,
             credentials=credentials,
         )
         return node
@@ -385,22 +389,19 @@ class WorkerAgent:
     # Background tasks
 
     async def _sample_metrics(self) -> None:
-        """Sample system metrics once per heartbeat, in a thread so that a hung disk cannot delay heartbeats."""
-        before = await in_thread(read_counters, self._clock.monotonic(), self._directory)
+        """Sample system metrics once per heartbeat."""
+        process = psutil.Process()
+        before = read_counters(process)
         while True:
-            await asyncio.sleep(self._heartbeat_s)
-            after = await in_thread(read_counters, self._clock.monotonic(), self._directory)
-            self._metrics, before = compute_metrics(before, after), after
-            # Routing and rebalancing need the headroom, which ends at the host's capacity or at the cgroup limit.
-            own = self._reporter.resources
-            self._metrics.cpu_percent = max(self._metrics.cpu_percent, own.get("cpu_percent", 0))
-            self._metrics.memory_percent = max(self._metrics.memory_percent, own.get("memory_percent", 0))
+            await next_tick(self._heartbeat_s)
+            after = read_counters(process)
+            self._metrics, before = compute_metrics(before, after, self._reporter.resources), after
 
     async def _refresh_registration(self, discovery: Discovery) -> None:
         """Keep the shard and job counts in the discovery registration up to date."""
         registered = self._registration()
         while True:
-            await asyncio.sleep(REGISTRATION_INTERVAL_S)
+            await next_tick(REGISTRATION_INTERVAL_S)
             current = self._registration()
             if current != registered:
                 await discovery.register(current)
@@ -409,7 +410,7 @@ class WorkerAgent:
     async def _report_shard_stats(self) -> None:
         """Report shard statistics to the leader periodically."""
         while True:
-            await asyncio.sleep(self._slowdown * STATS_INTERVAL_S)
+            await next_tick(self._slowdown * STATS_INTERVAL_S)
             self._driver.report_stats(await self._shards.stats())
 
     @property

@@ -101,9 +101,11 @@ class AccessClient(Blocking[AsyncAccessClient]):
     audit = blocking(AsyncAccessClient.audit)
 
 
-async def fetch_policy(masters: Masters, request: api.GetAccessPolicyRequest) -> api.GetAccessPolicyResponse:
+async def fetch_policy(
+    masters: Masters, request: api.GetAccessPolicyRequest, timeout_s: float | None = None
+) -> api.GetAccessPolicyResponse:
     """Fetch the policy from any master."""
-    return await masters.call(lambda link: link.stub(AccessServiceStub).GetAccessPolicy, request)
+    return await masters.call(lambda link: link.stub(AccessServiceStub).GetAccessPolicy, request, timeout_s)
 
 
 async def renew_certificate(masters: Masters) -> api.RenewCertificateResponse:

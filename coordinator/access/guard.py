@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError
 from coordinator.access.client import fetch_policy, renew_certificate
 from coordinator.api.v1 import access_pb2 as api
 from coordinator.api.v1.access_pb2_grpc import DaemonAccessServiceServicer
-from coordinator.client.digests import ACCESS_POLICY, LeaderDigests
+from coordinator.client.digests import ACCESS_POLICY
 from coordinator.client.masters import Masters
 from coordinator.config.settings import ClusterConfig
 from coordinator.model.errors import CoordinatorError
@@ -28,6 +28,7 @@ from coordinator.runtime.backoff import Backoff
 from coordinator.runtime.files import read_if_exists, write_durably
 from coordinator.runtime.grpc_handlers import Context
 from coordinator.runtime.threads import in_thread
+from coordinator.runtime.ticks import until_tick_s
 from coordinator.security import certificates
 from coordinator.security.audit import AuditLog
 from coordinator.security.credentials import Credentials
@@ -58,7 +59,7 @@ class Guard(DaemonAccessServiceServicer):
     Args:
         fetch: Reads the policy locally, on a master.
         cluster_id: Returns the cluster that a worker's data belongs to, or "". Other clusters' policies are ignored.
-        digests: On a worker, lets the leader confirm the policy instead of being polled.
+        masters: A worker's connections, whose digests let the leader confirm the policy instead of being polled.
     """
 
     def __init__(
@@ -69,16 +70,16 @@ class Guard(DaemonAccessServiceServicer):
         *,
         fetch: Fetch | None = None,
         cluster_id: Callable[[], str] = lambda: "",
-        digests: LeaderDigests | None = None,
+        masters: Masters | None = None,
     ) -> None:
         directory = Path(config.data_directory) / daemon_id
         addresses = [master.grpc_address for master in config.masters]
         self.interceptor = AuthorizationInterceptor(credentials, self._refresh_policy)
         self._credentials = credentials
-        self._masters = Masters(addresses, timeout_s=FETCH_TIMEOUT_S, credentials=credentials)
-        self._fetch = fetch or partial(fetch_policy, self._masters)
+        self._masters = masters or Masters(addresses, timeout_s=FETCH_TIMEOUT_S, credentials=credentials)
+        self._owns_masters = masters is None
+        self._fetch = fetch or partial(fetch_policy, self._masters, timeout_s=FETCH_TIMEOUT_S)
         self._cluster_id = cluster_id
-        self._digests = digests or LeaderDigests()
         self._audit = AuditLog(directory / "audit", daemon_id)
         self._path = directory / POLICY_FILE
         self._saved_digest = b""
@@ -114,7 +115,8 @@ class Guard(DaemonAccessServiceServicer):
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        await self._masters.close()
+        if self._owns_masters:
+            await self._masters.close()
         await self._audit.close()
 
     async def reload(self) -> None:
@@ -165,7 +167,7 @@ class Guard(DaemonAccessServiceServicer):
             await asyncio.sleep(FETCH_PAUSE_S)
             # Poll once more after a change, to check the membership of streams that opened during the fetch.
             digest = before.message.digest if self._is_current and credentials.policy is before else None
-            await self._digests.wait_for_poll(ACCESS_POLICY, digest, POLL_S, self._fetch_wanted)
+            await self._masters.digests.wait_for_poll(ACCESS_POLICY, digest, POLL_S, self._fetch_wanted)
 
     async def _update_policy(self, credentials: Credentials, is_linearizable: bool) -> bool:
         known = credentials.policy.message
@@ -198,7 +200,7 @@ class Guard(DaemonAccessServiceServicer):
             elif time.monotonic() >= self._renew_at_s:
                 self._renew_at_s = time.monotonic() + self._renewal_backoff.next_s()
                 await self._attempt("renew the certificate", self._renew(credentials))
-            await _wait(self._policy_changed, POLL_S if self._problems else FILES_POLL_S)
+            await _wait(self._policy_changed, POLL_S if self._problems else until_tick_s(FILES_POLL_S))
 
     async def _attempt(self, action: str, work: Awaitable[None]) -> None:
         try:

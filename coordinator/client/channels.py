@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import gc
+
 MESSAGE_BYTES_MAX = 16 << 20
 """Largest message in either direction: 65,536 shards at about 100 bytes are 7 MB."""
 KEEPALIVE_MS = 10_000
 """The keepalive interval. Pings detect a peer that vanished without closing the connection."""
 KEEPALIVE_TIMEOUT_MS = 5_000
+
+FAILED_IDLE_S = 10.0
+"""An unused channel that cannot connect is closed after this long. gRPC would redial every second forever."""
 
 WINDOW_BYTES = 4 << 20
 """The flow control window of a stream. It allows 80 MB/s at a round trip time of 50 ms."""
@@ -20,6 +25,15 @@ FIXED_WINDOW: Options = [
     ("grpc.http2.lookahead_bytes", WINDOW_BYTES),
     ("grpc.http2.max_frame_size", WINDOW_BYTES),
 ]
+
+
+def release_closed_channels() -> None:
+    """Stop closed channels from redialling.
+
+    gRPC shuts a channel down only when its last call object is freed. Failed calls are often kept by reference cycles
+    through exceptions, and an idle process may not collect garbage for hours.
+    """
+    gc.collect()
 
 
 def channel_options() -> Options:

@@ -61,7 +61,8 @@ class AsyncClusterClient:
         self._masters = Masters(addresses, timeout_s=timeout_s, credentials=credentials, rng=rng)
         self._workers = WorkerLinks(credentials)
         self._state_calls = StateCalls(self._masters, self._workers, rng)
-        self.leader_digests = self._masters.digests
+        self.master_connections = self._masters
+        """For the components of a daemon, which share these connections."""
         self.masters = admin.AsyncMastersClient(self._masters)
         self.nodes = admin.AsyncNodesClient(self._masters)
         self.shards = admin.AsyncShardsClient(self._masters)

@@ -15,11 +15,13 @@ from contextlib import suppress
 ACCESS_POLICY = "access_policy"
 CATALOG = "catalog"
 QUOTA_POLICY = "quota_policy"
+SHARD_MAP = "shard_map"
+"""Its digest is the oldest generation that is still current, as a big-endian number."""
 TOKENS = "tokens"
 
 GRANT_DELAY_S_MAX = 10.0
-ACCESS_GRANT_DELAY_S_MAX = 2.0
-"""How late the next grant may be before polling resumes. Certificate revocations are the most urgent."""
+URGENT_GRANT_DELAY_S_MAX = 2.0
+"""How late the next grant may be before polling resumes. Certificate revocations and failovers are urgent."""
 BACKOFF_S_MAX = 30.0
 
 
@@ -38,13 +40,17 @@ class LeaderDigests:
         for listener in self._listeners:
             listener()
 
+    def announced(self, name: str) -> bytes:
+        """Return the latest digest of the cache `name`, or b"" if there is none."""
+        return self._digests.get(name, b"")
+
     def next_poll_s(self, name: str, digest: bytes | None, polled_at_s: float, interval_s: float) -> float:
         """Return when the cache `name`, which holds `digest`, is due for its next poll."""
         overdue_s = polled_at_s - self._grant_due_s
         due_s = polled_at_s + max(interval_s, min(overdue_s, BACKOFF_S_MAX))
         if not digest or self._digests.get(name) != digest:
             return due_s
-        delay_s_max = ACCESS_GRANT_DELAY_S_MAX if name == ACCESS_POLICY else GRANT_DELAY_S_MAX
+        delay_s_max = URGENT_GRANT_DELAY_S_MAX if name in (ACCESS_POLICY, SHARD_MAP) else GRANT_DELAY_S_MAX
         return max(due_s, self._grant_due_s + delay_s_max)
 
     async def wait_for_poll(self, name: str, digest: bytes | None, interval_s: float, wanted: asyncio.Event) -> None:

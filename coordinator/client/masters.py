@@ -21,7 +21,7 @@ from grpc import aio
 
 from coordinator.api.v1 import cluster_pb2, cluster_pb2_grpc
 from coordinator.client.call_batcher import CallBatcher
-from coordinator.client.channels import channel_options
+from coordinator.client.channels import FAILED_IDLE_S, channel_options, release_closed_channels
 from coordinator.client.digests import LeaderDigests
 from coordinator.client.errors import CLOSED, translate_rpc_errors
 from coordinator.client.forks import check_not_forked
@@ -105,12 +105,18 @@ class Masters:
         self._retired: list[Link] = []
         """Connections with an earlier certificate. They stay open for the calls in progress."""
         self._preferred = self.addresses[0]
+        self._used: set[str] = set()
+        """The addresses that were asked for since the last sweep."""
+        self._sweep: asyncio.TimerHandle | None = None
+        self._closing: set[asyncio.Task[None]] = set()
 
     async def close(self) -> None:
         """Close all connections."""
         links, self._retired = [*self._links.values(), *self._retired], []
         self._links.clear()
-        await asyncio.gather(*(link.channel.close() for link in links))
+        if self._sweep is not None:
+            self._sweep.cancel()
+        await asyncio.gather(*(link.channel.close() for link in links), *self._closing)
 
     async def call(
         self, method: Method[Request, Response], request: Request, timeout_s: float | None = None
@@ -153,8 +159,10 @@ class Masters:
             self._retired += self._links.values()
             self._links, self._generation = {}, generation
         check_not_forked()
+        self._used.add(address)
         link = self._links.get(address)
         if link is None:
+            self._sweep = self._sweep or asyncio.get_running_loop().call_later(FAILED_IDLE_S, self._close_failed)
             channel = open_channel(address, channel_options(), self._credentials)
             link = Link(address, channel, cluster_pb2_grpc.ClusterServiceStub(channel))
             self._links[address] = link
@@ -171,6 +179,15 @@ class Masters:
         except TimeoutError:
             raise Unreachable(f"timed out connecting to {address}") from None
         return link
+
+    def _close_failed(self) -> None:
+        for address in self._links.keys() - self._used:
+            if self._links[address].channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+                self._closing.add(closing := asyncio.create_task(self._links.pop(address).channel.close()))
+                closing.add_done_callback(self._closing.discard)
+                closing.add_done_callback(lambda _: release_closed_channels())
+        self._used.clear()
+        self._sweep = asyncio.get_running_loop().call_later(FAILED_IDLE_S, self._close_failed) if self._links else None
 
     def order(self) -> list[str]:
         """Return the addresses to try, starting with the master that last responded."""

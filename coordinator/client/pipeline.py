@@ -80,8 +80,13 @@ class Pipeline:
         if self._stream is None or self._stream.is_over:
             stream = self._stream = _Stream(self._address, self._open_call())
             self._streams.add(stream)
-            stream.task.add_done_callback(lambda _: self._streams.discard(stream))
+            stream.task.add_done_callback(lambda _: self._forget(stream))
         return self._stream
+
+    def _forget(self, stream: _Stream) -> None:
+        self._streams.discard(stream)
+        if self._stream is stream:
+            self._stream = None  # Its call would keep the channel alive; see `release_closed_channels`.
 
     async def close(self) -> None:
         """Close all streams and fail their pending operations."""

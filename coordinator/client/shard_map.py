@@ -4,21 +4,27 @@ The cached table is used until a worker fails to respond or reports that it is n
 between callers and rate-limited. A forwarded request needs no refresh: the table records which worker responded. An
 older generation never replaces a newer one. Without a leader, any master's table is acceptable, because workers detect
 stale routing themselves.
+
+An overloaded cluster makes the calls of all clients slow or fail together, and their refreshes must not add to the
+load. A worker therefore skips polls while the leader confirms its table, and every client backs off from slow masters.
 """
 
 from __future__ import annotations
 
 import asyncio
+import random
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from coordinator.api.v1 import cluster_pb2, types_pb2
+from coordinator.client.digests import SHARD_MAP
 from coordinator.client.forks import check_not_forked
 from coordinator.client.masters import Masters
 from coordinator.client.retry import may_retry
 from coordinator.model import check_key, key_hash
 from coordinator.model.errors import CoordinatorError, IndefiniteError, InvalidRequest, NotPrimary, TimedOut
+from coordinator.runtime.backoff import backoff_s
 
 LEADER_TIMEOUT_S = 0.5
 FETCH_TIMEOUT_S = 2.0
@@ -26,6 +32,9 @@ FETCH_TIMEOUT_S = 2.0
 FETCH_PAUSE_S = 0.05
 SHARDS_PER_PAUSE_S = 20_000
 """Fetches are at least 50 ms apart, plus 50 ms per 1,000 shards (about 100 kB)."""
+SLOW_FETCH_S = 1.0
+BACKOFF_S_MAX = 5.0
+"""From the second slow fetch in a row, the next one is put off by a time that doubles from SLOW_FETCH_S to this."""
 
 
 def stale_timeout_s(masters: Masters, *, is_first: bool) -> float:
@@ -116,6 +125,10 @@ class ShardMap:
         self._table: ShardTable | None = None
         self._fetch: asyncio.Task[ShardTable] | None = None
         self._fetched_at_s = -1e9
+        self._slow_fetches = 0
+        self._backoff_until_s = -1e9
+        self._digest_at_fetch = b""
+        """A change that the leader announces later ends the backoff."""
         self.fetches = 0
         """The number of fetches so far."""
 
@@ -130,8 +143,18 @@ class ShardMap:
         check_not_forked()
         return self._table if self._table is not None else await self.refresh(timeout_s)
 
+    async def poll(self, timeout_s: float) -> ShardTable:
+        """Like `refresh`, for callers that are only waiting and have no evidence that the table is stale."""
+        digests = self._masters.digests
+        if self._table is not None and (digest := digests.announced(SHARD_MAP)):
+            is_current = self._table.generation >= int.from_bytes(digest)
+            due_s = digests.next_poll_s(SHARD_MAP, digest if is_current else None, self._fetched_at_s, 0)
+            if asyncio.get_running_loop().time() < due_s:
+                return self._table
+        return await self.refresh(timeout_s)
+
     async def refresh(self, timeout_s: float) -> ShardTable:
-        """Fetch a new table, or wait for the fetch that is already in progress."""
+        """Fetch a new table, or wait for the fetch in progress. While backing off, return the cached table."""
         fetch = self.start_refresh()
         try:
             async with asyncio.timeout(max(timeout_s, 0.001)):
@@ -154,6 +177,10 @@ class ShardMap:
 
     async def _refresh(self) -> ShardTable:
         loop = asyncio.get_running_loop()
+        digest = self._masters.digests.announced(SHARD_MAP)
+        if self._table is not None and loop.time() < self._backoff_until_s and digest == self._digest_at_fetch:
+            return self._table
+        self._digest_at_fetch = digest
         shards = 0 if self._table is None else len(self._table)
         pause_s = self._fetched_at_s + FETCH_PAUSE_S + shards / SHARDS_PER_PAUSE_S - loop.time()
         if pause_s > 0:
@@ -166,25 +193,27 @@ class ShardMap:
                 raise
             timeout_s = stale_timeout_s(self._masters, is_first=self._table is None)
             table = await self._fetch_table(cluster_pb2.CONSISTENCY_STALE, timeout_s)
+        finally:
+            self._update_backoff(loop.time())
         if self._table is None or table.generation >= self._table.generation:
             self._table = table
         return self._table
 
+    def _update_backoff(self, now_s: float) -> None:
+        self._slow_fetches = self._slow_fetches + 1 if now_s - self._fetched_at_s > SLOW_FETCH_S else 0
+        if self._slow_fetches > 1:
+            delay_s = backoff_s(self._slow_fetches - 1, SLOW_FETCH_S, BACKOFF_S_MAX)
+            self._backoff_until_s = now_s + delay_s * random.uniform(0.5, 1.0)
+
     async def _fetch_table(self, consistency: cluster_pb2.Consistency.ValueType, timeout_s: float) -> ShardTable:
         self.fetches += 1
-        shards, nodes = await asyncio.gather(
-            self._masters.call(
-                lambda link: link.cluster.ListShards,
-                cluster_pb2.ListShardsRequest(consistency=consistency),
-                timeout_s,
-            ),
-            self._masters.call(
-                lambda link: link.cluster.ListNodes,
-                cluster_pb2.ListNodesRequest(consistency=consistency),
-                timeout_s,
-            ),
-        )
-        addresses = {view.node.id: view.node.grpc_address for view in nodes.nodes}
+        request = cluster_pb2.ListShardsRequest(consistency=consistency, with_addresses=True)
+        shards = await self._masters.call(lambda link: link.cluster.ListShards, request, timeout_s)
+        addresses = dict(shards.addresses)
+        if shards.shards and not addresses:  # A master that has not been upgraded yet.
+            listing = cluster_pb2.ListNodesRequest(consistency=consistency)
+            nodes = await self._masters.call(lambda link: link.cluster.ListNodes, listing, timeout_s)
+            addresses = {view.node.id: view.node.grpc_address for view in nodes.nodes}
         return ShardTable(shards.shards, addresses, shards.generation)
 
 

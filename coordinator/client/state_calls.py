@@ -4,8 +4,9 @@ An attempt goes to the primary in the shard map, or to the address in the last r
 refresh and a short random delay. Retries are rate-limited; excess retries wait instead of failing. The first retry
 after a redirect is exempt. Retrying is safe because every operation is a read or carries a request ID.
 
-While an attempt is unanswered, the map is refreshed every WATCH_S. If the primary has changed, the attempt is
-abandoned. A frozen worker therefore delays clients no longer than a crashed one.
+While an attempt is unanswered, the map is polled every WATCH_S. If the primary has changed, the attempt is
+abandoned. A frozen worker therefore delays clients no longer than a crashed one. Inside a worker, the poll waits for
+the next lease grant to announce the change.
 
 Attempts in flight are limited (windows.py). One that a worker rejects as overloaded keeps its slot for the worker's
 retry hint, which slows the whole client down.
@@ -329,7 +330,7 @@ class StateCalls:
         while self._watches:
             watches = list(self._watches)  # A later call may have been routed by a newer map than this fetch returns.
             with suppress(CoordinatorError):  # Without a newer map, keep waiting for the responses.
-                table = await self.map.refresh(WATCH_S * 4)
+                table = await self.map.poll(WATCH_S * 4)
                 for watch in watches:
                     watch.check(table)
             await asyncio.sleep(WATCH_S)

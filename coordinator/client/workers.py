@@ -21,7 +21,7 @@ from coordinator.api.v1 import (
     state_pb2_grpc,
     task_pb2_grpc,
 )
-from coordinator.client.channels import channel_options
+from coordinator.client.channels import FAILED_IDLE_S, channel_options, release_closed_channels
 from coordinator.client.forks import check_not_forked
 from coordinator.client.pipeline import Pipeline
 from coordinator.client.state_types import Message
@@ -32,13 +32,11 @@ from coordinator.security.credentials import Credentials, open_channel
 CONNECT_TIMEOUT_S = 1.5
 IDLE_S = 600.0
 """Longer than any call except an open-ended stream."""
-FAILED_IDLE_S = 10.0
-"""An unused channel that cannot connect is closed after this long. gRPC would redial every second forever."""
 SHARD_METADATA = "coordinator-shard"
 """The metadata key for "ID:EPOCH": the target shard and the sender's latest known epoch."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class WorkerLink:
     """The connection to one worker."""
 
@@ -118,14 +116,12 @@ class WorkerLinks:
     def expect(self, address: str) -> None:
         """Open the stream to a worker in advance, so that the first operation does not wait for it."""
         self._link(address).pipeline.open()
-        self._schedule_sweep()
 
     async def connect(self, address: str, timeout_s: float) -> WorkerLink:
         """Connect to a worker. Raise Unreachable if that fails or exceeds CONNECT_TIMEOUT_S."""
         link = self._link(address)
         if link.channel.get_state() is grpc.ChannelConnectivity.READY:
             return link
-        self._schedule_sweep()
         try:
             async with asyncio.timeout(min(CONNECT_TIMEOUT_S, max(timeout_s, 0.001))):
                 while (state := link.channel.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
@@ -158,6 +154,7 @@ class WorkerLinks:
                 now_s,
             )
             self._close_idle(now_s)
+            self._schedule_sweep()
         link.used_at_s = now_s
         return link
 
@@ -168,12 +165,20 @@ class WorkerLinks:
     def _close_failed(self) -> None:
         self._sweep = None
         self._close_idle(asyncio.get_running_loop().time())
-        if any(link.has_failed for link in self._links.values()):
+        if self._links:  # Any call on a working link can be the one that starts the redialling.
             self._schedule_sweep()
 
     def _close_idle(self, now_s: float) -> None:
-        for link in [link for link in self._links.values() if link.is_idle(now_s)]:
-            del self._links[link.address]
-            closing = asyncio.create_task(link.close(), name=f"close the idle connection to {link.address}")
-            self._closing.add(closing)
+        idle = [link for link in (*self._links.values(), *self._retired) if link.is_idle(now_s)]
+        self._links = {address: link for address, link in self._links.items() if link not in idle}
+        self._retired = [link for link in self._retired if link not in idle]
+        if idle:
+            self._closing.add(closing := asyncio.create_task(_close(idle), name="close idle worker connections"))
             closing.add_done_callback(self._closing.discard)
+
+
+async def _close(links: list[WorkerLink]) -> None:
+    have_failed = any(link.has_failed for link in links)
+    await asyncio.gather(*(link.close() for link in links))
+    if have_failed:
+        release_closed_channels()

@@ -52,5 +52,7 @@ PART = ServerPart(
     services=[
         Service("coordinator.api.v1.QuotaPolicyService", QuotaPolicyService, add_QuotaPolicyServiceServicer_to_server)
     ],
-    cache_digests={digests.QUOTA_POLICY: lambda master, state: master.shared(QuotaPolicyService).encode(state).digest},
+    cache_digests={
+        digests.QUOTA_POLICY: lambda master, state, _: master.shared(QuotaPolicyService).encode(state).digest
+    },
 )

@@ -17,6 +17,8 @@ from collections.abc import Callable
 from itertools import islice
 from typing import NamedTuple
 
+from coordinator.runtime.ticks import until_tick_s
+
 FRAMES_SHOWN = 5
 
 _log = logging.getLogger(__name__)
@@ -38,7 +40,7 @@ class StallMonitor:
 
     def __init__(self, threshold_s: float, sync_s: Callable[[], float] = float) -> None:
         self._threshold_s = threshold_s
-        self._period_s = threshold_s / 2
+        self._period_s = self._delay_s = threshold_s / 2
         self._sync_s = sync_s
         self._gc_s = 0.0
         self._gc_started_s = 0.0
@@ -69,8 +71,9 @@ class StallMonitor:
     def _tick(self) -> None:
         before, self._last_tick = self._last_tick, self._read_times()
         stack, self._stack = self._stack, ""
-        self._timer = asyncio.get_running_loop().call_later(self._period_s, self._tick)
-        if self._last_tick.elapsed_s - before.elapsed_s >= self._period_s + self._threshold_s:
+        waited_s, self._delay_s = self._delay_s, until_tick_s(self._period_s)
+        self._timer = asyncio.get_running_loop().call_later(self._delay_s, self._tick)
+        if self._last_tick.elapsed_s - before.elapsed_s >= waited_s + self._threshold_s:
             spent = _Times(*(max(0.0, end - start) for start, end in zip(before, self._last_tick, strict=True)))
             _log.warning("event loop stalled for %s%s", _describe(spent), f"; it was in {stack}" if stack else "")
 

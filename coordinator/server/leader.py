@@ -22,6 +22,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, assert_never
 
 from coordinator.api.v1 import command_pb2, session_pb2
+from coordinator.client.digests import SHARD_MAP
 from coordinator.control import interface
 from coordinator.control.batches import batches, results_of
 from coordinator.control.leader import LeaderControl
@@ -78,6 +79,9 @@ class LeaderDriver:
         self.control: LeaderControl | None = None
         """The controllers, while they run."""
         self._term = 0
+        self._announced_shards: object = None
+        self._shards_generation = 0
+        """A Raft index since which the shards have not changed."""
         self._has_stopped = False
         self._tasks: list[asyncio.Task[None]] = []
         """Background work of the current term."""
@@ -111,9 +115,13 @@ class LeaderDriver:
             return None
         return live.metrics
 
-    def _cache_digests(self) -> dict[str, bytes]:
+    def _cache_digests(self, node_id: str) -> dict[str, bytes]:
         state = self._raft.state
-        return {name: read(self._master, state) for part in server_parts() for name, read in part.cache_digests.items()}
+        if state.shards is not self._announced_shards:
+            self._announced_shards, self._shards_generation = state.shards, state.index
+        readers = (item for part in server_parts() for item in part.cache_digests.items())
+        digests = {name: read(self._master, state, node_id) for name, read in readers}
+        return digests | {SHARD_MAP: self._shards_generation.to_bytes(8)}
 
     def leader_redirect(self, reason: str) -> session_pb2.Redirect:
         """Build a redirect to the last known leader."""
@@ -301,7 +309,8 @@ class LeaderDriver:
                 is_grant = action.message.HasField("lease_grant")
                 if not is_grant or self._raft.has_lease:
                     if is_grant:
-                        action.message.lease_grant.cache_digests.update(self._cache_digests())
+                        digests = self._cache_digests(self._hub.node_id(action.session))
+                        action.message.lease_grant.cache_digests.update(digests)
                     action.message.leader_clock_us = self._clock_us()
                     self._hub.send(action.session, action.message)
             case interface.SendAssignment():

@@ -27,6 +27,8 @@ class CatalogCache:
         self._digest = b""
         self._fetch: asyncio.Task[None] | None = None
         self._fetched_at_s = -math.inf
+        self.instance_id = ""
+        """A worker sets this before the first fetch, to omit the other instances."""
         self.current = catalog_pb2.Catalog()
         """The latest catalog; empty before the first fetch. It is replaced, never modified."""
 
@@ -82,5 +84,7 @@ class CatalogCache:
             self.current = response.catalog
 
     async def _request(self, consistency: Consistency, timeout_s: float) -> catalog_pb2.GetCatalogResponse:
-        request = catalog_pb2.GetCatalogRequest(consistency=consistency, known_version=self._version or 0)
+        request = catalog_pb2.GetCatalogRequest(
+            consistency=consistency, known_version=self._version or 0, instance_id=self.instance_id
+        )
         return await self._masters.call(lambda link: link.stub(CatalogServiceStub).GetCatalog, request, timeout_s)

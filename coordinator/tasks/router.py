@@ -362,12 +362,13 @@ class TaskRouter:
         """Cancel a stream once its partition has another primary. A frozen or cut-off worker cannot end it."""
         loop = asyncio.get_running_loop()
         primary = address
+        older = await self._calls.map.table(self._timeout_s)  # The stream may have followed a newer redirect.
         while primary in ("", address):
             # All streams wake together, so they share one fetch of the shard map.
             await asyncio.sleep(STREAM_CHECK_S - loop.time() % STREAM_CHECK_S)
             with suppress(CoordinatorError):
-                table = await self._calls.map.refresh(STREAM_CHECK_S)
-                primary = table.locate_hash(_partition_hash(partition)).address
+                if (table := await self._calls.map.poll(STREAM_CHECK_S)) is not older:
+                    primary = table.locate_hash(_partition_hash(partition)).address
         call.cancel()
 
     def _new_future(self) -> asyncio.Future[Any]:

@@ -58,5 +58,5 @@ PART = ServerPart(
     services=[
         Service("coordinator.api.v1.TokenService", TokenService, token_pb2_grpc.add_TokenServiceServicer_to_server)
     ],
-    cache_digests={digests.TOKENS: lambda master, state: master.shared(TokenService).encode(state).digest},
+    cache_digests={digests.TOKENS: lambda master, state, _: master.shared(TokenService).encode(state).digest},
 )

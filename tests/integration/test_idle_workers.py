@@ -11,23 +11,21 @@ import psutil
 import pytest
 
 from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.runtime.priority import BACKGROUND_NICE
 from tests.support.gateway import gateway_address, gateway_cluster
-from worker_agent.main import STATELESS_NICE
 
-POLLS = re.compile(
-    r'^coordinator_grpc_calls_total\{method="\w+/(?:GetAccessPolicy|GetCatalog|GetQuotaPolicy|SyncTokens)".* (\S+)$',
-    re.MULTILINE,
-)
+POLLS = "GetAccessPolicy|GetCatalog|GetQuotaPolicy|SyncTokens"
 QUIET_S = 2.5
 """Longer than the interval of each poll."""
 WAIT_S = 40.0
 
 
-def count_polls(cluster: LocalCluster) -> float:
+def count_polls(cluster: LocalCluster, methods: str = POLLS) -> float:
+    pattern = re.compile(rf'^coordinator_grpc_calls_total\{{method="\w+/(?:{methods})".* (\S+)$', re.MULTILINE)
     total = 0.0
     for master in cluster.config.masters:
         with urlopen(f"http://{master.http_address}/metrics", timeout=WAIT_S) as response:
-            total += sum(map(float, POLLS.findall(response.read().decode())))
+            total += sum(map(float, pattern.findall(response.read().decode())))
     return total
 
 
@@ -62,11 +60,21 @@ def test_idle_workers_stop_polling_and_still_learn_of_changes(tmp_path: Path) ->
         wait_until(lambda: not any(is_accepted(cluster, name, token) for name in cluster.worker_ids), WAIT_S, "refusal")
 
 
+def test_workers_do_not_fetch_the_changes_of_other_instances(tmp_path: Path) -> None:
+    """Otherwise a rolling restart of n instances would cost the masters n * n catalog fetches."""
+    with gateway_cluster(tmp_path, {}, {"stateless": True}) as cluster:
+        wait_until_polls_stop(cluster)
+        before = count_polls(cluster, "GetCatalog")
+        cluster.stop(cluster.worker_ids[1:])
+        wait_until_polls_stop(cluster)
+        assert count_polls(cluster, "GetCatalog") == before
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="the priority is lowered only on Linux")
 def test_only_stateless_workers_yield_the_cpu(tmp_path: Path) -> None:
     with gateway_cluster(tmp_path, {}, {"stateless": True}) as cluster:
         stateful, stateless = (psutil.Process(cluster.process(name).process_id) for name in cluster.worker_ids)
         normal = psutil.Process().nice()
-        wait_until(lambda: stateless.nice() == max(normal, STATELESS_NICE), WAIT_S, "a lower priority")
-        assert all(child.nice() >= STATELESS_NICE for child in stateless.children())
+        wait_until(lambda: stateless.nice() >= BACKGROUND_NICE, WAIT_S, "a lower priority")
+        assert all(child.nice() >= BACKGROUND_NICE for child in stateless.children())
         assert stateful.nice() == normal

@@ -13,6 +13,7 @@ from coordinator.balancing.health import Check, Verdict, layers
 from coordinator.balancing.settings import HealthSettings
 from coordinator.config.addresses import split_address
 from coordinator.discovery.interface import LayerCheck
+from coordinator.runtime.ticks import next_tick
 
 WORKER_PATH = "/health/worker"
 """The worker's health without its application."""
@@ -73,7 +74,7 @@ class HealthProbes:
             await self._has_started.wait()  # Dependency checks may use what the startup hooks create.
             group.create_task(self._repeat("dependencies", self._probe_dependencies))
             while True:
-                await asyncio.sleep(publish_interval_s)
+                await next_tick(publish_interval_s)
                 self._publish()
 
     async def _repeat(self, name: str, probe: Callable[[], Awaitable[str]]) -> None:

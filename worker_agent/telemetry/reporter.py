@@ -53,7 +53,7 @@ class MetricsReporter:
         def sample() -> dict[str, float]:
             return sampler.sample(self._clock.monotonic())
 
-        await in_thread(sample)
+        self.resources = await in_thread(sample)
         await asyncio.sleep(min(FIRST_SAMPLE_S, interval_s))
         while True:
             values = await in_thread(sample)

@@ -433,19 +433,23 @@ class GetCatalogRequest(_message.Message):
 
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     KNOWN_VERSION_FIELD_NUMBER: _builtins.int
+    INSTANCE_ID_FIELD_NUMBER: _builtins.int
     consistency: _cluster_pb2.Consistency.ValueType
     """How fresh the answer must be."""
     known_version: _builtins.int
     """The version that the caller has; 0 for none."""
+    instance_id: _builtins.str
+    """If set, the catalog and its digest omit all other instances."""
     def __init__(
         self,
         *,
         consistency: _cluster_pb2.Consistency.ValueType = ...,
         known_version: _builtins.int = ...,
+        instance_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "known_version", b"known_version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "instance_id", b"instance_id", "known_version", b"known_version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -858,12 +858,15 @@ class ListShardsRequest(_message.Message):
     SHARD_IDS_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
     WITH_STATS_FIELD_NUMBER: _builtins.int
+    WITH_ADDRESSES_FIELD_NUMBER: _builtins.int
     consistency: Global___Consistency.ValueType
     """Read consistency."""
     node_id: _builtins.str
     """Only shards that this worker holds or receives; empty for all."""
     with_stats: _builtins.bool
     """Include the shard statistics last reported to the leader."""
+    with_addresses: _builtins.bool
+    """Include the workers' addresses."""
     @_builtins.property
     def shard_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Only these shards; empty for all."""
@@ -875,10 +878,11 @@ class ListShardsRequest(_message.Message):
         shard_ids: _abc.Iterable[_builtins.int] | None = ...,
         node_id: _builtins.str = ...,
         with_stats: _builtins.bool = ...,
+        with_addresses: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "node_id", b"node_id", "shard_ids", b"shard_ids", "with_stats", b"with_stats"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "node_id", b"node_id", "shard_ids", b"shard_ids", "with_addresses", b"with_addresses", "with_stats", b"with_stats"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -890,10 +894,31 @@ class ListShardsResponse(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class AddressesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     SHARDS_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     STATS_FIELD_NUMBER: _builtins.int
     HEALTH_FIELD_NUMBER: _builtins.int
+    ADDRESSES_FIELD_NUMBER: _builtins.int
     generation: _builtins.int
     """Raft index of the state that was read."""
     @_builtins.property
@@ -908,6 +933,10 @@ class ListShardsResponse(_message.Message):
     def health(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardHealth]:
         """Availability and spare copies of each shard; sent together with the statistics."""
 
+    @_builtins.property
+    def addresses(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Set if `with_addresses` was requested: host:port of the gRPC server of each worker that can hold shards, by id."""
+
     def __init__(
         self,
         *,
@@ -915,10 +944,11 @@ class ListShardsResponse(_message.Message):
         generation: _builtins.int = ...,
         stats: _abc.Iterable[_session_pb2.ShardStats] | None = ...,
         health: _abc.Iterable[Global___ShardHealth] | None = ...,
+        addresses: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "health", b"health", "shards", b"shards", "stats", b"stats"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "generation", b"generation", "health", b"health", "shards", b"shards", "stats", b"stats"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -225,6 +225,9 @@ class ClusterReads:
         else:
             response = await self._listing.response(state.shards)
         response.generation = state.index
+        if request.with_addresses:
+            holders = (node for node in state.nodes.values() if not node.is_stateless or shards_naming(state, node.id))
+            response.addresses.update({node.id: node.grpc_address for node in holders})
         control = self._parts.driver.control
         if request.with_stats and control is not None:
             async for some in self._master.budget.slices(sorted(shards, key=lambda shard: shard.lo)):

@@ -133,6 +133,11 @@ class SessionHub:
         """Return whether the worker has an open session."""
         return node_id in self._numbers_by_node
 
+    def node_id(self, number: int) -> str:
+        """Return the worker of a session, or "" if it has ended."""
+        session = self._sessions.get(number)
+        return "" if session is None else session.node_id
+
     def attach(self, sink: EventSink, build: AssignmentOf) -> None:
         """Start accepting sessions. Events go to `sink`, and assignments come from `build`."""
         self._sink = sink

@@ -5,11 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
+import psutil
 import pytest
 from prometheus_client import generate_latest
 
 from coordinator.api.v1 import session_pb2
-from coordinator.model import Monotonic, WallMs
+from coordinator.model import WallMs
 from coordinator.runtime.files import read_if_exists, write_durably
 from worker_agent.replication.interface import ReplicaRole as Role
 from worker_agent.session.interface import Phase
@@ -121,38 +122,30 @@ def test_a_handover_lasts_until_the_next_primary_speaks() -> None:
     assert "coordinator_worker_handoff_seconds_sum 7.02" in text
 
 
-def test_rates_come_from_two_readings() -> None:
-    """Bytes per second are the difference over the monotonic time between; CPU use is busy over all."""
-    before = Counters(Monotonic(10.0), cpu_busy_s=5.0, cpu_total_s=100.0, network_received_bytes=1_000)
-    after = Counters(
-        Monotonic(12.0),
-        cpu_busy_s=6.0,
-        cpu_total_s=104.0,
-        memory_percent=50.0,
-        network_received_bytes=5_000,
-        disk_written_bytes=2_000,
-        resident_memory_bytes=123,
-    )
-    made = compute_metrics(before, after)
-    assert (made.cpu_percent, made.memory_percent, made.resident_memory_bytes) == (25.0, 50.0, 123)
-    assert (made.network_received_bytes_per_s, made.disk_write_bytes_per_s) == (2_000.0, 1_000.0)
+def test_heartbeat_metrics_combine_both_kinds_of_sample() -> None:
+    """CPU and memory are the higher of the host's and the instance's use; rates come from the resource sample."""
+    before = Counters(cpu_busy_s=5.0, cpu_total_s=100.0)
+    after = Counters(cpu_busy_s=6.0, cpu_total_s=104.0, memory_percent=50.0, resident_memory_bytes=123)
+    resources = {"cpu_percent": 10.0, "memory_percent": 70.0, "network_receive_rate": 2_000.0, "disk_write_rate": 1.0}
+    made = compute_metrics(before, after, resources)
+    assert (made.cpu_percent, made.memory_percent, made.resident_memory_bytes) == (25.0, 70.0, 123)
+    assert (made.network_received_bytes_per_s, made.disk_write_bytes_per_s) == (2_000.0, 1.0)
 
 
-def test_rates_are_never_negative_nor_divided_by_nothing() -> None:
-    """A counter that started over, or two readings at one time, give 0."""
-    high = Counters(Monotonic(10.0), cpu_busy_s=9.0, cpu_total_s=9.0, network_sent_bytes=10_000)
-    assert compute_metrics(high, Counters(Monotonic(11.0))).network_sent_bytes_per_s == 0.0
-    assert compute_metrics(high, high).network_sent_bytes_per_s == 0.0
-    assert compute_metrics(high, Counters(Monotonic(11.0))).cpu_percent == 0.0
+def test_cpu_use_is_never_negative_nor_divided_by_zero() -> None:
+    """A counter that was reset, or two equal readings, give 0."""
+    high = Counters(cpu_busy_s=9.0, cpu_total_s=9.0)
+    assert compute_metrics(high, high, {}).cpu_percent == 0.0
+    assert compute_metrics(high, Counters(), {}).cpu_percent == 0.0
+    assert compute_metrics(high, Counters(cpu_total_s=10.0), {}).cpu_percent == 0.0
 
 
-def test_this_machine_can_be_read(tmp_path: Path) -> None:
-    """A real reading has plausible values, and a directory that is not there gives 0 for its disk."""
-    counters = read_counters(Monotonic(1.0), tmp_path)
+def test_this_machine_can_be_read() -> None:
+    """A real reading has plausible values."""
+    counters = read_counters(psutil.Process())
     assert 0 < counters.memory_percent <= 100
     assert 0 < counters.cpu_busy_s < counters.cpu_total_s
     assert counters.resident_memory_bytes > 1 << 20
-    assert read_counters(Monotonic(1.0), tmp_path / "missing").disk_percent == 0.0
 
 
 def test_a_file_is_replaced_whole(tmp_path: Path) -> None:

@@ -16,6 +16,7 @@ from coordinator.config.settings import ClusterConfig
 from coordinator.model import Clock
 from coordinator.model.errors import CoordinatorError, NotPrimary, TaskNotFound
 from coordinator.quotas.policy_cache import PolicyCache
+from coordinator.runtime.ticks import next_tick
 from coordinator.tasks import model
 from coordinator.tasks.router import TaskRouter
 from worker_agent.state.interface import ShardHost
@@ -140,7 +141,7 @@ class Dispatchers:
 
     async def _follow_catalog(self) -> None:
         while True:
-            await asyncio.sleep(CHECK_INTERVAL_S)
+            await next_tick(CHECK_INTERVAL_S)
             with suppress(CoordinatorError):
                 await self.router.catalog.get()
             for partition in _partitions(self.router.catalog.current):

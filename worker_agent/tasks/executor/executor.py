@@ -22,6 +22,7 @@ from coordinator.config.settings import ClusterConfig, WorkerSettings
 from coordinator.model import Clock
 from coordinator.model.errors import ConfigError, CoordinatorError
 from coordinator.runtime.backoff import Backoff
+from coordinator.runtime.ticks import next_tick
 from coordinator.tasks import model
 from worker_agent.quotas.instance import InstanceQuotas
 from worker_agent.sdk.cache.tuning import CacheTuning
@@ -189,7 +190,7 @@ class Executor:
             elif instance != self._instance:
                 self._adopt(instance)
                 self._send_status()
-            await asyncio.sleep(POLL_S)
+            await next_tick(POLL_S)
 
     def _adopt(self, instance: catalog_pb2.AppInstance) -> None:
         """Store this instance's catalog entry, and apply the remediations in it."""
@@ -255,7 +256,7 @@ class Executor:
 
     async def _clean_up(self) -> None:
         while True:
-            await asyncio.sleep(POLL_S)
+            await next_tick(POLL_S)
             self._supervisor.trim()
             self._supervisor.confine(self._quotas.limits.get("cpu_cores"), self._quotas.limits.get("memory_gb"))
             await self._state.delete_markers()

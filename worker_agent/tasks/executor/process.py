@@ -21,6 +21,7 @@ import psutil
 from coordinator.api.v1 import catalog_pb2
 from coordinator.config.settings import WorkerSettings
 from coordinator.model.errors import ConfigError, TaskCancelled
+from coordinator.runtime.ticks import next_tick
 from coordinator.tasks.model import LOG_CHARS_MAX
 from worker_agent.process.child import RunProcess, describe_exit
 from worker_agent.process.environment import without_secrets
@@ -39,6 +40,7 @@ CANCEL_GRACE_S = 2.0
 """How long a cancelled handler may take to stop."""
 BLOCKED_S_MAX = 10.0
 MONITOR_INTERVAL_S = 0.5
+IDLE_MONITOR_INTERVAL_S = 1.0
 METRICS_INTERVAL_S = 1.0
 EXIT_GRACE_S = 1.0
 """Time for `atexit` functions, such as a trace exporter's flush."""
@@ -248,7 +250,7 @@ class HandlerProcess:
         try:
             with contextlib.suppress(ChannelClosed):
                 while True:
-                    await asyncio.sleep(METRICS_INTERVAL_S)
+                    await next_tick(METRICS_INTERVAL_S)
                     await self._collect_metrics()
         finally:
             self._recorded.set_gauges(self, [])
@@ -276,4 +278,4 @@ class HandlerProcess:
                     ping, blocked_s = self.call("ping") if self.attempts else None, 0.0
                 elif (blocked_s := blocked_s + MONITOR_INTERVAL_S) >= BLOCKED_S_MAX:
                     self.retire(f"its event loop has been blocked for {blocked_s:g} s")
-                await asyncio.sleep(MONITOR_INTERVAL_S)
+                await next_tick(MONITOR_INTERVAL_S if self.attempts else IDLE_MONITOR_INTERVAL_S)

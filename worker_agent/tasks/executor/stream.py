@@ -8,6 +8,7 @@ import math
 import random
 from collections import deque
 from collections.abc import Callable
+from copy import copy
 from typing import Any
 
 from coordinator.api.v1 import dispatch_pb2, task_pb2
@@ -15,6 +16,7 @@ from coordinator.client.errors import translate_rpc_errors
 from coordinator.model import Clock
 from coordinator.model.errors import CoordinatorError, TimedOut, Unreachable
 from coordinator.runtime.backoff import Backoff
+from coordinator.runtime.ticks import until_tick_s
 from coordinator.tasks import model
 from worker_agent.tasks.executor.attempt import Attempt, Outcome, Report, Services
 
@@ -115,6 +117,10 @@ class DispatcherStream:
     def _heartbeat_s(self) -> float:
         return min(self._lease_s / 4, HEARTBEAT_S_MAX)
 
+    @property
+    def _silence_check_s(self) -> float:
+        return min(self._heartbeat_s / 2, 1.0)
+
     async def _keep_lease(self) -> None:
         while True:
             left_s = self._lease_until_s - self._clock.monotonic()
@@ -130,7 +136,7 @@ class DispatcherStream:
             try:
                 await self._attach(failure)
             except CoordinatorError as error:
-                failure = error
+                failure = copy(error)  # Without its traceback, whose call would keep a closed channel redialling.
             except Exception:
                 _log.exception("partition %s: internal error in the executor's stream", self._hello.partition)
             self.problem = f"not attached to the dispatcher of {self._hello.partition}: {failure}"
@@ -152,8 +158,11 @@ class DispatcherStream:
         # If a write fails, the reader gets the call's status.
         writer, reader = asyncio.create_task(self._write(call)), asyncio.create_task(self._read(call, link.address))
         try:
-            while not (await asyncio.wait([reader], timeout=self._heartbeat_s / 2))[0]:
-                if (silent_s := self._clock.monotonic() - self._heard_at_s) > max(2 * self._heartbeat_s, SILENCE_S_MIN):
+            silent_s = 0.0
+            while not (await asyncio.wait([reader], timeout=(wait_s := until_tick_s(self._silence_check_s))))[0]:
+                # Time that this process spent waiting for a CPU does not count, because frames may be waiting too.
+                silent_s = min(silent_s + wait_s, self._clock.monotonic() - self._heard_at_s)
+                if silent_s > max(2 * self._heartbeat_s, SILENCE_S_MIN):
                     raise TimedOut(f"{link.address} sent nothing for {silent_s:.1f} s")
             reader.result()
         finally:

@@ -53,7 +53,7 @@ class Gateway:
         self._health = health
         self._catalog = cluster.task_router.catalog
         self._tls = _tls_context(credentials) if settings.gateway_tls else None
-        self._verifier = TokenVerifier(cluster.tokens.sync, clock, cluster.leader_digests)
+        self._verifier = TokenVerifier(cluster.tokens.sync, clock, cluster.master_connections.digests)
         self._routes = TaskRoutes(cluster.task_router, self._verifier, cluster.quotas, settings.id)
         self._is_stopping = False
         self._probed_at_s = -math.inf

@@ -69,4 +69,7 @@ def test_every_method_has_a_blocking_form(view: Any) -> None:
 
 def test_both_clients_have_the_same_namespaces() -> None:
     """A namespace added to one client must be added to the other. The exceptions are plumbing for workers."""
-    assert public(ClusterClient(["m1:1"])) == public(AsyncClusterClient(["m1:1"])) - {"task_router", "leader_digests"}
+    assert public(ClusterClient(["m1:1"])) == public(AsyncClusterClient(["m1:1"])) - {
+        "task_router",
+        "master_connections",
+    }

@@ -28,6 +28,7 @@ from coordinator.model.errors import (
     TimedOut,
     Unreachable,
 )
+from tests.support.dials import refusing_server
 from tests.support.played_cluster import one_shard
 from tests.support.played_state import PlayedShard, PlayedWorker, played_workers
 
@@ -413,14 +414,21 @@ async def test_a_connection_that_is_followed_is_never_idle(monkeypatch: pytest.M
     await links.close()
 
 
-async def test_a_dead_worker_is_not_redialled_forever(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("found_by", ["connect", "call"])
+async def test_a_dead_worker_is_not_redialled_forever(found_by: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(workers, "FAILED_IDLE_S", 0.05)
     links = WorkerLinks(None)
     async with played_workers(one_shard()) as [worker]:
         link = await links.connect(worker.address, 5.0)
+        await asyncio.sleep(0.1)  # A sweep finds the link working.
     async with asyncio.timeout(20):
         await link.channel.wait_for_state_change(grpc.ChannelConnectivity.READY)
-        with pytest.raises(Unreachable):
-            await links.connect(worker.address, 5.0)
+        if found_by == "call":
+            link.pipeline.open()
+        else:
+            with pytest.raises(Unreachable):
+                await links.connect(worker.address, 5.0)
     await asyncio.to_thread(wait_until, lambda: worker.address not in links._links, 20, "the channel is closed")
+    async with refusing_server(worker.address) as (_, wait_until_dials_stop):
+        await wait_until_dials_stop()
     await links.close()

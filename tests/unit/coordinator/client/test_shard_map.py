@@ -1,0 +1,69 @@
+"""The load that a client's shard map puts on the masters."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+
+from coordinator.api.v1 import cluster_pb2, types_pb2
+from coordinator.client import shard_map
+from coordinator.client.digests import SHARD_MAP
+from coordinator.client.masters import Masters
+from coordinator.client.shard_map import ShardMap
+from coordinator.model.errors import CoordinatorError
+from tests.support.scripted_masters import ScriptedMaster, always, masters
+
+TIMEOUT_S = 30.0
+FOREVER_S = 3_600.0
+
+
+def listing(generation: int) -> cluster_pb2.ListShardsResponse:
+    shard = types_pb2.Shard(id=1, primary="w1", in_sync=["w1"])
+    return cluster_pb2.ListShardsResponse(shards=[shard], addresses={"w1": "w1:1"}, generation=generation)
+
+
+@asynccontextmanager
+async def fetched_map() -> AsyncIterator[tuple[ShardMap, Masters, ScriptedMaster]]:
+    async with masters(always(listing(5))) as [master]:
+        connections = Masters([master.address], timeout_s=TIMEOUT_S)
+        cache = ShardMap(connections)
+        try:
+            assert (await cache.table(TIMEOUT_S)).locate("ann").address == "w1:1"
+            yield cache, connections, master
+        finally:
+            await cache.close()
+            await connections.close()
+
+
+async def test_a_fetch_does_not_list_the_workers() -> None:
+    async with fetched_map() as (_, _, master):
+        assert {type(request) for request in master.requests} == {cluster_pb2.ListShardsRequest}
+
+
+@pytest.mark.parametrize(("changed_at", "generation"), [(4, 5), (5, 5), (6, 7), (None, 7)])
+async def test_a_poll_fetches_unless_the_leader_confirms_the_table(changed_at: int | None, generation: int) -> None:
+    async with fetched_map() as (cache, connections, master):
+        master.script = always(listing(7))
+        connections.digests.announce({} if changed_at is None else {SHARD_MAP: changed_at.to_bytes(8)}, FOREVER_S)
+        assert (await cache.poll(TIMEOUT_S)).generation == generation
+        assert (await cache.refresh(TIMEOUT_S)).generation == 7
+
+
+@pytest.mark.parametrize(("backoff_s", "generation"), [(FOREVER_S, 5), (0, 7)])
+async def test_refreshes_back_off_from_slow_masters(
+    backoff_s: float, generation: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After two slow fetches, callers get the cached table at once until the backoff ends or the shards change."""
+    async with fetched_map() as (cache, connections, master):
+        master.script = always(None)
+        with monkeypatch.context() as patch:
+            patch.setattr(shard_map, "backoff_s", lambda *_: backoff_s)
+            for name in ("LEADER_TIMEOUT_S", "FETCH_TIMEOUT_S", "SLOW_FETCH_S"):
+                patch.setattr(shard_map, name, 0.02)
+            for _attempt in range(2):
+                with pytest.raises(CoordinatorError):
+                    await cache.refresh(TIMEOUT_S)
+        master.script = always(listing(7))
+        assert (await cache.refresh(TIMEOUT_S)).generation == generation
+        connections.digests.announce({SHARD_MAP: (7).to_bytes(8)}, FOREVER_S)
+        assert (await cache.refresh(TIMEOUT_S)).generation == 7
