@@ -241,24 +241,37 @@ class ConsulDiscovery:
     async def _follow(self, client: ConsulClient, service: str) -> None:
         """Keep the cached instances of one service up to date."""
         backoff = Backoff(BACKOFF_S_MIN, BACKOFF_S_MAX, self._rng, jitter=0.5)
-        wait_s = self._settings.poll_wait_s
         index = 0
         while True:
             try:
-                async with asyncio.timeout(wait_s * 17 / 16 + REQUEST_TIMEOUT_S if index else REQUEST_TIMEOUT_S):
-                    new_index, entries = await client.health.service(
-                        service, index=index or None, wait=go_duration(wait_s)
-                    )
+                new_index, entries = await self._query_health(client, service, index)
                 self._views[service] = self._instances(entries)
                 self._record_response(service)
                 backoff.reset()
-                index = int(new_index) if int(new_index) >= index else 0
+                index = new_index if new_index >= index else 0
                 await asyncio.sleep(QUERY_INTERVAL_S)
             except Exception as error:
                 # Catch everything: if this loop ended, the cache would stay stale forever.
                 self._record_failure(service, error)
                 index = 0
                 await asyncio.sleep(backoff.next_s())
+
+    async def _query_health(self, client: ConsulClient, service: str, index: int) -> tuple[int, list[dict[str, Any]]]:
+        """Wait for a change after `index`, unless it is 0. Return the new index and the service's entries."""
+        wait_s = self._settings.poll_wait_s
+        while True:
+            token = client.token
+            try:
+                async with asyncio.timeout(wait_s * 17 / 16 + REQUEST_TIMEOUT_S if index else REQUEST_TIMEOUT_S):
+                    new_index, entries = await client.health.service(
+                        service, index=index or None, wait=go_duration(wait_s)
+                    )
+                return int(new_index), entries
+            except ACLPermissionDenied:
+                # Consul checks the token again when the query returns, which can be long after a rotation.
+                await client.reread_token()
+                if client.token == token:
+                    raise
 
     def _instances(self, entries: list[dict[str, Any]]) -> tuple[Instance, ...]:
         """Extract this cluster's instances from a health query result."""

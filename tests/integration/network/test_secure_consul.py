@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import subprocess
@@ -23,6 +24,7 @@ from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.dev.ports import free_ports
 from coordinator.discovery.consul_access import load_access
 from coordinator.discovery.consul_client import ConsulClient
+from tests.support.consul import discovery_at, eventually, health_server, worker
 
 ROOT_TOKEN = str(uuid.uuid4())
 POLICY = """
@@ -80,10 +82,19 @@ class SecureConsul(ConsulAgent):
 
 
 @pytest.fixture(scope="module")
-def consul(consul_binary: Path) -> Iterator[ConsulAgent]:
+def consul(consul_binary: Path) -> Iterator[SecureConsul]:
     # pytest's own directories can be too long for a socket path.
-    with tempfile.TemporaryDirectory() as directory, SecureConsul(Path(directory), consul_binary) as agent:
+    with tempfile.TemporaryDirectory() as directory, (agent := SecureConsul(Path(directory), consul_binary)):
+        agent.run("acl", "policy", "create", "-name=fleet", f"-rules={POLICY}")
         yield agent
+
+
+@pytest.fixture
+def token_file(consul: SecureConsul, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Set the Consul variables, and return the path that CONSUL_HTTP_TOKEN_FILE names."""
+    for name, value in (consul.variables | {"CONSUL_HTTP_TOKEN_FILE": str(tmp_path / "token")}).items():
+        monkeypatch.setenv(name, value)
+    return tmp_path / "token"
 
 
 def fetch(address: str, path: str) -> str:
@@ -91,12 +102,9 @@ def fetch(address: str, path: str) -> str:
         return str(response.read().decode())
 
 
-def test_a_token_is_revoked_and_rotated(consul: SecureConsul, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_token_is_revoked_and_rotated(consul: SecureConsul, tmp_path: Path, token_file: Path) -> None:
     """Both daemons register with the documented policy, report a revoked token, and recover without a restart."""
-    consul.run("acl", "policy", "create", "-name=fleet", f"-rules={POLICY}")
-    accessor = consul.create_token(token_file := tmp_path / "token")
-    for name, value in (consul.variables | {"CONSUL_HTTP_TOKEN_FILE": str(token_file)}).items():
-        monkeypatch.setenv(name, value)
+    accessor = consul.create_token(token_file)
     with LocalCluster(
         tmp_path,
         masters=1,
@@ -120,6 +128,22 @@ def test_a_token_is_revoked_and_rotated(consul: SecureConsul, tmp_path: Path, mo
         assert "token rejected: m1" in CliRunner().invoke(cli, ["--config", str(cluster.config_path), "doctor"]).output
         consul.create_token(token_file)
         expect("coordinator_consul_up", "healthy", "connected")
+
+
+async def test_a_planned_rotation_causes_no_error(
+    consul: SecureConsul, token_file: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A blocking query outlives the token that it was sent with. Its rejection says nothing about the new token."""
+    monkeypatch.setenv("CONSUL_HTTP_ADDR", consul.socket_url)  # TLS connections would close after the event loop.
+    old_accessor = consul.create_token(token_file)
+    async with health_server() as http_address, discovery_at(consul) as watcher:
+        await eventually("the watch has started", lambda: watcher.healthy("worker-agent").known)
+        await asyncio.to_thread(consul.create_token, token_file)
+        await asyncio.to_thread(consul.run, "acl", "token", "delete", f"-id={old_accessor}")
+        async with discovery_at(consul) as registrant:
+            await registrant.register(worker(http_address))
+            await eventually("the worker is seen", lambda: "w1" in watcher.healthy("worker-agent").ids)
+    assert "rejected" not in caplog.text
 
 
 def test_tls_is_verified(consul: SecureConsul, tmp_path: Path) -> None:
