@@ -89,7 +89,8 @@ def start_pool(directory: Path, settings: PoolScalingSettings, masters: int = 1)
         cluster.start()
         cluster.wait_ready()
         pool = Pool(cluster)
-        pool.wait("the first instance is ready", lambda now: now.ready)
+        # A pool that may be empty can shrink before its first instance counts as ready.
+        pool.wait("the first instance has started", lambda now: now.ready or now.HasField("last_change"))
         yield pool
 
 
