@@ -13,7 +13,7 @@ from tests.support.brokers import RABBITMQ, RabbitServer, RedisCluster, RedisSer
 from tests.support.kubernetes_api import KubernetesApi, run_kubernetes_api
 from tests.support.postgres import POSTGRES, PostgresServer, running_postgres
 from tests.support.programs import require_chromium, require_program
-from tools.benchmarks.redis_cluster import REDIS
+from tools.benchmarks.state.redis_cluster import REDIS
 from tools.dev.debian_package import CONSUL
 
 

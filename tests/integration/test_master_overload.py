@@ -17,7 +17,7 @@ from coordinator.dev.local_cluster import LocalCluster
 from coordinator.model.errors import InvalidRequest, Overloaded, Refused
 from coordinator.security.certificates import Identity, Role, issue
 from coordinator.security.credentials import load_credentials
-from tools.benchmarks.raft_ours import job_id, job_spec
+from tools.benchmarks.raft.ours import job_id, job_spec
 
 JOBS = 100
 PAUSE = "/coordinator.api.v1.CronService/SetJobPaused"

@@ -17,7 +17,7 @@ from coordinator.client.state_types import Put, Read, Write
 from coordinator.config.settings import ClusterConfig
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.model.errors import CoordinatorError
-from tools.benchmarks.migration_pauses import unserved_ms
+from tools.benchmarks.migration.pauses import unserved_ms
 
 CLUSTERCTL = str(Path(sys.executable).with_name("clusterctl"))
 USERS = [f"user-{number}" for number in range(80)]

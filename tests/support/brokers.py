@@ -15,7 +15,7 @@ from redis import Redis, RedisError
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.local_cluster import wait_until
 from coordinator.dev.ports import free_ports
-from tools.benchmarks.redis_cluster import SLOTS, RedisProcess
+from tools.benchmarks.state.redis_cluster import SLOTS, RedisProcess
 from tools.dev.conda_package import CondaPackage
 
 RABBITMQ = CondaPackage("rabbitmq-server", "4.2", "rabbitmq-server")

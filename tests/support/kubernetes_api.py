@@ -18,7 +18,7 @@ from coordinator.dev.daemons import last_line
 from coordinator.dev.local_cluster import wait_until
 from coordinator.dev.ports import free_ports
 from tests.support.programs import require_program
-from tools.benchmarks.etcd import ETCD
+from tools.benchmarks.raft.etcd import ETCD
 from tools.dev.conda_package import CondaPackage
 
 API_SERVER = CondaPackage("kubernetes-server", "1.34", "kube-apiserver")

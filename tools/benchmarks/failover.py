@@ -23,10 +23,10 @@ from functools import partial
 from pathlib import Path
 
 from coordinator.config.settings import ClusterConfig
-from tools.benchmarks.redis_cluster import RedisSystem
 from tools.benchmarks.result import Emit, Params, emit_quantiles
-from tools.benchmarks.state_load import Ledger, Timetable, fill, read_all, value_of
-from tools.benchmarks.state_systems import FailingSystem, NotAcknowledged, OurSystem, Store, close_all
+from tools.benchmarks.state.load import Ledger, Timetable, fill, read_all, value_of
+from tools.benchmarks.state.redis_cluster import RedisSystem
+from tools.benchmarks.state.systems import FailingSystem, NotAcknowledged, OurSystem, Store, close_all
 from tools.dev.debian_package import PackageError
 
 NODE_TIMEOUT_MS = 5_000

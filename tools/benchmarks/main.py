@@ -14,51 +14,33 @@ from pathlib import Path
 
 from tools.benchmarks.result import OURS, Params, Result
 
-HELPERS = (
-    "__init__",
-    "main",
-    "result",
-    "etcd",
-    "raft_layer",
-    "raft_load",
-    "raft_ours",
-    "cron_apscheduler",
-    "cron_celery",
-    "cron_celery_app",
-    "cron_ours",
-    "cron_played",
-    "cron_runs",
-    "migration_pauses",
-    "monitoring",
-    "redis_cluster",
-    "state_load",
-    "state_overload",
-    "state_systems",
-    "tasks_app",
-    "tasks_peers",
-    "tasks_sink",
-    "tasks_systems",
-)
 
+def benchmarks() -> dict[str, str]:
+    """Map each benchmark's name to its module.
 
-def names() -> list[str]:
-    """List the benchmarks, each a module or a package."""
-    return sorted(each.name for each in pkgutil.iter_modules([str(Path(__file__).parent)]) if each.name not in HELPERS)
+    A package keeps its benchmark out of `__init__`, so that the processes of peers do not import our code.
+    """
+    return {
+        each.name: f"tools.benchmarks.{each.name}{'.benchmark' if each.ispkg else ''}"
+        for each in pkgutil.iter_modules([str(Path(__file__).parent)])
+        if each.name not in ("main", "result")
+    }
 
 
 def main(arguments: list[str]) -> int:
     """The exit status: 0 done, 2 usage."""
+    modules = benchmarks()
     parser = argparse.ArgumentParser(prog="tools/bench", description=__doc__)
-    parser.add_argument("name", nargs="?", metavar="NAME", help=f"one of: {', '.join(names())}")
+    parser.add_argument("name", nargs="?", metavar="NAME", help=f"one of: {', '.join(modules)}")
     parser.add_argument("--json", action="store_true", help="one JSON object per line, as results come")
     parser.add_argument("--quick", action="store_true", help="a short version, where NAME has one: to see that it runs")
     parser.add_argument("--trace", type=Path, metavar="PATH", help="a CSV trace to replay (tasks, quota, scaling)")
     options = parser.parse_args(arguments)
     if options.name is None:
-        print("\n".join(names()))
+        print("\n".join(modules))
         return 0
-    if options.name not in names():
-        print(f"tools/bench: there is no benchmark {options.name!r}; there are: {', '.join(names())}", file=sys.stderr)
+    if options.name not in modules:
+        print(f"tools/bench: there is no benchmark {options.name!r}; there are: {', '.join(modules)}", file=sys.stderr)
         return 2
     results: list[Result] = []
 
@@ -71,7 +53,7 @@ def main(arguments: list[str]) -> int:
     # As at Ctrl-C, whoever started daemons ends them on the way out.
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     begun_s = time.perf_counter()
-    module = importlib.import_module(f"tools.benchmarks.{options.name}")
+    module = importlib.import_module(modules[options.name])
     if options.trace:
         if not hasattr(module, "run_trace"):
             parser.error(f"the {options.name} benchmark does not take --trace")

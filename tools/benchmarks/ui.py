@@ -31,7 +31,7 @@ from coordinator.quotas.model import LEDGER_KEY
 from coordinator.tasks.client import TaskRequest
 from coordinator.tasks.model import partition_key
 from coordinator.ui.cache import REFRESH_S
-from tools.benchmarks.cron_played import PlayedWorkers
+from tools.benchmarks.cron.fake_workers import FakeWorkers
 from tools.benchmarks.result import OURS, Emit
 from tools.dev import chromium
 
@@ -91,7 +91,7 @@ async def _cluster(workers: int, shards: int, tasks: int) -> AsyncIterator[Local
             cluster.restart_with(name, "--app", EXAMPLE_APP)
         wait_until(lambda: client.nodes.list().nodes, 60, "a worker registers")
         others = tuple(each for each in config.workers if each.id not in real)
-        async with PlayedWorkers(replace(config, workers=others), cluster.certificates):
+        async with FakeWorkers(replace(config, workers=others), cluster.certificates):
             await asyncio.to_thread(fill)
             yield cluster
 

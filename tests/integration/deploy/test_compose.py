@@ -22,7 +22,7 @@ from tests.support.brokers import RABBITMQ
 from tests.support.postgres import POSTGRES
 from tests.support.programs import PROMETHEUS, require_program
 from tests.support.proxies import NGINX
-from tools.benchmarks.redis_cluster import REDIS
+from tools.benchmarks.state.redis_cluster import REDIS
 from tools.dev.conda_package import CondaPackage
 from tools.dev.debian_package import CONSUL, Package
 

@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from tools.benchmarks.cron_runs import (
+from tools.benchmarks.cron.runs import (
     NS_PER_S,
     Run,
     account,
@@ -17,7 +17,6 @@ from tools.benchmarks.cron_runs import (
     parse_timed,
     per_s,
 )
-from tools.benchmarks.main import names
 
 MS = 1_000_000
 
@@ -71,10 +70,3 @@ def test_lines_of_the_sinks() -> None:
     assert parse_timed("a 5 7\n") == [Run("a", 5, 7)]
     sent = "a 1000000000 1000000001\nb 5 6\na 2002000000 2003000000\n"
     assert parse_relative(sent) == [Run("a", 2_000 * MS, 2_003 * MS)]
-
-
-@pytest.mark.parametrize("helper", ["cron_apscheduler", "cron_celery", "cron_celery_app", "cron_ours", "cron_runs"])
-def test_helpers_are_no_benchmarks(helper: str) -> None:
-    """Shows that only what can be run is listed."""
-    assert helper not in names()
-    assert "cron" in names()

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import pytest
-
-from tools.benchmarks.etcd import _CLASSES
-from tools.benchmarks.main import names
-from tools.benchmarks.raft_ours import JOBS, is_pause, job_id
+from tools.benchmarks.raft.etcd import _CLASSES
+from tools.benchmarks.raft.ours import JOBS, is_pause, job_id
 from tools.benchmarks.result import Params, emit_quantiles
 
 
@@ -41,10 +38,3 @@ def test_quantiles_are_two_results_with_all_samples() -> None:
         ("commit_ms", 50.5, {"clients": 1, "of": "p50"}, 100),
         ("commit_ms", 100.0, {"clients": 1, "of": "p99"}, 100),
     ]
-
-
-@pytest.mark.parametrize("helper", ["etcd", "raft_layer", "raft_load", "raft_ours"])
-def test_helpers_are_no_benchmarks(helper: str) -> None:
-    """Shows that only what can be run is listed."""
-    assert helper not in names()
-    assert "raft" in names()

@@ -19,11 +19,10 @@ from coordinator.client import AsyncClusterClient
 from coordinator.client.state import AsyncStateClient
 from coordinator.config.loader import load
 from coordinator.config.settings import ClusterConfig
-from tools.benchmarks import redis_cluster
 from tools.benchmarks.failover import fast
-from tools.benchmarks.main import names
-from tools.benchmarks.migration_pauses import PauseWatch
-from tools.benchmarks.state_load import (
+from tools.benchmarks.migration.pauses import PauseWatch
+from tools.benchmarks.state import redis_cluster
+from tools.benchmarks.state.load import (
     VALUE_BYTES,
     Ledger,
     Timetable,
@@ -33,7 +32,7 @@ from tools.benchmarks.state_load import (
     read_all,
     value_of,
 )
-from tools.benchmarks.state_systems import KEYS_PER_USER, NotAcknowledged, key_of, user_of
+from tools.benchmarks.state.systems import KEYS_PER_USER, NotAcknowledged, key_of, user_of
 
 NODES = """\
 a1 127.0.0.1:7000@17000,host myself,master - 0 0 1 connected 0-5460 9000 [93->-b2]
@@ -232,10 +231,3 @@ def test_the_fast_setting_is_the_documented_one() -> None:
             assert f"{part}.{name} = {getattr(getattr(changed, part), name):g}" in documented
     assert isinstance(changed, ClusterConfig)
     assert replace(changed, session=default.session, state=default.state) == default
-
-
-@pytest.mark.parametrize("helper", ["redis_cluster", "state_load", "state_systems", "migration_pauses"])
-def test_helpers_are_no_benchmarks(helper: str) -> None:
-    """Shows that only what can be run is listed."""
-    assert helper not in names()
-    assert {"state", "migration", "failover"} <= set(names())

@@ -19,7 +19,7 @@ from coordinator.monitoring.registry import CLUSTER, Subject
 from coordinator.monitoring.samples import USER_HASHES_MAX, ActiveUsers, Sample, count_users
 from tests.support.dispatch_machine import MachineDriver
 from tests.support.dispatcher import PARTITION, POOL
-from tools.benchmarks.monitoring import VirtualMaster, fleet_state
+from tools.benchmarks.scaling.leader_cost import VirtualMaster, fleet_state
 from worker_agent.tasks.dispatcher.load import LoadMeter
 
 T = TypeVar("T")

@@ -1,6 +1,6 @@
 """RaftNode by itself: three of them in three processes, and clients on the event loop of one.
 
-`python -m tools.benchmarks.raft_layer DIRECTORY ID` runs one node over the real machine and takes orders as JSON lines:
+`python -m tools.benchmarks.raft.layer DIRECTORY ID` runs one node over the real machine and takes orders as JSON lines:
 {"clients": N, "seconds": S} or {"latencies": N}. It answers each with one line, and before the first with who leads.
 """
 
@@ -22,10 +22,10 @@ from coordinator.dev.ports import free_ports
 from coordinator.model import SystemClock
 from coordinator.raft.node import RaftNode
 from coordinator.server.main import _loop_factory
-from tools.benchmarks.raft_ours import JOBS, job_id, job_spec
+from tools.benchmarks.raft.ours import JOBS, job_id, job_spec
 from tools.benchmarks.result import OURS, Emit, Params, emit_quantiles
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 MASTERS = "masters.json"
 READY_TIMEOUT_S = 30.0
 ORDER_TIMEOUT_S = 300.0
@@ -156,7 +156,7 @@ async def _start(directory: Path, id: str) -> asyncio.subprocess.Process:
     return await asyncio.create_subprocess_exec(
         sys.executable,
         "-m",
-        "tools.benchmarks.raft_layer",
+        "tools.benchmarks.raft.layer",
         str(directory),
         id,
         cwd=ROOT,

@@ -10,7 +10,7 @@
 
 Every system has two handler processes and the same `slots` in total. Handlers are async where that is native.
 Redis has no persistence. PostgreSQL syncs one copy, and our embedded backend two. Only ours uses TLS. Everything shares
-one machine. For a peer, `backend` is the backend of ours that it is compared with; its settings are in tasks_peers.py.
+one machine. For a peer, `backend` is the backend of ours that it is compared with; its settings are in peers.py.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ from coordinator.balancing.pool import PoolBalancer, Request
 from coordinator.tasks.model import CLASSES
 from coordinator.tasks.settings import PoolSettings
 from tools.benchmarks.result import OURS, Emit, Params, emit_quantiles
-from tools.benchmarks.tasks_app import SLOWDOWN
-from tools.benchmarks.tasks_peers import PEERS, PROCESSES
-from tools.benchmarks.tasks_sink import TIMEOUT_S, Run, Sink
-from tools.benchmarks.tasks_systems import System, our_system, peer_system
+from tools.benchmarks.tasks.app import SLOWDOWN
+from tools.benchmarks.tasks.peers import PEERS, PROCESSES
+from tools.benchmarks.tasks.sink import TIMEOUT_S, Run, Sink
+from tools.benchmarks.tasks.systems import System, our_system, peer_system
 from tools.dev.debian_package import PackageError
 
 BACKENDS = ("redis", "embedded")

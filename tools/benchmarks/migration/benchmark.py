@@ -34,11 +34,11 @@ from pathlib import Path
 
 from coordinator.client import AsyncClusterClient
 from coordinator.config.settings import ClusterConfig, PlacementSettings
-from tools.benchmarks.migration_pauses import PauseWatch, unserved_ms
-from tools.benchmarks.redis_cluster import SLOTS, RedisSystem
+from tools.benchmarks.migration.pauses import PauseWatch, unserved_ms
 from tools.benchmarks.result import OURS, Emit, Params, emit_quantiles
-from tools.benchmarks.state_load import Ledger, Outcome, Timetable, fill, read_all
-from tools.benchmarks.state_systems import KEYS_PER_USER, OurSystem, Store, user_of
+from tools.benchmarks.state.load import Ledger, Outcome, Timetable, fill, read_all
+from tools.benchmarks.state.redis_cluster import SLOTS, RedisSystem
+from tools.benchmarks.state.systems import KEYS_PER_USER, OurSystem, Store, user_of
 from tools.dev.debian_package import PackageError
 
 WORKERS = 2

@@ -20,7 +20,7 @@ from coordinator.cron.model import CronJobSpec
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.model.errors import Unreachable
-from tools.benchmarks.raft_load import POLL_S, READY_TIMEOUT_S, Writer
+from tools.benchmarks.raft.load import POLL_S, READY_TIMEOUT_S, Writer
 from tools.benchmarks.result import OURS
 
 JOBS = 1_000

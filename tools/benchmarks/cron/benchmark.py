@@ -2,7 +2,7 @@
 
 Ours is a cluster at default settings: three masters commit the intent, another process, the worker, starts the run. The
 peers are APScheduler, in one process and with its memory only, and Celery beat with a worker and a Redis. Their jobs
-call a function in a process that is there; ours start a process, as cheap as can be (cron_ours.py). All tell the time
+call a function in a process that is there; ours start a process, as cheap as can be (ours.py). All tell the time
 themselves when they begin.
 
 - `lateness_ms`: from the due time until the run's own first instruction; 100 jobs of every second. `spread`: their due
@@ -16,7 +16,7 @@ themselves when they begin.
 - `first_launch_after_failover_s`: from kill -9 of the leader until the first run starts that its successor committed.
   What the dead one had committed ahead starts on time meanwhile, so runs are late only beyond that half second.
 
-Systems are measured one after the other. Lateness of Celery beat: see cron_celery.py.
+Systems are measured one after the other. Lateness of Celery beat: see celery_peer.py.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from tools.benchmarks import cron_apscheduler
-from tools.benchmarks.cron_celery import CelerySystem
-from tools.benchmarks.cron_ours import OurCron, job_id, small, spec
-from tools.benchmarks.cron_played import PlayedWorkers
-from tools.benchmarks.cron_runs import NS_PER_MS, NS_PER_S, Account, Run, account, first_after_s, most_per_s, per_s
+from tools.benchmarks.cron import apscheduler_peer
+from tools.benchmarks.cron.celery_peer import CelerySystem
+from tools.benchmarks.cron.fake_workers import FakeWorkers
+from tools.benchmarks.cron.ours import OurCron, job_id, small, spec
+from tools.benchmarks.cron.runs import NS_PER_MS, NS_PER_S, Account, Run, account, first_after_s, most_per_s, per_s
 from tools.benchmarks.result import OURS, Emit, Params, emit_quantiles
 from tools.dev.debian_package import PackageError
 
@@ -205,7 +205,7 @@ async def _played_rate(emit: Emit, size: Size, directory: Path) -> None:
     with OurCron(directory, change=small) as system:
         system.cluster.start(system.cluster.master_ids)
         await asyncio.to_thread(system.cluster.wait_leader)
-        async with PlayedWorkers(system.cluster.config, system.cluster.certificates) as workers:
+        async with FakeWorkers(system.cluster.config, system.cluster.certificates) as workers:
             made = 0
 
             def rate_of(jobs: int) -> float:
@@ -229,10 +229,10 @@ def _apscheduler(emit: Emit, size: Size) -> None:
     for trigger in ("interval", "cron"):
         system = f"apscheduler-{trigger}"
         for start in STARTS:
-            runs = cron_apscheduler.measure(trigger, start, size.jobs, size.seconds)
+            runs = apscheduler_peer.measure(trigger, start, size.jobs, size.seconds)
             params: Params = {"jobs": size.jobs, "start": start, "leader": "steady"}
-            _emit_account(emit, system, params, account(runs, jobs, *cron_apscheduler.window_of(runs, size.seconds)))
-        measure = partial(cron_apscheduler.measure, trigger)
+            _emit_account(emit, system, params, account(runs, jobs, *apscheduler_peer.window_of(runs, size.seconds)))
+        measure = partial(apscheduler_peer.measure, trigger)
         rate = most_per_s(size.rates, lambda count, measure=measure: _rate_of(measure, count, size.rate_s))  # type: ignore[misc]
         emit(system, "launches_per_s", rate, "1/s", {"workers": "real"})
 
@@ -240,7 +240,7 @@ def _apscheduler(emit: Emit, size: Size) -> None:
 def _rate_of(measure: Callable[[str, int, float], list[Run]], jobs: int, seconds: float) -> float:
     """Starts per second of that many jobs that are due every second."""
     runs = measure("spread", jobs, seconds)
-    first_s, last_s = cron_apscheduler.window_of(runs, round(seconds))
+    first_s, last_s = apscheduler_peer.window_of(runs, round(seconds))
     return per_s(runs, first_s * NS_PER_S, last_s * NS_PER_S)
 
 
@@ -249,7 +249,7 @@ def _celery(emit: Emit, size: Size) -> None:
     for start in STARTS:
         runs = _celery_runs(start, size.jobs, size.seconds)
         params: Params = {"jobs": size.jobs, "start": start, "leader": "steady"}
-        _emit_account(emit, "celery", params, account(runs, jobs, *cron_apscheduler.window_of(runs, size.seconds)))
+        _emit_account(emit, "celery", params, account(runs, jobs, *apscheduler_peer.window_of(runs, size.seconds)))
     rate = most_per_s(size.rates, lambda count: _rate_of(_celery_runs, count, size.rate_s))
     emit("celery", "launches_per_s", rate, "1/s", {"workers": "real"})
 

@@ -18,16 +18,16 @@ from apscheduler.schedulers.asyncio import AsyncIOScheduler
 from apscheduler.triggers.cron import CronTrigger
 from apscheduler.triggers.interval import IntervalTrigger
 
-from tools.benchmarks.cron_runs import NS_PER_S, Run, parse_timed
+from tools.benchmarks.cron.runs import NS_PER_S, Run, parse_timed
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 SETTLE_S = 2.0
 ENDING_S = 2.0
 
 
 def measure(trigger: str, start: str, jobs: int, seconds: float) -> list[Run]:
     """The runs of that many jobs of every second; starting takes some seconds more."""
-    module = [sys.executable, "-m", "tools.benchmarks.cron_apscheduler"]
+    module = [sys.executable, "-m", "tools.benchmarks.cron.apscheduler_peer"]
     done = subprocess.run(
         [*module, trigger, start, str(jobs), str(seconds)],
         cwd=ROOT,

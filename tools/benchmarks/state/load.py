@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from tools.benchmarks.state_systems import NotAcknowledged, Store
+from tools.benchmarks.state.systems import NotAcknowledged, Store
 
 VALUE_BYTES = 200
 COUNTER_BYTES = 16

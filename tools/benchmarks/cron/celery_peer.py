@@ -15,12 +15,12 @@ from pathlib import Path
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.local_cluster import wait_until
 from coordinator.dev.ports import free_ports
-from tools.benchmarks.cron_runs import Run, parse_relative
-from tools.benchmarks.redis_cluster import REDIS, RedisProcess
+from tools.benchmarks.cron.runs import Run, parse_relative
+from tools.benchmarks.state.redis_cluster import REDIS, RedisProcess
 from tools.dev import debian_package
 
-ROOT = Path(__file__).resolve().parents[2]
-APP = "tools.benchmarks.cron_celery_app"
+ROOT = Path(__file__).resolve().parents[3]
+APP = "tools.benchmarks.cron.celery_app"
 READY_TIMEOUT_S = 60.0
 
 

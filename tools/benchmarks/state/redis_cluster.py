@@ -28,7 +28,7 @@ from redis.exceptions import RedisClusterException, RedisError
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.local_cluster import WaitTimeout, wait_until
 from coordinator.dev.ports import LAST, free_ports
-from tools.benchmarks.state_systems import ATTEMPT_EVERY_S, NotAcknowledged, Store, key_of, user_of
+from tools.benchmarks.state.systems import ATTEMPT_EVERY_S, NotAcknowledged, Store, key_of, user_of
 from tools.dev import debian_package
 from tools.dev.debian_package import Package
 

@@ -9,9 +9,9 @@
 - `memory_mib`: resident memory of the leader, new and with the log filled.
 - `catch_up_s`: a follower that was killed and missed the fill, from the start of its process until it has applied all.
 
-Systems are measured one after the other, as two at a time would share two cores. Writes: raft_ours.py, etcd.py. Where a
+Systems are measured one after the other, as two at a time would share two cores. Writes: ours.py, etcd.py. Where a
 figure is ours alone, `layer raft` is RaftNode without gRPC, servicers and controllers in front: three processes, each
-with its own clients (raft_layer.py).
+with its own clients (layer.py).
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from pathlib import Path
 
 import psutil
 
-from tools.benchmarks import raft_layer
-from tools.benchmarks.etcd import EtcdCluster
-from tools.benchmarks.raft_load import Load, System
-from tools.benchmarks.raft_ours import OurCluster
+from tools.benchmarks.raft import layer
+from tools.benchmarks.raft.etcd import EtcdCluster
+from tools.benchmarks.raft.load import Load, System
+from tools.benchmarks.raft.ours import OurCluster
 from tools.benchmarks.result import Emit, emit_quantiles
 from tools.dev.debian_package import PackageError
 
@@ -60,7 +60,7 @@ def run(emit: Emit, size: Size | None = None) -> None:
                 continue
             asyncio.run(_measure(emit, system, size))
     with tempfile.TemporaryDirectory(prefix="coordinator-bench-") as directory:
-        asyncio.run(raft_layer.measure(emit, Path(directory), size.latencies, size.load_s))
+        asyncio.run(layer.measure(emit, Path(directory), size.latencies, size.load_s))
 
 
 def run_quick(emit: Emit) -> None:

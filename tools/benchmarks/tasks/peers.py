@@ -15,7 +15,7 @@ from typing import Any
 
 from redis import Redis
 
-from tools.benchmarks.tasks_sink import record, record_async
+from tools.benchmarks.tasks.sink import record, record_async
 
 PROCESSES = 2
 

@@ -5,7 +5,7 @@ import os
 import time
 
 from coordinator.balancing.algorithms import ALGORITHMS
-from tools.benchmarks.tasks_sink import SLOTS_VARIABLE, record, record_async
+from tools.benchmarks.tasks.sink import SLOTS_VARIABLE, record, record_async
 from worker_agent import App
 
 SLOTS = int(os.environ.get(SLOTS_VARIABLE, 1))

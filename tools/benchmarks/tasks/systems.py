@@ -22,10 +22,10 @@ from coordinator.dev.daemons import Daemon
 from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.dev.ports import free_ports
 from coordinator.tasks.settings import PoolSettings, QueueSettings, TaskSettings
-from tools.benchmarks import tasks_peers
-from tools.benchmarks.redis_cluster import REDIS, RedisProcess
 from tools.benchmarks.result import OURS
-from tools.benchmarks.tasks_sink import SLOTS_VARIABLE, TIMEOUT_S, Sink
+from tools.benchmarks.state.redis_cluster import REDIS, RedisProcess
+from tools.benchmarks.tasks import peers
+from tools.benchmarks.tasks.sink import SLOTS_VARIABLE, TIMEOUT_S, Sink
 from tools.dev import debian_package
 from tools.dev.debian_package import PackageError
 from tools.dev.environment import ROOT
@@ -109,13 +109,13 @@ class Testbed(AsyncExitStack):
 @asynccontextmanager
 async def peer_system(name: str, slots: int) -> AsyncIterator[System]:
     """Run a peer with `slots` per handler process. Raises PackageError if it is not installed."""
-    kind = tasks_peers.PEERS[name]
+    kind = peers.PEERS[name]
     if not all(map(find_spec, kind.modules)):
         raise PackageError(f"run `uv pip install --python {sys.executable} {' '.join(kind.modules)}`")
     async with Testbed() as testbed:
         peer = kind(testbed.start_redis() if kind.backend == "redis" else testbed.start_postgres(), slots)
         await testbed.enter_async_context(peer.connected())
-        command = (sys.executable, "-m", tasks_peers.__name__, name, peer.url, str(slots))
+        command = (sys.executable, "-m", peers.__name__, name, peer.url, str(slots))
         for number in range(1, peer.workers + 1):
             testbed.start(f"worker {number}", _Command(testbed.directory / f"w{number}.log", *command))
         yield System(name, testbed.sink, peer.submit, peer.results, testbed.processes)
@@ -127,7 +127,7 @@ async def our_system(
     slots: int,
     *,
     app: str = "app",
-    workers: int = tasks_peers.PROCESSES,
+    workers: int = peers.PROCESSES,
     pools: tuple[PoolSettings, ...] = (),
 ) -> AsyncIterator[tuple[System, AsyncClusterClient]]:
     """Run one master, and workers with one handler process each. Raises PackageError if Redis is unavailable."""
@@ -140,7 +140,7 @@ async def our_system(
                 config,
                 placement=replace(config.placement, shards=4, replicas=2),
                 tasks=TaskSettings(queues=QueueSettings(url, url, url, url), pools=pools),
-                workers=tuple(replace(each, app=f"tools.benchmarks.tasks_app:{app}") for each in config.workers),
+                workers=tuple(replace(each, app=f"tools.benchmarks.tasks.app:{app}") for each in config.workers),
             )
 
         cluster = testbed.enter_context(LocalCluster(testbed.directory, masters=1, workers=workers, change=configure))

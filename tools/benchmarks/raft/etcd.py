@@ -17,7 +17,7 @@ from grpc import aio
 from coordinator.client.channels import channel_options
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.ports import free_ports
-from tools.benchmarks.raft_load import Writer
+from tools.benchmarks.raft.load import Writer
 from tools.dev import debian_package
 from tools.dev.debian_package import Package
 

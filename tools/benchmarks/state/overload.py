@@ -14,8 +14,8 @@ import time
 import psutil
 
 from tools.benchmarks.result import Emit, Params
-from tools.benchmarks.state_load import value_of
-from tools.benchmarks.state_systems import NotAcknowledged, OurSystem, Store, close_all
+from tools.benchmarks.state.load import value_of
+from tools.benchmarks.state.systems import NotAcknowledged, OurSystem, Store, close_all
 
 PEAK_CALLERS = (64, 640)
 OVERLOAD_CALLERS = 8_000

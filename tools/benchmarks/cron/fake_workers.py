@@ -113,14 +113,14 @@ def _report(entry: session_pb2.ShardAssignment) -> session_pb2.ReplicaReport:
     return report
 
 
-class PlayedWorkers:
+class FakeWorkers:
     """All workers of a configuration; a context manager."""
 
     def __init__(self, config: ClusterConfig, certificates: Path) -> None:
         self._config = replace(config, security=replace(config.security, directory=str(certificates)))
         self._workers: list[PlayedWorker] = []
 
-    async def __aenter__(self) -> PlayedWorkers:
+    async def __aenter__(self) -> FakeWorkers:
         self._workers = [PlayedWorker(self._config, worker.id) for worker in self._config.workers]
         await asyncio.gather(*(worker.welcomed.wait() for worker in self._workers))
         return self

@@ -2,7 +2,7 @@
 
 - `put_ms`, `get_ms`: each call of one client after the other, and of 64 at once; values of 200 bytes.
 - `puts_per_s`, `gets_per_s`: the same, and with `call batch` 500 operations in one call (a pipeline there).
-- `overload_*`: ours alone, with far more puts than it can take; see state_overload.py.
+- `overload_*`: ours alone, with far more puts than it can take; see overload.py.
 - With `shards`: ours alone at 64 and 1,024 shards. `idle_cpu_percent` (of one core) and `cpu_ms_per_put` are summed
   over the three workers; `memory_mib` is the largest worker's resident memory after the load.
 
@@ -25,11 +25,11 @@ from pathlib import Path
 import psutil
 
 from coordinator.config.settings import ClusterConfig
-from tools.benchmarks.redis_cluster import RedisSystem
 from tools.benchmarks.result import Emit, Params, emit_quantiles
-from tools.benchmarks.state_load import BATCH, Ledger, closed_loop, fill, value_of
-from tools.benchmarks.state_overload import measure_overload
-from tools.benchmarks.state_systems import OurSystem, Store, System
+from tools.benchmarks.state.load import BATCH, Ledger, closed_loop, fill, value_of
+from tools.benchmarks.state.overload import measure_overload
+from tools.benchmarks.state.redis_cluster import RedisSystem
+from tools.benchmarks.state.systems import OurSystem, Store, System
 from tools.dev.debian_package import PackageError
 
 

@@ -1,0 +1,1 @@
+"""`tools/bench cron`; see benchmark.py."""

@@ -1,0 +1,1 @@
+"""`tools/bench migration`; see benchmark.py."""

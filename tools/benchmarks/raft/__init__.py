@@ -1,0 +1,1 @@
+"""`tools/bench raft`; see benchmark.py."""

@@ -1,0 +1,1 @@
+"""`tools/bench state`; see benchmark.py."""

@@ -1,0 +1,1 @@
+"""`tools/bench tasks`; see benchmark.py."""
