@@ -1,4 +1,4 @@
-"""Fixtures of the tests that need a real server beside the daemons."""
+"""Fixtures for tests that need real third-party servers."""
 
 from __future__ import annotations
 
@@ -19,65 +19,65 @@ from tools.dev.debian_package import CONSUL
 
 @pytest.fixture(scope="session")
 def consul_binary() -> Path:
-    """The Consul executable."""
+    """Return the Consul executable."""
     return require_program(CONSUL)
 
 
 @pytest.fixture
 def agent(tmp_path: Path, consul_binary: Path) -> Iterator[ConsulAgent]:
-    """A running agent of the test's own."""
+    """Run a Consul agent for one test."""
     with ConsulAgent(tmp_path / "consul", binary=consul_binary) as running:
         yield running
 
 
 @pytest.fixture(scope="session")
 def redis_binary() -> Path:
-    """The Redis executable."""
+    """Return the Redis executable."""
     return require_program(REDIS)
 
 
 @pytest.fixture(scope="session")
 def rabbitmq_binary() -> Path:
-    """The RabbitMQ start script."""
+    """Return the RabbitMQ start script."""
     return require_program(RABBITMQ)
 
 
 @pytest.fixture(scope="session")
 def chromium_binary() -> Path:
-    """The Chromium executable, for Playwright's `executable_path`."""
+    """Return the Chromium executable, for Playwright's `executable_path`."""
     return require_chromium()
 
 
 @pytest.fixture(scope="session")
 def postgres_binary() -> Path:
-    """The PostgreSQL executable."""
+    """Return the PostgreSQL executable."""
     return require_program(POSTGRES)
 
 
 @pytest.fixture(scope="session")
 def postgres(postgres_binary: Path) -> Iterator[PostgresServer]:
-    """A shared PostgreSQL server. A test that stops it must restart it."""
+    """Run a shared PostgreSQL server. A test that stops it must restart it."""
     with running_postgres(postgres_binary) as server:
         yield server
 
 
 @pytest.fixture
 def redis(redis_binary: Path, tmp_path: Path) -> Iterator[RedisServer]:
-    """A Redis server for one test."""
+    """Run a Redis server for one test."""
     with brokers.running(RedisServer(redis_binary, tmp_path)) as server:
         yield server
 
 
 @pytest.fixture(scope="session")
 def redis_cluster(redis_binary: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisCluster]:
-    """A shared Redis Cluster. A test that kills it must restart it."""
+    """Run a shared Redis Cluster. A test that kills it must restart it."""
     with brokers.running(RedisCluster(redis_binary, tmp_path_factory.mktemp("redis"))) as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="session")
 def rabbitmq(rabbitmq_binary: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RabbitServer]:
-    """A shared RabbitMQ server. A test that kills it must restart it."""
+    """Run a shared RabbitMQ server. A test that kills it must restart it."""
     with brokers.running(RabbitServer(rabbitmq_binary, tmp_path_factory.mktemp("rabbitmq"))) as server:
         yield server
 

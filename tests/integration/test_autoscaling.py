@@ -117,7 +117,7 @@ def test_a_pool_scales_to_zero_and_back(tmp_path: Path, capsys: pytest.CaptureFi
 
 @pytest.mark.full
 def test_idle_instances_leave_and_missing_metrics_hold(tmp_path: Path) -> None:
-    """Five shrink to three around two running tasks. Without the dispatcher, three idle ones then stay."""
+    """Five instances shrink to three without interrupting two tasks. Without metrics, three idle instances stay."""
     with start_pool(tmp_path, FAST) as pool:
         scaling = pool.client.scaling
         scaling.set_paused("gpt", True)
@@ -142,7 +142,7 @@ def test_idle_instances_leave_and_missing_metrics_hold(tmp_path: Path) -> None:
 
 @pytest.mark.full
 def test_crashing_instances_cause_an_alert_and_no_climb(tmp_path: Path) -> None:
-    """A rule keeps asking for more while the old instance copes and every new one crashes."""
+    """A rule keeps requesting more instances while the first one works and every new one crashes."""
     settings = replace(FAST, rules=(ScalingRule("busy", "utilization > 90", for_s=0),))
     with start_pool(tmp_path, settings) as pool:
         (tmp_path / "crash").touch()
@@ -159,7 +159,7 @@ def test_crashing_instances_cause_an_alert_and_no_climb(tmp_path: Path) -> None:
 
 @pytest.mark.full
 def test_slow_starts_are_pending_until_they_fail(tmp_path: Path) -> None:
-    """The inputs of instance_unhealthy excuse a scale-out but not a failure, and a new leader keeps them."""
+    """The metrics behind instance_unhealthy count a slow start as pending, but not a retry. They survive a restart."""
     with start_pool(tmp_path, FAST) as pool:
 
         def counts() -> tuple[float | None, ...]:

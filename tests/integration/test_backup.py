@@ -1,4 +1,4 @@
-"""Backup of a live cluster, restore into a new one that nobody of the old one gets into; transfer of leadership."""
+"""Backup of a live cluster, restore into a new cluster that rejects the old members, and leadership transfer."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SHARDS = PlacementSettings().shards
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
-    """Three masters that have elected a leader; one worker that is not started."""
+    """Start three masters and wait for a leader. The one worker is not started."""
 
     def change(config: ClusterConfig) -> ClusterConfig:
         return replace(config, placement=replace(config.placement, replicas=1))
@@ -39,12 +39,12 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 
 def shards_of(client: ClusterClient) -> list[tuple[int, int, str, list[str]]]:
-    """What the masters say of every shard but its epoch."""
+    """Return the range, primary and in-sync set of every shard."""
     return [(shard.lo, shard.hi, shard.primary, list(shard.in_sync)) for shard in client.shards.list().shards]
 
 
 class Splitter(threading.Thread):
-    """Splits one shard after the other until it is told to stop; `acknowledged` counts."""
+    """Splits one shard after another until stopped, and counts the splits in `acknowledged`."""
 
     def __init__(self, client: ClusterClient) -> None:
         super().__init__(name="splitter")
@@ -61,13 +61,13 @@ class Splitter(threading.Thread):
                 self.some_done.set()
 
     def finish(self) -> None:
-        """Returns once the last split is acknowledged."""
+        """Stop splitting and wait until the last split is acknowledged."""
         self._stop_asked.set()
         self.join()
 
 
 def check_goes_on_from(backup: Backup, client: ClusterClient, new_id: str) -> None:
-    """The restored cluster has everything that the backup has, and indexes beyond."""
+    """Check that the restored cluster has the backup's contents and continues at a higher log index."""
     status = client.status()
     assert status.cluster_id == new_id
     assert status.index >= backup.header.index + INDEX_LEAP
@@ -81,7 +81,7 @@ def check_goes_on_from(backup: Backup, client: ClusterClient, new_id: str) -> No
 
 
 def check_old_master_is_refused(cluster: LocalCluster, old: Path, old_id: str) -> None:
-    """With the old m3 in the place of the new one it is named in the log, and the two others go on."""
+    """Start m3 from its old disk. Check that it is rejected and logged, and that the other two keep serving."""
     new = cluster.directory / "new-m3"
     cluster.kill("m3")
     shutil.move(cluster.directory / "data" / "m3", new)
@@ -108,7 +108,7 @@ def check_old_master_is_refused(cluster: LocalCluster, old: Path, old_id: str) -
 
 
 def check_disks_have_everything(cluster: LocalCluster, directory: Path, splits: int) -> None:
-    """Of backups that are taken from the disks of killed masters, the furthest has all that was acknowledged."""
+    """Back up each killed master's disk, and check that the most advanced backup has every acknowledged split."""
     found = []
     for master_id in cluster.master_ids:
         file = directory / f"{master_id}.backup"
@@ -119,7 +119,7 @@ def check_disks_have_everything(cluster: LocalCluster, directory: Path, splits: 
 
 
 def check_worker_has_to_accept(cluster: LocalCluster, new_id: str, split_later: list[int]) -> None:
-    """The worker ends with one line until it is told the new cluster's id, once; then it carries its shards again."""
+    """Check that the worker exits until it is started once with --accept-cluster, and then serves its shards again."""
     cluster.start(["w1"])
     wait_until(lambda: cluster.process("w1").exit_status == 1, 20.0, "the worker refuses the new cluster")
     assert "--accept-cluster" in cluster.process("w1").last_log_line()
@@ -130,7 +130,7 @@ def check_worker_has_to_accept(cluster: LocalCluster, new_id: str, split_later: 
         "the worker is active in the new cluster",
     )
     client = cluster.client()
-    # The worker has only the halves of shards that were split after the backup.
+    # For shards that were split after the backup, the worker has only the halves.
     for shard_id in split_later:
         wait_until(
             partial(client.shards.recover, shard_id, node_id="w1", accept_data_loss=True),
@@ -144,10 +144,10 @@ def check_worker_has_to_accept(cluster: LocalCluster, new_id: str, split_later: 
 
 
 def test_backup_while_writes_run_and_restore_into_a_new_cluster(cluster: LocalCluster, tmp_path: Path) -> None:
-    """A backup under load has all that was acknowledged before it; a new cluster of three goes on from exactly there.
+    """A backup under load has every write acknowledged before it, and a new cluster resumes from exactly that state.
 
-    A master of the old cluster that comes back with its disk is refused and named; the worker is refused until it is
-    told to accept the new cluster, and then has its shards again.
+    A master that returns with its old disk is rejected and logged. The worker is rejected until it is told to accept
+    the new cluster, and then serves its shards again.
     """
     config, file = str(cluster.config_path), tmp_path / "state.backup"
     cluster.start(["w1"])
@@ -182,14 +182,14 @@ def test_backup_while_writes_run_and_restore_into_a_new_cluster(cluster: LocalCl
 def test_leadership_is_handed_to_the_master_that_is_named(
     cluster: LocalCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """`masters transfer` works through every master, for a named target and without one, and twice is as once."""
+    """`masters transfer` works through every master, with or without a target, and is idempotent."""
     config = str(cluster.config_path)
     leader = cluster.wait_leader()
     target = next(master_id for master_id in cluster.master_ids if master_id != leader)
     assert cli_main.run(["--config", config, "masters", "transfer", target]) == 0
     assert capsys.readouterr().out.startswith(f"{target} leads in term ")
     for master_id in cluster.master_ids:
-        # Whoever is asked, and however often: it leads already.
+        # The target already leads, so repeating the request through any master changes nothing.
         assert cluster.client([master_id]).masters.transfer(target).leader_id == target
     third = next(master_id for master_id in cluster.master_ids if master_id not in (leader, target))
     assert cluster.client([third]).masters.transfer(third).leader_id == third
@@ -202,7 +202,7 @@ def test_leadership_is_handed_to_the_master_that_is_named(
 
 
 def test_leadership_is_handed_on_under_load(cluster: LocalCluster) -> None:
-    """While a client writes without a pause, three transfers succeed, and no write fails."""
+    """Three transfers succeed while a client writes continuously, and no write fails."""
     splitter = Splitter(cluster.client())
     splitter.start()
     client = cluster.client()

@@ -1,6 +1,6 @@
-"""Three real masters under kill -9, SIGSTOP, restarts, clean stops, corrupted logs and full disks: linearizable.
+"""Three real masters stay linearizable under kill -9, SIGSTOP, restarts, clean stops, corrupt logs and full disks.
 
-`CHAOS_SECONDS` sets how long the campaign lasts (600 by default), `CHAOS_SEED` the order of the faults.
+`CHAOS_SECONDS` sets the length of the campaign (600 by default), and `CHAOS_SEED` the order of the faults.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ SUITE_S = 60.0
 CAMPAIGN_S = float(os.environ.get("CHAOS_SECONDS", "600"))
 SEED = int(os.environ.get("CHAOS_SEED", "1"))
 BACK_S_MAX = 10.0
-"""From the end of the last fault to the next acknowledged write: two processes have to start in that time."""
+"""Time allowed from the end of the last fault to the next acknowledged write. Two processes may have to start."""
 
 DISK_BYTES = 96 << 20
-"""Of each master's disk, where the system lets us make some: room for two snapshots and their logs."""
+"""Size of each master's disk, if the system can create small disks. It fits two snapshots and their logs."""
 
 log = logging.getLogger(__name__)
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="SIGSTOP is POSIX's")
 
 
 class Faults:
-    """Does things to the masters of a cluster; after each fault all of them run again."""
+    """Injects faults into the masters. All masters are running again after each fault."""
 
     def __init__(self, cluster: LocalCluster, clients: Clients, seed: int, *, has_small_disks: bool) -> None:
         self._has_small_disks = has_small_disks
@@ -50,7 +50,7 @@ class Faults:
         self._kinds: list[Callable[[], Awaitable[None]]] = []
 
     async def run(self, seconds: float) -> None:
-        """Every kind in turn, in a random order, those of disks first, until the time is over."""
+        """Inject faults for `seconds`, in rounds of the disk faults and then the others in random order."""
         end_s = time.monotonic() + seconds
         while time.monotonic() < end_s:
             if not self._kinds:
@@ -66,7 +66,8 @@ class Faults:
                     self.kill_leader_while_another_pauses,
                 ]
                 self._rng.shuffle(self._kinds)
-                # They are rare enough to be missed in a minute, and leave no state that another one is needed for.
+                # Disk faults are popped first, because a one-minute run could otherwise miss them. They do not depend
+                # on any other fault.
                 self._kinds += [self.corrupt_log] + [self.fill_disk] * self._has_small_disks
             fault = self._kinds.pop()
             self.done[fault.__name__] += 1
@@ -74,31 +75,31 @@ class Faults:
             await asyncio.sleep(self._rng.uniform(0.3, 2.0))
 
     async def leader(self) -> str:
-        """The leader's id."""
+        """Wait for a leader and return its id."""
         return await asyncio.to_thread(self._cluster.wait_leader)
 
     async def follower(self) -> str:
-        """Another master's id."""
+        """Return the id of a random follower."""
         leader = await self.leader()
         return self._rng.choice([id for id in self._cluster.master_ids if id != leader])
 
     async def kill_leader(self) -> None:
-        """kill -9, and it comes back after a while."""
+        """Kill the leader with SIGKILL and restart it after a random delay."""
         await self._kill(await self.leader())
 
     async def kill_follower(self) -> None:
-        """The same to a follower."""
+        """Kill a follower with SIGKILL and restart it after a random delay."""
         await self._kill(await self.follower())
 
     async def kill_all(self) -> None:
-        """A power cut without the loss of what was written."""
+        """Kill and restart all masters, like a power failure that loses no written data."""
         for master_id in self._cluster.master_ids:
             self._cluster.kill(master_id)
         self._cluster.start()
         await self.leader()
 
     async def stop_leader(self) -> None:
-        """A clean stop, which hands the leadership on."""
+        """Stop the leader cleanly, which transfers leadership, and restart it."""
         leader = await self.leader()
         await asyncio.to_thread(self._cluster.stop, [leader])
         stopped = self._cluster.process(leader)
@@ -106,29 +107,29 @@ class Faults:
         self._cluster.start([leader])
 
     async def transfer(self) -> None:
-        """The leadership goes to another master, as an operator asks for it."""
+        """Transfer leadership to a follower, as an operator would."""
         target = await self.follower()
         try:
             async with self._clients.client() as client:
                 await client.masters.transfer(target)
         except CoordinatorError as error:
-            # A follower that is behind cannot take over; nothing is promised then.
+            # A lagging follower cannot take over, so the transfer may fail.
             log.info("transfer to %s: %s", target, error)
 
     async def pause_leader(self) -> None:
-        """About as long as an election takes: the leader may or may not lead afterwards."""
+        """Pause the leader for about one election timeout, so that it may or may not lose leadership."""
         await self._pause(await self.leader(), self._rng.uniform(0.2, 1.0))
 
     async def pause_leader_long(self) -> None:
-        """Others lead meanwhile; what the old leader answers when it goes on must not be stale."""
+        """Pause the leader until another master leads. Its responses after it resumes must not be stale."""
         await self._pause(await self.leader(), self._rng.uniform(2.0, 8.0))
 
     async def pause_follower(self) -> None:
-        """Its connections fall silent."""
+        """Pause a follower, so that its connections go silent."""
         await self._pause(await self.follower(), self._rng.uniform(0.2, 4.0))
 
     async def kill_leader_while_another_pauses(self) -> None:
-        """No majority for a moment, and then one with a master that missed the end."""
+        """Lose the quorum briefly, then regain it with a master that missed the last entries."""
         leader = await self.leader()
         other = self._rng.choice([id for id in self._cluster.master_ids if id != leader])
         pausing = asyncio.create_task(self._pause(other, self._rng.uniform(0.5, 3.0)))
@@ -136,10 +137,10 @@ class Faults:
         await pausing
 
     async def corrupt_log(self) -> None:
-        """A follower's log is flipped or cut while it is down: it refuses and is replaced, or loses nothing by it."""
+        """Flip a bit in a follower's log or truncate it. The follower refuses to start and is replaced, or recovers."""
         master_id = await self.follower()
         self._cluster.kill(master_id)
-        # Committed without it, so the others have everything that it ever acknowledged.
+        # After a commit without this follower, the others have everything that it ever acknowledged.
         await wait_progress(self._clients, self._cluster)
         what = corrupt_a_log(self._cluster.directory / "data" / master_id, self._rng)
         said = await asyncio.to_thread(start_corrupted, self._cluster, master_id)
@@ -147,7 +148,7 @@ class Faults:
         log.info("%s: %s: %s", master_id, what, said or "started")
 
     async def fill_disk(self) -> None:
-        """The disk of any master is full: it ends and says so, and is back once there is room."""
+        """Fill a master's disk. The master exits with an error and restarts once there is space."""
         master_id = await self.leader() if self._rng.random() < 0.5 else await self.follower()
         await asyncio.to_thread(fill_until_it_ends, self._cluster, master_id)
 
@@ -163,7 +164,7 @@ class Faults:
         os.kill(process_id, signal.SIGSTOP)
         try:
             await asyncio.sleep(seconds)
-            # These wait in its socket, and are the first that it answers when it goes on.
+            # These reads queue in the master's socket, so it answers them first when it resumes.
             probing = asyncio.create_task(self._clients.read_at(address))
             await asyncio.sleep(0.05)
         finally:
@@ -172,7 +173,7 @@ class Faults:
 
 
 async def wait_progress(clients: Clients, cluster: LocalCluster) -> float:
-    """Seconds until a new client's write is acknowledged."""
+    """Wait until a new client's write is acknowledged, and return the elapsed seconds."""
     began_s = time.monotonic()
     fresh = Clients(cluster, 1.0, seed=0)
     fresh.history = clients.history
@@ -187,18 +188,18 @@ async def wait_progress(clients: Clients, cluster: LocalCluster) -> float:
 
 
 async def wait_equal(cluster: LocalCluster) -> None:
-    """Returns once all masters show the same state; controllers may be at work for a moment."""
+    """Wait until all masters report the same state. Controllers may still change it briefly."""
     for master_id in cluster.master_ids:
-        # The last fault may have started one, without which the others went on.
+        # A master that the last fault restarted may still be catching up.
         await asyncio.to_thread(cluster.wait_rejoined, master_id)
     addresses, credentials = [master.grpc_address for master in cluster.config.masters], cluster.credentials()
     async with asyncio.timeout(20.0):
         while len(set(await asyncio.gather(*(shown_by(one, credentials) for one in addresses)))) > 1:  # noqa: ASYNC110
-            await asyncio.sleep(0.1)  # Three masters, without one event.
+            await asyncio.sleep(0.1)  # There is no single event to wait for across three masters.
 
 
 async def chaos(directory: Path, seconds: float, seed: int) -> str:
-    """Runs it and checks everything; the stats for people."""
+    """Run the faults under load, check the history, and return a summary for the log."""
     with ExitStack() as disks:
         made = [small_disk_or_none(directory / "data" / id, DISK_BYTES) for id in ("m1", "m2", "m3")]
         problems = [disks.enter_context(disk) for disk in made]
@@ -234,12 +235,12 @@ async def chaos(directory: Path, seconds: float, seed: int) -> str:
 
 @pytest.mark.timeout(SUITE_S + 90)
 async def test_nothing_is_lost_or_stale_under_faults(tmp_path: Path) -> None:
-    """A minute of every kind of fault: linearizable, what was denied is never seen, all masters equal at the end."""
+    """After a minute of faults, the history is linearizable, no rejected write is visible, and the masters agree."""
     log.info("%s", await chaos(tmp_path, SUITE_S, SEED))
 
 
 @pytest.mark.campaign
 @pytest.mark.timeout(CAMPAIGN_S + 300)
 async def test_campaign(tmp_path: Path) -> None:
-    """The same for CHAOS_SECONDS."""
+    """The same guarantees hold for CHAOS_SECONDS of faults."""
     log.info("%s", await chaos(tmp_path, CAMPAIGN_S, SEED))

@@ -1,4 +1,4 @@
-"""Wall clocks that differ, with real masters: who is far off does not lead, and people are told."""
+"""Wall clock skew between real masters: a skewed master does not lead, and the skew is reported."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ FAKETIME = Package(
 
 
 AHEAD = r"is (9\.[89]\d*|10(\.[01])?) s ahead of"
-"""Ten seconds, as far as half a round trip on a busy machine lets it be told."""
+"""Matches a skew of 10 s, within the measurement error of half a round trip on a busy machine."""
 
 
 class SteppedClock(SystemClock):
-    """The system's clocks, the wall clock with a step."""
+    """The system clock, with `step_s` added to the wall time."""
 
     def __init__(self) -> None:
         self.step_s = 0.0
@@ -49,7 +49,7 @@ class SteppedClock(SystemClock):
 async def test_a_leader_whose_clock_steps_transfers_leadership(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Over real sockets: within 2 s of a step by 10 s another master leads, and the log says why, once."""
+    """Within 2 s of a 10 s step in the leader's clock, another master leads. The reason is logged once."""
     masters = Cluster(tmp_path, RaftSettings(), MACHINE)
     clocks = {id: SteppedClock() for id in IDS}
     masters.clocks.update(clocks)
@@ -71,7 +71,7 @@ async def test_a_leader_whose_clock_steps_transfers_leadership(
         assert metrics_of(new)["refuses_to_lead"] == 0
         with pytest.raises(Refused, match=f"the wall clock of master {old.self_id} {AHEAD}"):
             await new.transfer_leadership(old.self_id)
-        # The log has it at the next look, which under load comes after the hand-over.
+        # The next clock check logs the skew. Under load, that happens after the transfer.
         await until(lambda: any("this master refuses to lead" in line for line in caplog.messages))
         clocks[old.self_id].step_s = 0.0
         await until(lambda: any("agrees with the other masters' again" in line for line in caplog.messages))
@@ -91,7 +91,7 @@ def _known(node: RaftNode) -> int:
 
 @pytest.fixture(scope="module")
 def faketime() -> Path:
-    """The library that shifts a process's wall clock and leaves its other clocks alone."""
+    """Return libfaketime, which shifts a process's wall clock without affecting its other clocks."""
     try:
         program = install(FAKETIME)
         root = program.parents[1]
@@ -104,7 +104,7 @@ def faketime() -> Path:
 
 @pytest.fixture
 def shifted(tmp_path: Path, faketime: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalCluster]:
-    """Three masters, of which m3 lives 10 s ahead."""
+    """Start three masters, with the wall clock of m3 10 s ahead."""
     with LocalCluster(tmp_path, masters=3, workers=0) as cluster:
         with monkeypatch.context() as environment:
             environment.setenv("LD_PRELOAD", str(faketime))
@@ -116,7 +116,7 @@ def shifted(tmp_path: Path, faketime: Path, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_a_master_whose_clock_is_wrong_never_leads(shifted: LocalCluster) -> None:
-    """A real master that lives 10 s ahead is named by status and log, and is not elected, whoever is killed."""
+    """A master whose clock is 10 s ahead is reported in the status and log, and is not elected even in a failover."""
     first = shifted.wait_leader()
     assert first != "m3"
     problem = f"the wall clock of master m3 {AHEAD} the other masters', so it refuses to lead: check time"

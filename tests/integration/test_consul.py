@@ -51,7 +51,7 @@ async def test_registration_shows_with_metadata_and_check(agent: ConsulAgent) ->
 
 
 async def test_clean_stop_takes_the_registration_back(agent: ConsulAgent) -> None:
-    """After `stop` the service is gone from the catalog, and another watcher sees it go."""
+    """`stop` removes the service from the catalog, and another watcher sees the removal."""
     async with health_server() as http_address, discovery_at(agent) as watcher:
         async with discovery_at(agent) as discovery:
             await discovery.register(worker(http_address))
@@ -62,7 +62,7 @@ async def test_clean_stop_takes_the_registration_back(agent: ConsulAgent) -> Non
 
 
 async def test_killed_daemon_becomes_critical(agent: ConsulAgent) -> None:
-    """A daemon that is killed stays registered, turns critical, and is no longer among the healthy."""
+    """A killed daemon stays registered, becomes critical, and leaves the healthy set."""
     async with discovery_at(agent) as discovery, health_process() as (process, http_address):
         await discovery.register(worker(http_address))
         await eventually("healthy", lambda: "w1" in discovery.healthy("worker-agent").ids)
@@ -76,7 +76,7 @@ async def test_killed_daemon_becomes_critical(agent: ConsulAgent) -> None:
 
 
 async def test_masters_are_found_with_the_leader_first(agent: ConsulAgent) -> None:
-    """Masters come from Consul with their real addresses, the leader first, and from the configuration where unseen."""
+    """Master addresses come from Consul, leader first. Unregistered masters fall back to the configuration."""
     async with (
         health_server() as http_address,
         discovery_at(agent) as first,
@@ -110,7 +110,7 @@ async def test_masters_are_found_with_the_leader_first(agent: ConsulAgent) -> No
 
 
 async def test_change_of_tags_keeps_the_check_passing(agent: ConsulAgent) -> None:
-    """A daemon that only changes its tags is never shown as critical for it."""
+    """Changing only the tags never makes a daemon critical."""
     async with health_server() as http_address, discovery_at(agent) as discovery:
         await discovery.register(master("m1", http_address, "follower"))
         await eventually("healthy", lambda: "m1" in discovery.healthy("coordinator").ids)
@@ -139,7 +139,7 @@ async def test_other_clusters_do_not_count(agent: ConsulAgent) -> None:
 
 
 async def test_lost_registration_comes_back(agent: ConsulAgent) -> None:
-    """A registration that somebody takes away behind our back is there again within seconds."""
+    """A registration that is removed externally is restored within seconds."""
     async with health_server() as http_address, discovery_at(agent) as discovery:
         await discovery.register(worker(http_address))
         await eventually("healthy", lambda: "w1" in discovery.healthy("worker-agent").ids)
@@ -153,9 +153,9 @@ async def test_lost_registration_comes_back(agent: ConsulAgent) -> None:
 
 @pytest.mark.parametrize("loses_data", [False, True])
 async def test_consul_stopped_and_started_again(agent: ConsulAgent, loses_data: bool) -> None:
-    """While Consul is away there is no opinion and the masters stay known; afterwards all comes back by itself.
+    """While Consul is down, health is unknown and the masters stay cached. Everything recovers when Consul returns.
 
-    At no moment does the backend claim to know that the worker is not healthy, whether Consul kept its data or not.
+    The backend never reports the worker as unhealthy, whether or not Consul kept its data.
     """
     async with (
         health_server() as http_address,
@@ -191,12 +191,12 @@ async def test_consul_stopped_and_started_again(agent: ConsulAgent, loses_data: 
 
 
 async def first_is(discovery: ConsulDiscovery, expected: MasterAddress) -> bool:
-    """True when that master is the first to be tried."""
+    """Return whether `expected` is the first master to try."""
     return (await discovery.masters())[0] == expected
 
 
 async def test_start_and_stop_without_consul() -> None:
-    """With nobody at the address, a daemon starts, knows the configured masters, and stops within two seconds."""
+    """Without Consul, discovery starts, returns the configured masters, and stops in about two seconds at most."""
     (port,) = free_ports(1)
     discovery = ConsulDiscovery(ConsulSettings(address=f"127.0.0.1:{port}"), MASTERS, "test")
     await discovery.start()
@@ -210,7 +210,7 @@ async def test_start_and_stop_without_consul() -> None:
 
 
 async def test_stop_is_bounded_when_consul_hangs() -> None:
-    """A Consul that takes connections and never answers takes away the opinion, and does not hold up the stop."""
+    """If Consul accepts connections but never responds, health is unknown and `stop` does not hang."""
     ended: list[asyncio.Event] = []
 
     async def swallow(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -235,7 +235,7 @@ async def test_stop_is_bounded_when_consul_hangs() -> None:
 
 
 async def test_daemon_that_starts_before_consul_is_registered_later(tmp_path: Path, consul_binary: Path) -> None:
-    """The order of starts does not matter: a daemon that was first is in the catalog once Consul is there."""
+    """A daemon that starts before Consul is registered once Consul is up."""
     late = ConsulAgent(tmp_path / "consul", binary=consul_binary)
     async with health_server() as http_address, discovery_at(late) as discovery:
         await discovery.register(worker(http_address))
@@ -249,7 +249,7 @@ async def test_daemon_that_starts_before_consul_is_registered_later(tmp_path: Pa
 
 
 async def test_refused_registration_is_logged_once(agent: ConsulAgent, caplog: pytest.LogCaptureFixture) -> None:
-    """What Consul refuses is told once, and is no reason to distrust its view of the others."""
+    """A rejected registration is logged once and does not invalidate Consul's view of other daemons."""
     too_many = tuple((f"name-{number:03}", "x") for number in range(100))
     async with health_server() as http_address, discovery_at(agent) as discovery, discovery_at(agent) as other:
         await other.register(worker(http_address, "w2"))
@@ -260,7 +260,7 @@ async def test_refused_registration_is_logged_once(agent: ConsulAgent, caplog: p
 
 
 async def test_ui_answers(agent: ConsulAgent) -> None:
-    """The agent serves its UI, so that people can see the fleet."""
+    """The agent serves the Consul UI."""
 
     def status() -> int:
         with urllib.request.urlopen(agent.ui_url) as response:

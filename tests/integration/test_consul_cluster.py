@@ -1,4 +1,4 @@
-"""A whole cluster of real masters and workers that find each other through a real Consul."""
+"""A cluster of real masters and workers that discover each other through a real Consul agent."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ from coordinator.security.certificates import Role
 from coordinator.security.provision import ensure
 
 AWAY_LAUNCHES = 6
-"""Consul stays away for as many launches of a job that is due every second: four times the time of a suspicion."""
+"""Length of the Consul outage, in launches of a job that is due every second. This is four times `suspect_s`."""
 STILL_LAUNCHES = 6
-"""Nothing may move for as many after Consul is back: its first answers, all critical or empty, are long over then."""
+"""Launches to wait for after Consul returns. This outlasts its first responses, which are all critical or empty."""
 MOVEMENTS = {"shard", "move", "node"}
 DEADLINE_S = 30.0
 TICK = CronJobSpec(
@@ -36,18 +36,18 @@ MASTERS, WORKERS = {"m1", "m2", "m3"}, {"w1", "w2", "w3"}
 
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory: pytest.TempPathFactory, consul_binary: Path) -> Iterator[ConsulAgent]:
-    """A running agent for all tests."""
+    """Run one Consul agent for the whole module."""
     with ConsulAgent(tmp_path_factory.mktemp("consul"), binary=consul_binary) as running:
         yield running
 
 
 @pytest.fixture(scope="module")
 def started(tmp_path_factory: pytest.TempPathFactory, agent: ConsulAgent) -> Iterator[LocalCluster]:
-    """Three masters and three workers, for all tests: only the last one stops some of them."""
+    """Start three masters and three workers for the whole module. Only the last test stops them."""
     consul = ConsulSettings(address=agent.address, check_interval_s=1.0, check_timeout_s=0.5, poll_wait_s=10.0)
 
     def with_tick(config: ClusterConfig) -> ClusterConfig:
-        placement = replace(config.placement, shards=32)  # As many as by default take a busy machine half a minute.
+        placement = replace(config.placement, shards=32)  # The default takes half a minute on a busy machine.
         return replace(config, cron=replace(config.cron, jobs=(TICK,)), placement=placement)
 
     with LocalCluster(
@@ -60,7 +60,7 @@ def started(tmp_path_factory: pytest.TempPathFactory, agent: ConsulAgent) -> Ite
 
 @pytest.fixture
 def cluster(started: LocalCluster, agent: ConsulAgent) -> LocalCluster:
-    """Those, registered and healthy in Consul, at rest."""
+    """Return the cluster once all daemons are healthy in Consul and no move is running or planned."""
     wait_until(lambda: passing(agent, "worker-agent") == WORKERS, DEADLINE_S, "three healthy workers in Consul")
     wait_until(lambda: passing(agent, "coordinator") == MASTERS, DEADLINE_S, "three healthy masters in Consul")
     client = started.client()
@@ -69,17 +69,17 @@ def cluster(started: LocalCluster, agent: ConsulAgent) -> LocalCluster:
 
 
 def entries(agent: ConsulAgent, query: str) -> list[dict[str, Any]]:
-    """What Consul tells about a service, for example "coordinator?tag=leader"."""
+    """Return Consul's health entries for a query such as "coordinator?tag=leader"."""
     try:
         found = agent.get(f"/v1/health/service/{query}")
-    except OSError:  # While Consul starts it answers with errors.
+    except OSError:  # Consul returns errors while it starts.
         return []
     assert isinstance(found, list)
     return found
 
 
 def by_status(agent: ConsulAgent, query: str) -> dict[str, str]:
-    """The status of each daemon's own check, by its id."""
+    """Return the status of each daemon's service check, by daemon id."""
     return {
         entry["Service"]["Meta"]["id"]: next(check["Status"] for check in entry["Checks"] if check["ServiceID"])
         for entry in entries(agent, query)
@@ -87,22 +87,22 @@ def by_status(agent: ConsulAgent, query: str) -> dict[str, str]:
 
 
 def passing(agent: ConsulAgent, query: str) -> set[str]:
-    """Ids of the daemons that Consul holds for healthy."""
+    """Return the ids of the daemons whose check passes."""
     return {daemon_id for daemon_id, status in by_status(agent, query).items() if status == "passing"}
 
 
 def event_log(client: ClusterClient, after: int = 0) -> list[types_pb2.Event]:
-    """The cluster's events, those behind a sequence number only."""
+    """Return the cluster's events with a sequence number above `after`."""
     return [event for event in client.events(latest=10_000) if event.sequence > after]
 
 
 def shard_map(client: ClusterClient) -> list[tuple[int, int, str, tuple[str, ...]]]:
-    """Who holds what, with the epochs, in which every change shows."""
+    """Return each shard's placement and its epoch, which reveals any change."""
     return [(shard.id, shard.epoch, shard.primary, tuple(shard.in_sync)) for shard in client.shards.list().shards]
 
 
 def wait_launches(client: ClusterClient, count: int) -> None:
-    """Waits until the job that is due every second was launched so many more times and succeeded: so many seconds."""
+    """Wait for `count` more successful launches of the tick job, which takes about `count` seconds."""
 
     def succeeded() -> set[int]:
         launches = client.cron.history(job_id="tick", latest=200).launches
@@ -116,9 +116,9 @@ def wait_launches(client: ClusterClient, count: int) -> None:
 def test_nothing_moves_while_consul_is_away_and_when_it_is_back(
     cluster: LocalCluster, agent: ConsulAgent, loses_data: bool
 ) -> None:
-    """Consul stopped and started again, with or without its data: no shard, move or worker changes, and jobs still run.
+    """Restarting Consul, with or without its data, changes no shard, move or worker, and jobs keep running.
 
-    Everybody is registered and healthy again afterwards, without anything having been restarted.
+    Afterwards, every daemon is registered and healthy again without having been restarted.
     """
     client = cluster.client()
     before, last = shard_map(client), event_log(client)[-1].sequence
@@ -138,7 +138,7 @@ def test_nothing_moves_while_consul_is_away_and_when_it_is_back(
 
 
 def test_a_worker_finds_the_masters_through_consul(cluster: LocalCluster, agent: ConsulAgent) -> None:
-    """A worker whose own file has stale addresses of all masters joins all the same, and leaves again."""
+    """A worker whose configuration has only stale master addresses still joins, and can leave again."""
     ports = iter(free_ports(3))
     stale = replace(
         cluster.config,
@@ -163,7 +163,7 @@ def test_a_worker_finds_the_masters_through_consul(cluster: LocalCluster, agent:
 
 
 def test_consul_shows_who_leads_who_is_lost_and_who_has_left(cluster: LocalCluster, agent: ConsulAgent) -> None:
-    """In the catalog the tag follows the leader, what is killed turns critical, what is stopped cleanly is gone."""
+    """The leader tag follows the leader, a killed daemon becomes critical, and a cleanly stopped one is removed."""
     (leader,) = passing(agent, "coordinator?tag=leader")
     assert leader == cluster.wait_leader()
     for entry in entries(agent, "worker-agent"):

@@ -1,4 +1,4 @@
-"""Real masters with a corrupted or a full disk: one clear line, status 1, and the other two go on; nothing is lost."""
+"""A real master with a corrupt or full disk exits with status 1 and a clear error. The others continue without loss."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ SNAPSHOT_ENTRIES = 100
 
 
 def with_snapshots(config: ClusterConfig) -> ClusterConfig:
-    """Snapshots come soon."""
+    """Take snapshots frequently."""
     return replace(config, raft=replace(config.raft, snapshot_entries=SNAPSHOT_ENTRIES))
 
 
 def write(cluster: LocalCluster, count: int = 1) -> list[str]:
-    """Jobs that were acknowledged."""
+    """Create `count` jobs and return their ids once they are acknowledged."""
     made = [f"job-{uuid.uuid4().hex}" for _ in range(count)]
     client = cluster.client()
     for job_id in made:
@@ -35,13 +35,13 @@ def write(cluster: LocalCluster, count: int = 1) -> list[str]:
 
 
 def holds(cluster: LocalCluster, master_id: str, wanted: list[str]) -> bool:
-    """True when this master alone shows all of these jobs."""
+    """Return whether this master's local state has all the wanted jobs."""
     shown = cluster.client([master_id]).cron.list(consistency=STALE).jobs
     return set(wanted) <= {view.job.spec.id for view in shown}
 
 
 def log_of(directory: Path) -> Path:
-    """The last segment."""
+    """Return the last log segment."""
     return max(directory.glob("journal-*.log"))
 
 
@@ -57,7 +57,7 @@ DAMAGES: dict[str, tuple[Callable[[Path], object], str]] = {
 
 
 def may_start(cluster: LocalCluster, what: str, made: list[str]) -> bool:
-    """True when m3 did without the snapshot: the log, or an older snapshot, may have all that was in it."""
+    """Return whether m3 recovered despite a corrupt snapshot. The log or an older snapshot may cover its contents."""
     if what != "the snapshot":
         return False
     process = cluster.process("m3")
@@ -70,7 +70,7 @@ def may_start(cluster: LocalCluster, what: str, made: list[str]) -> bool:
 
 
 def test_a_corrupt_master_is_refused_and_the_others_go_on(tmp_path: Path) -> None:
-    """Each kind of corruption after a clean stop is told with file, offset and advice; a torn write is repaired."""
+    """Corruption after a clean stop is reported with the file, the offset and advice. A torn write is repaired."""
     with LocalCluster(tmp_path, masters=3, workers=0, change=with_snapshots) as cluster:
         cluster.start()
         cluster.wait_leader()
@@ -94,12 +94,12 @@ def test_a_corrupt_master_is_refused_and_the_others_go_on(tmp_path: Path) -> Non
             cluster.kill("m3")
             shutil.rmtree(directory)
             shutil.copytree(sound, directory)
-        # All that the snapshot includes is still in the log's one segment, so without it nothing is lost.
+        # The log's only segment still has every entry in the snapshot, so deleting the snapshot loses nothing.
         (directory / "snapshot").unlink()
         start(cluster, "m3")
         wait_until(lambda: holds(cluster, "m3", made), 20.0, "m3 has caught up")
         cluster.kill("m3")
-        # What a power cut leaves of a record that was never acknowledged.
+        # Simulate a power failure in the middle of an unacknowledged record.
         with log_of(directory).open("ab") as log:
             log.write(b"half a record")
         start(cluster, "m3")
@@ -109,7 +109,7 @@ def test_a_corrupt_master_is_refused_and_the_others_go_on(tmp_path: Path) -> Non
 
 
 def test_a_full_disk_stops_one_master_and_loses_nothing(tmp_path: Path) -> None:
-    """The leader's disk, then a follower's: that master ends and says so; with room it is back."""
+    """A leader or follower with a full disk exits with an error, and catches up once there is space."""
     with ExitStack() as disks:
         for master_id in ("m1", "m2", "m3"):
             disks.enter_context(small_disk(tmp_path / "data" / master_id))

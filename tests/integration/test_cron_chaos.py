@@ -1,6 +1,6 @@
-"""Jobs of every second while leaders and owners die and pause: each second is accounted for, nothing is doubled.
+"""Per-second jobs while leaders and owners are killed and paused: every second is accounted for, without duplicates.
 
-`CRON_CHAOS_SECONDS` sets how long the campaign lasts (600 by default), `CHAOS_SEED` the order of the faults.
+`CRON_CHAOS_SECONDS` sets the length of the campaign (600 by default), and `CHAOS_SEED` the order of the faults.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ CAMPAIGN_S = float(os.environ.get("CRON_CHAOS_SECONDS", "600"))
 SEED = int(os.environ.get("CHAOS_SEED", "1"))
 WORKERS = 4
 SETTLED_S_MAX = 60.0
-"""From the end of the last fault until every launch of the time before it has ended."""
+"""Time allowed from the end of the last fault until all earlier launches have ended."""
 ALLOW, SKIP = types_pb2.OVERLAP_POLICY_ALLOW, types_pb2.OVERLAP_POLICY_SKIP
 QUEUE, CANCEL = types_pb2.OVERLAP_POLICY_QUEUE, types_pb2.OVERLAP_POLICY_CANCEL_PREVIOUS
 NEVER, ON_LOST = types_pb2.RETRY_POLICY_NEVER, types_pb2.RETRY_POLICY_ON_LOST
@@ -43,12 +43,12 @@ pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="SIGSTOP is POSI
 
 
 def quick(config: ClusterConfig) -> ClusterConfig:
-    """Few shards, and leases so short that workers are given up within the test."""
+    """Use few shards, and leases short enough to expire during the test."""
     return replace(
         config,
         session=replace(config.session, heartbeat_s=0.3, suspect_s=0.9, session_lease_s=2.0),
         placement=replace(config.placement, shards=8, repair_delay_s=3.0, move_cooldown_s=2.0),
-        # Among so many workers killed at random a shard may be blamed by chance; here that would end the test.
+        # With so many random kills, a shard could be quarantined by chance, which would fail the test.
         moves=replace(config.moves, quarantine_workers=0),
         state=replace(config.state, replica_lease_s=0.8),
         cron=replace(config.cron, launches_kept=20_000, dispatch_timeout_s=2.0),
@@ -56,9 +56,10 @@ def quick(config: ClusterConfig) -> ClusterConfig:
 
 
 def jobs(sink: Path) -> list[types_pb2.CronJobSpec]:
-    """One job for each way in which a second can go, every second; the Python one every third, as it costs the most.
+    """Return jobs that cover every possible outcome of a scheduled time.
 
-    Of "whole" no second may be missed, whatever happens.
+    They are due every second, except the Python job, which is the most expensive and is due every third second.
+    The job "whole" must never miss a second.
     """
     fails_first = 'if [ "$LAUNCH_ATTEMPT" = 1 ]; then exit 3; fi'
     made = [
@@ -103,7 +104,7 @@ def _job(job_id: str, sink: Path, work: str = "", **fields: object) -> types_pb2
 
 
 class Faults:
-    """Does things to the leader and to owners of jobs; after each all daemons run again."""
+    """Injects faults into the leader and job owners. All daemons are running again after each fault."""
 
     def __init__(self, cluster: LocalCluster, client: AsyncClusterClient, seed: int) -> None:
         self.done: Counter[str] = Counter()
@@ -113,7 +114,7 @@ class Faults:
         self._kinds: list[Callable[[], Awaitable[None]]] = []
 
     async def run(self, seconds: float) -> None:
-        """Every kind in turn, in a random order, until the time is over."""
+        """Inject faults for `seconds`, in rounds that have every kind in random order."""
         end_s = time.monotonic() + seconds
         while time.monotonic() < end_s:
             if not self._kinds:
@@ -137,69 +138,69 @@ class Faults:
             await asyncio.sleep(self._rng.uniform(0.2, 2.0))
 
     async def leader(self) -> str:
-        """The leader's id."""
+        """Wait for a leader and return its id."""
         return await asyncio.to_thread(self._cluster.wait_leader)
 
     async def owner(self) -> str:
-        """The owner of some job."""
+        """Return the owner of a random job."""
         while True:
             try:
                 views = (await self._client.cron.list()).jobs
             except CoordinatorError:
-                continue  # The client has waited its own time.
+                continue  # The client has already waited, so no sleep is needed.
             owners = sorted({view.job.owner for view in views if view.job.owner})
             if owners:
                 return self._rng.choice(owners)
             await asyncio.sleep(0.05)
 
     async def kill_leader(self) -> None:
-        """kill -9, and it comes back after a while."""
+        """Kill the leader with SIGKILL and restart it after a random delay."""
         await self._kill(await self.leader())
 
     async def kill_owner(self) -> None:
-        """kill -9 of a worker, shorter or longer than its lease."""
+        """Kill an owner with SIGKILL and restart it before or after its lease expires."""
         await self._kill(await self.owner())
 
     async def kill_owner_briefly(self) -> None:
-        """It is back before anybody gives it up, without the runs that it had."""
+        """Kill an owner and restart it before its lease expires. It returns without its runs."""
         owner = await self.owner()
         self._cluster.kill(owner)
         self._cluster.start([owner])
 
     async def kill_leader_and_owner(self) -> None:
-        """Both at once."""
+        """Kill the leader and an owner at the same time."""
         owner, leader = await self.owner(), await self.leader()
         self._cluster.kill(owner)
         await self._kill(leader)
         self._cluster.start([owner])
 
     async def pause_leader(self) -> None:
-        """Others lead meanwhile; what it decides when it goes on must not count."""
+        """Pause the leader so that another master may take over. Its stale decisions must then have no effect."""
         await self._pause(await self.leader(), self._rng.uniform(0.3, 4.0))
 
     async def pause_owner(self) -> None:
-        """Suspected, perhaps, while its runs go on."""
+        """Pause an owner while its runs continue. It may become suspect."""
         await self._pause(await self.owner(), self._rng.uniform(0.3, 1.5))
 
     async def pause_owner_beyond_its_lease(self) -> None:
-        """Given up while its runs go on; what they and it do afterwards must not count."""
+        """Pause an owner until its lease expires, while its runs continue. Their later actions must have no effect."""
         await self._pause(await self.owner(), self._rng.uniform(3.0, 5.0))
 
     async def pause_leader_kill_owner(self) -> None:
-        """An owner is lost while a change of leader goes on."""
+        """Kill an owner during a leader change."""
         owner, leader = await self.owner(), await self.leader()
         pausing = asyncio.create_task(self._pause(leader, self._rng.uniform(0.5, 2.0)))
         await self._kill(owner)
         await pausing
 
     async def stop_owner(self) -> None:
-        """A clean stop of a worker, which ends its runs."""
+        """Stop an owner cleanly, which ends its runs, and restart it."""
         owner = await self.owner()
         await asyncio.to_thread(self._cluster.stop, [owner])
         self._cluster.start([owner])
 
     async def stop_leader(self) -> None:
-        """A clean stop of the leader, which hands the leadership on."""
+        """Stop the leader cleanly, which transfers leadership, and restart it."""
         leader = await self.leader()
         await asyncio.to_thread(self._cluster.stop, [leader])
         self._cluster.start([leader])
@@ -221,7 +222,7 @@ class Faults:
 
 
 async def history(client: AsyncClusterClient, job_ids: list[str]) -> list[types_pb2.Launch]:
-    """Every launch and every record of the jobs."""
+    """Return the full launch history of the jobs."""
     found: list[types_pb2.Launch] = []
     for job_id in job_ids:
         found += (await client.cron.history(job_id=job_id, latest=10_000)).launches
@@ -229,7 +230,7 @@ async def history(client: AsyncClusterClient, job_ids: list[str]) -> list[types_
 
 
 async def settle(client: AsyncClusterClient, job_ids: list[str], until_s: int) -> None:
-    """Returns once every time before `until_s` is decided and its launch has ended."""
+    """Wait until every scheduled time before `until_s` is decided and its launch has ended."""
     open_now: list[str] = []
     try:
         async with asyncio.timeout(SETTLED_S_MAX):
@@ -254,7 +255,7 @@ def _decided_s(job: types_pb2.CronJob) -> float:
 
 
 async def chaos(directory: Path, seconds: float, seed: int) -> None:
-    """Runs it and checks everything; logs the stats."""
+    """Run the jobs under faults, log the stats, and check the launches against their effects."""
     sink = directory / "sink"
     specs = jobs(sink)
     job_ids = [spec.id for spec in specs]
@@ -269,7 +270,7 @@ async def chaos(directory: Path, seconds: float, seed: int) -> None:
             await faults.run(seconds)
             until_s = int(time.time())
             await settle(client, job_ids, until_s)
-            # In this order: what has begun was committed before.
+            # Read the sink first. A run starts only after its launch is committed, so the history covers it.
             seen = read_sink(sink.read_text())
             launches = await history(client, job_ids)
         cluster.raise_if_dead()
@@ -286,19 +287,19 @@ async def chaos(directory: Path, seconds: float, seed: int) -> None:
 
 @pytest.mark.timeout(SUITE_S + 180)
 async def test_every_second_is_accounted_for(tmp_path: Path) -> None:
-    """Leaders and owners die and pause all the time: each second has its launch or its reason, none two effects."""
+    """Under constant faults, every second has a launch or a recorded reason, and no second takes effect twice."""
     await chaos(tmp_path, SUITE_S, SEED)
 
 
 @pytest.mark.campaign
 @pytest.mark.timeout(ISSUE_S + 240)
 async def test_two_minutes(tmp_path: Path) -> None:
-    """The same for the two minutes that were asked for."""
+    """The same guarantees hold for the required two minutes of faults."""
     await chaos(tmp_path, ISSUE_S, SEED)
 
 
 @pytest.mark.campaign
 @pytest.mark.timeout(CAMPAIGN_S + 300)
 async def test_cron_campaign(tmp_path: Path) -> None:
-    """The same for CRON_CHAOS_SECONDS."""
+    """The same guarantees hold for CRON_CHAOS_SECONDS of faults."""
     await chaos(tmp_path, CAMPAIGN_S, SEED)

@@ -1,4 +1,4 @@
-"""More launches than the workers have slots for: what cannot start is given up or started late, never started twice."""
+"""More launches than the workers have slots for: the excess is dropped or starts late, but never starts twice."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="the jobs are of
 
 
 def one_slot(config: ClusterConfig) -> ClusterConfig:
-    """Workers that run one launch at a time; attempts go on soon."""
+    """Limit each worker to one launch at a time, and shorten the dispatch timeout."""
     return replace(
         config,
         worker=replace(config.worker, launches_max=1),
@@ -38,7 +38,7 @@ def one_slot(config: ClusterConfig) -> ClusterConfig:
 @pytest.mark.campaign
 @pytest.mark.timeout(120)
 async def test_an_attempt_that_is_followed_never_started(tmp_path: Path) -> None:
-    """Three times more work than slots: no attempt starts of a launch whose earlier attempt had begun to run."""
+    """With three times more work than slots, a launch is never retried after an earlier attempt has started."""
     sink = tmp_path / "sink"
     specs = [
         types_pb2.CronJobSpec(
@@ -67,7 +67,7 @@ async def test_an_attempt_that_is_followed_never_started(tmp_path: Path) -> None
             await client.cron.apply(specs)
             await asyncio.sleep(LOAD_S)
             seen = read_sink(sink.read_text())
-        # Asked to stop, workers end their runs; killed ones would leave them to write on.
+        # A clean stop ends the runs. After a kill, they would keep writing.
         await asyncio.to_thread(cluster.stop, cluster.worker_ids)
         cluster.raise_if_dead()
     again = {time: begun for time, begun in seen.begun.items() if len(begun) > 1}

@@ -1,4 +1,4 @@
-"""A real worker whose disk is full: clear refusals, reads all along, its roles go to others, and it comes back."""
+"""A real worker with a full disk rejects writes, keeps serving reads, hands off its shards, and later recovers."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ VALUE = bytes(20_000)
 
 
 def eight_shards(config: ClusterConfig) -> ClusterConfig:
-    """Few shards, so that the disk may be small; repaired soon."""
+    """Use few shards, so that a small disk suffices, and repair them quickly."""
     return replace(config, placement=replace(config.placement, shards=8, repair_delay_s=1.0, move_cooldown_s=1.0))
 
 
 async def written(client: AsyncStateClient, key: str) -> list[CoordinatorError]:
-    """Writes a key of every user; what failed."""
+    """Write `key` for every user and return the errors."""
     outcomes = await asyncio.gather(*(client.put(user, key, VALUE) for user in USERS), return_exceptions=True)
     return [outcome for outcome in outcomes if isinstance(outcome, CoordinatorError)]
 
 
 async def test_a_full_disk_of_a_worker_costs_no_state(tmp_path: Path) -> None:
-    """Writes are refused until the roles have moved, reads never fail, status tells; with room it serves again."""
+    """Writes fail until the primaries move, reads never fail, and status warns. With space, the worker serves again."""
     full = tmp_path / "data" / "w1"
     with small_disk(full, WORKER_DISK_BYTES), LocalCluster(tmp_path, workers=2, change=eight_shards) as cluster:
         cluster.start()
@@ -59,11 +59,11 @@ async def test_a_full_disk_of_a_worker_costs_no_state(tmp_path: Path) -> None:
 
 
 def problems_of(cluster: LocalCluster) -> str:
-    """What `clusterctl status` warns of."""
+    """Return the warnings of `clusterctl status`."""
     return "; ".join(cluster.client().status().problems)
 
 
 def serves_again(cluster: LocalCluster) -> bool:
-    """True when every shard has both copies and w1 is primary of some."""
+    """Return whether every shard has two in-sync replicas and w1 is the primary of at least one."""
     shards = cluster.client().shards.list().shards
     return all(len(shard.in_sync) == 2 for shard in shards) and any(shard.primary == "w1" for shard in shards)

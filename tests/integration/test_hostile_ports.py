@@ -1,7 +1,7 @@
-"""Garbage on every port of a running cluster: nothing crashes, the leader stays, memory is bounded, the log names who.
+"""Garbage on the ports of a running cluster causes no crash, election or memory growth, and the log names the sender.
 
-The bytes are drawn from one seed. Requests are drawn field by field from the descriptors of every method of the three
-services, so that a method that is added is tested too; and each method also gets bytes that are no message at all.
+The input comes from fixed seeds. Requests are generated field by field from the descriptors of the three services, so
+new methods are covered automatically. Each method also receives bytes that are not a valid message.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from coordinator.security.provision import ensure
 from tests.support.peer_port import hello
 
 GROWTH_BYTES_MAX = 96 << 20
-"""What a master's memory may grow by; one frame of a known peer and its parsed form are 32 MiB."""
+"""Allowed growth of a master's memory. One frame from a known peer and its parsed form take 32 MiB."""
 REQUESTS_PER_METHOD = 8
 RPC_S = 2.0
 METHODS: list[MethodDescriptor] = [
@@ -46,20 +46,20 @@ METHODS: list[MethodDescriptor] = [
     for file in (cluster_pb2, cron_pb2, session_pb2)
     for service in file.DESCRIPTOR.services_by_name.values()
     for method in service.methods
-    # An empty one moves the leadership, as it should; the fixture below would take that for harm.
+    # An empty request validly transfers leadership, which would fail the `unharmed` fixture.
     if method.name != "TransferLeadership"
 ]
 
 
 def with_patience(config: ClusterConfig) -> ClusterConfig:
-    """A machine that is busy with other tests is no reason for an election here."""
+    """Lengthen the election timeout, so that load from other tests causes no election."""
     raft = replace(config.raft, election_timeout_s_min=1.0, election_timeout_s_max=2.0)
     return replace(config, raft=raft)
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Three masters that have elected a leader; at the end all of them still run, and have met no bug."""
+    """Start three masters. At the end, check that all are still running and have logged no internal error."""
     directory = tmp_path_factory.mktemp("hostile")
     with LocalCluster(directory, masters=3, workers=0, change=with_patience) as running:
         running.start()
@@ -75,7 +75,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 @pytest.fixture(autouse=True)
 def unharmed(cluster: LocalCluster) -> Iterator[None]:
-    """After each test the same master leads in the same term, it takes a change, and no memory was eaten."""
+    """Check after each test that the leader and term are unchanged, a write succeeds, and memory stayed bounded."""
     before = cluster.client().status()
     memory = {master_id: resident_bytes(cluster, master_id) for master_id in cluster.master_ids}
     yield
@@ -87,24 +87,24 @@ def unharmed(cluster: LocalCluster) -> Iterator[None]:
 
 
 def resident_bytes(cluster: LocalCluster, master_id: str) -> int:
-    """Memory of a master's process."""
+    """Return the resident memory of a master's process."""
     return int(psutil.Process(cluster.process(master_id).process_id).memory_info().rss)
 
 
 def place(address: str) -> tuple[str, int]:
-    """Host and port."""
+    """Split an address into host and port."""
     host, _, port = address.rpartition(":")
     return host, int(port)
 
 
 def peer_place(cluster: LocalCluster) -> tuple[str, int]:
-    """The peer port of the leader."""
+    """Return the host and peer port of the leader."""
     leader = cluster.wait_leader()
     return place(next(one.peer_address for one in cluster.config.masters if one.id == leader))
 
 
 def is_closed(connection: socket.socket, within_s: float) -> bool:
-    """True when the other side closes in time, whatever it says before."""
+    """Return whether the other side closes the connection in time, ignoring any data that it sends."""
     connection.settimeout(within_s)
     try:
         while connection.recv(65_536):
@@ -117,19 +117,19 @@ def is_closed(connection: socket.socket, within_s: float) -> bool:
 
 
 def leaders_log(cluster: LocalCluster) -> str:
-    """What the leader has said."""
+    """Return the leader's log."""
     return cluster.process(cluster.wait_leader()).log.read_text()
 
 
 def follower(cluster: LocalCluster) -> str:
-    """A master that does not lead."""
+    """Return the id of a follower."""
     leader = cluster.wait_leader()
     return next(one for one in cluster.master_ids if one != leader)
 
 
 @contextmanager
 def as_master(cluster: LocalCluster, id: str, leader: str) -> Iterator[ssl.SSLSocket]:
-    """A connection that the leader takes for another master's: it shows its certificate, and says a right hello."""
+    """Connect to the leader as master `id`, with that master's certificate and a valid hello."""
     files = leaf_files(cluster.certificates, Role.MASTER, id)
     context = ssl.create_default_context(cafile=str(files.ca))
     context.check_hostname = False
@@ -142,7 +142,7 @@ def as_master(cluster: LocalCluster, id: str, leader: str) -> Iterator[ssl.SSLSo
 
 
 def test_garbage_on_the_peer_port_is_cut_off_and_named(cluster: LocalCluster) -> None:
-    """Random bytes, a huge length, a hello of another cluster: closed at once, each with the caller's address."""
+    """Random bytes, a huge length or another cluster's hello close the connection and log the caller's address."""
     rng = random.Random(1)
     stray = hello(follower(cluster), cluster.wait_leader(), "another cluster")
     openings = [rng.randbytes(rng.randint(5, 4_000)) for _ in range(30)]
@@ -167,10 +167,10 @@ def test_garbage_on_the_peer_port_is_cut_off_and_named(cluster: LocalCluster) ->
 
 
 def test_rubbish_from_a_master_that_is_known_is_cut_off_and_named(cluster: LocalCluster) -> None:
-    """Behind a good certificate and a right hello: random bytes, a cut frame, a huge one, another hello.
+    """After a valid handshake, random bytes, a truncated or huge frame, or a second hello close the connection.
 
-    The real one is down meanwhile, as its connection would take the place of this one. What whole frames of known kinds
-    can do is in property/test_raft_hostile.py.
+    The real master is down during the test, because its connection would replace the test's. Well-formed hostile frames
+    are covered by property/test_raft_hostile.py.
     """
     rng, id, leader = random.Random(3), follower(cluster), cluster.wait_leader()
     entry = peer_pb2.LogEntry(command=b"x" * 99)
@@ -192,12 +192,12 @@ def test_rubbish_from_a_master_that_is_known_is_cut_off_and_named(cluster: Local
 
 
 def framed(body: bytes) -> bytes:
-    """A frame whose length is right."""
+    """Prefix `body` with its length."""
     return len(body).to_bytes(4, "big") + body
 
 
 def test_a_slow_stranger_has_as_long_as_a_silent_one(cluster: LocalCluster) -> None:
-    """One byte every 100 ms of a good length does not keep the connection: the hello's time counts from its start."""
+    """Sending one byte every 100 ms does not keep a connection open. The hello deadline runs from the connect."""
     began_s = time.monotonic()
     with socket.create_connection(peer_place(cluster)) as connection:
         name = "{}:{}".format(*connection.getsockname())
@@ -210,7 +210,7 @@ def test_a_slow_stranger_has_as_long_as_a_silent_one(cluster: LocalCluster) -> N
 
 
 def test_thousands_of_connections_leave_room_for_masters(cluster: LocalCluster) -> None:
-    """Of 2,000 strangers at once a master keeps 64, and its peers stay connected."""
+    """Of 2,000 simultaneous unidentified connections a master keeps 64, and its peers stay connected."""
     where = peer_place(cluster)
     process = psutil.Process(cluster.process(cluster.wait_leader()).process_id)
     held: list[socket.socket] = []
@@ -236,7 +236,7 @@ def test_thousands_of_connections_leave_room_for_masters(cluster: LocalCluster) 
 
 
 async def test_garbage_on_the_grpc_port(cluster: LocalCluster) -> None:
-    """No HTTP/2, a preface with garbage behind it, frames of random types: other callers notice nothing."""
+    """Non-HTTP/2 bytes, garbage after the preface, and frames of random types do not affect other callers."""
     rng = random.Random(2)
     preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
     frame = bytes([0, 0, 64, rng.randrange(10), 0xFF, 0, 0, 0, 1])
@@ -256,7 +256,7 @@ async def test_garbage_on_the_grpc_port(cluster: LocalCluster) -> None:
 
 
 def fill(message: Message, rng: random.Random, depth: int = 0) -> None:
-    """Sets random fields to random values: absurd ones, names that exist, and nested messages."""
+    """Set random fields to random values, including extreme values, existing names and nested messages."""
     fields: Any = message.DESCRIPTOR.fields
     for field in fields:
         if rng.random() < 0.3 or (field.message_type is not None and depth > 3):
@@ -275,7 +275,7 @@ def fill(message: Message, rng: random.Random, depth: int = 0) -> None:
 
 
 def scalar(field: FieldDescriptor, rng: random.Random) -> Any:
-    """A value of a field's type."""
+    """Return a random value of the field's type."""
     numbers = [0, 1, 7, rng.getrandbits(16), (1 << 31) - 1]
     match field.cpp_type:
         case FieldDescriptor.CPPTYPE_STRING if field.type == FieldDescriptor.TYPE_BYTES:
@@ -297,7 +297,7 @@ def scalar(field: FieldDescriptor, rng: random.Random) -> Any:
 
 
 def deep(message: bytes, times: int) -> bytes:
-    """A field 1 in a field 1 in a field 1, and so on."""
+    """Nest `message` in field 1, `times` levels deep."""
     for _ in range(times):
         length = len(message)
         size = b""
@@ -309,7 +309,7 @@ def deep(message: bytes, times: int) -> bytes:
 
 
 def open_as_caller(cluster: LocalCluster, address: str, method: MethodDescriptor) -> aio.Channel:
-    """A channel with a certificate whose role may make this call: what a known caller may send is to be shown here."""
+    """Open a channel whose role may call `method`, so that the request gets past authorization."""
     credentials = cluster.credentials()
     if method.containing_service.name == "SessionService":
         ensure(cluster.certificates, cluster.config.name, [(Role.WORKER, "w1")])
@@ -318,7 +318,7 @@ def open_as_caller(cluster: LocalCluster, address: str, method: MethodDescriptor
 
 
 async def ask(channel: aio.Channel, method: MethodDescriptor, body: bytes) -> grpc.StatusCode:
-    """Sends bytes as a request, whatever they are, and reads the answers to their end."""
+    """Send raw bytes as a request, read all responses, and return the status code."""
     path = f"/{method.containing_service.full_name}/{method.name}"
 
     async def bodies() -> Any:
@@ -343,7 +343,7 @@ async def ask(channel: aio.Channel, method: MethodDescriptor, body: bytes) -> gr
 
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.full_name.removeprefix("coordinator.api.v1."))
 async def test_any_bytes_to_a_method_are_answered(cluster: LocalCluster, method: MethodDescriptor) -> None:
-    """Random bytes, deep nesting, and random fields: a status of its own each, and never a bug in the log."""
+    """Random bytes, deep nesting and random fields each get a specific status and log no internal error."""
     rng = random.Random(method.full_name)
     bodies = [b"", rng.randbytes(50), rng.randbytes(5_000), deep(b"", 500), b"\xff" * 100, os.urandom(20)]
     for _ in range(REQUESTS_PER_METHOD):
@@ -358,12 +358,12 @@ async def test_any_bytes_to_a_method_are_answered(cluster: LocalCluster, method:
     async with open_as_caller(cluster, address, method) as channel:
         codes = await asyncio.gather(*(ask(channel, method, body) for body in bodies))
     assert not {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN} & set(codes)
-    if not method.client_streaming:  # A follower sends a stream elsewhere before it reads anything.
+    if not method.client_streaming:  # A follower redirects a stream before it reads anything.
         assert grpc.StatusCode.INVALID_ARGUMENT in codes
 
 
 async def test_a_message_above_the_limit_is_refused(cluster: LocalCluster) -> None:
-    """It is not read to its end: RESOURCE_EXHAUSTED, and the caller may go on with less."""
+    """An oversized message fails early with RESOURCE_EXHAUSTED, and the channel still accepts smaller ones."""
     address = cluster.config.masters[0].grpc_address
     options = [option for option in channel_options() if option[0] != "grpc.max_send_message_length"]
     method = next(method for method in METHODS if method.name == "LocateKeys")

@@ -1,4 +1,4 @@
-"""A master that was there at the bootstrap, and saw another one too late to vote by itself: three in this process."""
+"""Bootstrap with an initial master that sees its peers too late to become a voter by itself. Runs in one process."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ DEADLINE_S = 20.0
 
 
 def late(monkeypatch: pytest.MonkeyPatch, *late_ids: str) -> None:
-    """These masters see the others only once somebody has history."""
+    """Prevent these masters from bootstrapping, as if they saw their peers only after one of them had a log."""
     real = VoterIdentity._can_bootstrap
 
     def can_bootstrap(self: VoterIdentity, consensus: Consensus) -> bool:
@@ -28,14 +28,14 @@ def late(monkeypatch: pytest.MonkeyPatch, *late_ids: str) -> None:
 
 
 async def role_becomes(master: Master, *roles: str) -> None:
-    """Waits for it."""
+    """Wait until the master has one of the roles."""
     async with asyncio.timeout(DEADLINE_S):
         while master._raft.status().role not in roles:  # noqa: ASYNC110 - no event says it
             await asyncio.sleep(0.02)
 
 
 async def test_the_leader_admits_a_late_initial_member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It votes without anybody's help, with the disk that it had, and the other two can then do without a third."""
+    """The late master becomes a voter with its existing disk and no operator action, so a failover then succeeds."""
     late(monkeypatch, "m3")
     made = make_config(masters=3, workers=0)
     plain_text = SecuritySettings(mode="plaintext")
@@ -59,7 +59,7 @@ async def test_the_leader_admits_a_late_initial_member(tmp_path: Path, monkeypat
 
 
 async def test_a_new_cluster_reports_missing_masters(tmp_path: Path) -> None:
-    """Two of three masters are a majority, but not enough to begin with; who asks them hears which one is missing."""
+    """Two of three masters are a majority but cannot bootstrap. The error names the missing master."""
     made = make_config(masters=3, workers=0)
     plain_text = SecuritySettings(mode="plaintext")
     config = ClusterConfig(name=made.name, data_directory=str(tmp_path), masters=made.masters, security=plain_text)

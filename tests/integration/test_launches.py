@@ -1,4 +1,4 @@
-"""Launches on a real cluster: the newest one wins, and clusterctl follows what a run prints."""
+"""Launches on a real cluster: the newest launch cancels the previous one, and clusterctl follows a run's output."""
 
 from __future__ import annotations
 
@@ -45,19 +45,19 @@ while True:
 
 
 def few_shards(config: ClusterConfig) -> ClusterConfig:
-    """Shards are not the subject here."""
+    """Use few shards, because these tests do not depend on them."""
     return replace(config, placement=replace(config.placement, shards=4))
 
 
 def follow(cluster: LocalCluster, *arguments: str) -> subprocess.Popen[str]:
-    """`clusterctl cron logs` beside the test."""
+    """Start `clusterctl cron logs` in the background."""
     command = [CLUSTERCTL, "--config", str(cluster.config_path), "cron", "logs", "tick", *arguments]
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
 @pytest.mark.timeout(120)
 def test_the_newest_launch_wins_and_its_output_is_followed(tmp_path: Path) -> None:
-    """By cancel_previous each run is stopped for the next one, never two at once; clusterctl follows one to the end."""
+    """With cancel_previous, each run stops before the next starts. clusterctl follows a run's output to its end."""
     sink = tmp_path / "sink"
     spec = CronJobSpec(
         id="tick",
@@ -88,13 +88,13 @@ def test_the_newest_launch_wins_and_its_output_is_followed(tmp_path: Path) -> No
 
         launches = wait_until(ended, 30, "the end of all launches")[::-1]
         lines = [line.split() for line in sink.read_text().splitlines()]
-        assert [word for word, _ in lines] == ["begin", "end"] * (len(lines) // 2)  # Never two at once.
+        assert [word for word, _ in lines] == ["begin", "end"] * (len(lines) // 2)  # Runs never overlap.
         assert [begin for begin, _ in zip(lines[::2], lines[1::2], strict=True)] == [
             ["begin", end[1]] for end in lines[1::2]
         ]
         ran = [launch for launch in launches if launch.started_unix_ms]
         assert {launch.state for launch in ran} == {types_pb2.LAUNCH_STATE_CANCELLED}
-        # One that was stopped before its program could take the signal has written nothing.
+        # A run that was stopped before it installed its signal handler has written nothing.
         heard = [launch for launch in ran if launch.exit_status != -signal.SIGTERM]
         tokens = [f"tick/{launch.scheduled_at_unix_ms}/{launch.attempt}" for launch in heard]
         assert tokens == [token for word, token in lines if word == "begin"]
@@ -102,7 +102,7 @@ def test_the_newest_launch_wins_and_its_output_is_followed(tmp_path: Path) -> No
         with follow(cluster, "--at", local_time(at_ms)) as reading:
             printed, errors = reading.communicate(timeout=30)
         assert (printed, errors) == (f"begin {tokens[0]}\nend {tokens[0]}\n", "")
-        # Where the worker is away, the last bytes that the masters keep are shown, and it is said so.
+        # If the worker is down, clusterctl shows the output tail that the masters keep, with a notice.
         cluster.stop([heard[0].worker])
         with follow(cluster, "--at", local_time(at_ms)) as reading:
             printed, errors = reading.communicate(timeout=30)
@@ -111,7 +111,7 @@ def test_the_newest_launch_wins_and_its_output_is_followed(tmp_path: Path) -> No
 
 
 def short_lease(config: ClusterConfig) -> ClusterConfig:
-    """A worker is given up within the test."""
+    """Use a lease short enough to expire during the test."""
     session = replace(config.session, heartbeat_s=0.3, suspect_s=0.9, session_lease_s=3.0)
     return replace(few_shards(config), session=session)
 
@@ -119,7 +119,7 @@ def short_lease(config: ClusterConfig) -> ClusterConfig:
 @pytest.mark.timeout(120)
 @pytest.mark.skipif(sys.platform == "win32", reason="kill -9")
 def test_a_killed_worker_leaves_no_run_beside_the_next_attempt(tmp_path: Path) -> None:
-    """After kill -9 of a worker that stays away its run goes on for a while, and is gone when the next one begins."""
+    """After kill -9 of a worker, its run continues for a while but ends before the next attempt starts."""
     sink = tmp_path / "sink"
     spec = CronJobSpec(
         id="tick",
@@ -144,7 +144,7 @@ def test_a_killed_worker_leaves_no_run_beside_the_next_attempt(tmp_path: Path) -
         lines_then = len(sink.read_text().splitlines())
         wait_until(lambda: any(line[0] == "2" for line in sink.read_text().splitlines()), 60, "the second attempt")
         cluster.client().cron.set_paused("tick", True)
-        # Long enough for a run that was left to show itself: it writes twenty lines a second.
+        # Wait long enough for a leftover run to show up. A run writes twenty lines per second.
         seen = len(sink.read_text().splitlines())
         wait_until(lambda: len(sink.read_text().splitlines()) > seen + 40, 30, "more of it")
         lines = sink.read_text().splitlines()

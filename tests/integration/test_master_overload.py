@@ -36,7 +36,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 @pytest.fixture
 async def masters(cluster: LocalCluster) -> AsyncIterator[Masters]:
-    """A client of the leader."""
+    """Yield a client connected to the leader."""
     leader = await asyncio.to_thread(cluster.wait_leader)
     addresses = [master.grpc_address for master in cluster.config.masters if master.id == leader]
     client = Masters(addresses, timeout_s=30, credentials=cluster.credentials())

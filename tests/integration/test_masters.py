@@ -1,4 +1,4 @@
-"""Three real masters: they elect, answer alike, survive kill -9 and restarts, and say clearly why they cannot start."""
+"""Three real masters: elections, consistent responses, recovery from kill -9 and restarts, and startup errors."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ SHARDS = PlacementSettings().shards
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
-    """Three masters that have elected a leader."""
+    """Start three masters and wait for a leader."""
     with LocalCluster(tmp_path, masters=3, workers=0) as running:
         running.start()
         running.wait_leader()
@@ -40,13 +40,13 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 
 def run_coordinator(*arguments: str, timeout_s: float = 30.0) -> subprocess.CompletedProcess[str]:
-    """Runs the daemon until it ends by itself."""
+    """Run the daemon until it exits."""
     command = [sys.executable, "-m", "coordinator.server.main", *arguments]
     return subprocess.run(command, capture_output=True, text=True, timeout=timeout_s, check=False)
 
 
 def get_json(address: str) -> tuple[int, dict[str, Any]]:
-    """What /health answers."""
+    """Return the status code and document of /health."""
     try:
         with urllib.request.urlopen(f"http://{address}/health", timeout=5) as response:
             return int(response.status), json.load(response)
@@ -56,7 +56,7 @@ def get_json(address: str) -> tuple[int, dict[str, Any]]:
 
 
 def test_every_master_tells_the_same_status(cluster: LocalCluster) -> None:
-    """A follower passes the question on, so the answer has the leader's view whichever master is asked."""
+    """Followers forward the request, so every master returns the leader's view."""
     answers = [cluster.client([master_id]).status() for master_id in cluster.master_ids]
     assert len({(answer.cluster_id, answer.leader_id) for answer in answers}) == 1
     assert {answer.shards for answer in answers} == {SHARDS}
@@ -68,7 +68,7 @@ def test_every_master_tells_the_same_status(cluster: LocalCluster) -> None:
 
 
 def test_a_stale_answer_needs_nobody_else(cluster: LocalCluster) -> None:
-    """With two of three masters gone, the last one still tells what it knows, and refuses what needs a majority."""
+    """With two of three masters down, the last one serves stale reads and refuses calls that need a quorum."""
     for master_id in ("m1", "m2"):
         cluster.kill(master_id)
     client = cluster.client(["m3"], timeout_s=5.0)
@@ -81,7 +81,7 @@ def test_a_stale_answer_needs_nobody_else(cluster: LocalCluster) -> None:
 
 
 def test_a_killed_leader_is_replaced_and_nothing_is_forgotten(cluster: LocalCluster) -> None:
-    """After kill -9 of the leader another master leads with all that was acknowledged; the old one returns."""
+    """After kill -9 of the leader, another master leads with every acknowledged write, and the old leader rejoins."""
     leader = cluster.wait_leader()
     cluster.client().change_settings(rebalance_paused=True, replicas=3)
     cluster_id = cluster.client().status().cluster_id
@@ -107,7 +107,7 @@ def test_a_killed_leader_is_replaced_and_nothing_is_forgotten(cluster: LocalClus
 
 @pytest.mark.skipif(sys.platform == "win32", reason="SIGSTOP is POSIX's")
 def test_a_leader_that_hangs_does_not_hold_up_a_follower(cluster: LocalCluster) -> None:
-    """Calls that a follower passed on to a leader that was stopped go to the next one; the old one finds its place."""
+    """Calls forwarded to a paused leader are retried on its successor. The old leader resumes as a follower."""
     leader = cluster.wait_leader()
     followers = [master_id for master_id in cluster.master_ids if master_id != leader]
     client = cluster.client(followers)
@@ -121,7 +121,7 @@ def test_a_leader_that_hangs_does_not_hold_up_a_follower(cluster: LocalCluster) 
 
 
 def test_all_masters_restarted_keep_the_state(cluster: LocalCluster) -> None:
-    """Three masters that were all killed at once come back with the same cluster, settings and event log."""
+    """After all three masters are killed, they restart with the same cluster id, settings and event log."""
     client = cluster.client()
     client.change_settings(replicas=3)
     split = client.shards.split(7)
@@ -139,7 +139,7 @@ def test_all_masters_restarted_keep_the_state(cluster: LocalCluster) -> None:
 
 
 def test_masters_stop_cleanly_and_the_leader_hands_over(cluster: LocalCluster) -> None:
-    """SIGTERM ends a leader with status 0 within its bound, and another one leads almost at once."""
+    """On SIGTERM, the leader transfers leadership and exits promptly with status 0."""
     leader = cluster.wait_leader()
     began_s = time.monotonic()
     assert cluster.stop([leader]) == []
@@ -150,7 +150,7 @@ def test_masters_stop_cleanly_and_the_leader_hands_over(cluster: LocalCluster) -
 
 
 def test_reads_and_changes_through_every_master(cluster: LocalCluster) -> None:
-    """A change through one master is seen by a linearizable read through any other; refusals keep their class."""
+    """A change through one master is visible to a linearizable read through any other. Errors keep their type."""
     first, second, third = (cluster.client([master_id]) for master_id in cluster.master_ids)
     assert first.change_settings(cron_paused=True).settings.cron_paused
     assert second.status().settings.cron_paused
@@ -167,14 +167,14 @@ def test_reads_and_changes_through_every_master(cluster: LocalCluster) -> None:
 
 
 def test_a_request_that_is_repeated_applies_once(cluster: LocalCluster) -> None:
-    """The same request id through two masters splits one shard once, and both answers are equal."""
+    """The same request id sent through two masters splits the shard once, and both responses are equal."""
     first, second = cluster.client(["m1"]), cluster.client(["m2"])
     assert first.shards.split(3, request_id="split-3") == second.shards.split(3, request_id="split-3")
     assert first.status().shards == SHARDS + 1
 
 
 def test_keys_are_located_in_the_order_of_the_request(cluster: LocalCluster) -> None:
-    """Each key is in the range of the shard that is told, and too many keys are refused with the limit."""
+    """Each key is in the range of its returned shard. Too many keys are refused with an error that names the limit."""
     client = cluster.client()
     keys = [f"user-{number}" for number in range(1_000)]
     response = client.shards.locate(keys)
@@ -190,8 +190,7 @@ def test_keys_are_located_in_the_order_of_the_request(cluster: LocalCluster) -> 
 
 
 def test_the_event_log_is_followed_over_a_change_of_leader(cluster: LocalCluster) -> None:
-    """A reader that follows the event log sees every sequence once, also when the master that it reads from is
-    killed."""
+    """A reader that follows the event log sees every event once, even if its master is killed."""
     client = cluster.client()
     stream = client.events(from_sequence=1, follow=True)
     seen = [next(stream).sequence]
@@ -208,7 +207,7 @@ def test_the_event_log_is_followed_over_a_change_of_leader(cluster: LocalCluster
 
 
 def test_health_is_told_over_http_and_grpc(cluster: LocalCluster) -> None:
-    """/health and grpc.health.v1 say healthy with a leader, unhealthy without; /metrics has the stats."""
+    """/health and grpc.health.v1 report healthy only while there is a leader. /metrics exports the cluster's stats."""
     alive = cluster.config.masters[2]
     status, document = get_json(alive.http_address)
     assert (status, document["status"], document["instance_id"]) == (200, "healthy", "m3")
@@ -243,7 +242,7 @@ def test_health_is_told_over_http_and_grpc(cluster: LocalCluster) -> None:
     shards = f"coordinator_shards {SHARDS}.0"
     for line in (shards, "coordinator_has_leader 1.0", 'coordinator_nodes{state="active"} 0.0'):
         assert line in stats
-    # What launches run and wait is told by the leader alone, so that sums over the masters are right.
+    # Only the leader exports launch counts, so that sums over all masters are correct.
     wait_until(
         lambda: sum("\ncoordinator_cron_running 0.0" in stats_of(one) for one in cluster.config.masters) == 1,
         10.0,
@@ -256,7 +255,7 @@ def test_health_is_told_over_http_and_grpc(cluster: LocalCluster) -> None:
 
 
 def test_a_port_in_use_is_one_clear_line(tmp_path: Path) -> None:
-    """Each of the three ports, when taken, ends the start with status 1 and one line that names the address."""
+    """If any of the three ports is in use, the daemon exits with status 1 and one line that names the address."""
     cluster = LocalCluster(tmp_path, masters=3, workers=0)
     master = cluster.config.masters[0]
     for address in (master.grpc_address, master.peer_address, master.http_address):
@@ -271,7 +270,7 @@ def test_a_port_in_use_is_one_clear_line(tmp_path: Path) -> None:
 
 
 def test_an_unknown_id_names_those_that_are_known(tmp_path: Path) -> None:
-    """--id m9 ends with status 1 and one line that has the ids of the configuration; no --id is wrong usage."""
+    """An unknown --id exits with status 1 and one line that lists the configured ids. Omitting it is a usage error."""
     cluster = LocalCluster(tmp_path, masters=3, workers=0)
     ended = run_coordinator("--config", str(cluster.config_path), "--id", "m9")
     assert ended.returncode == 1
@@ -283,14 +282,14 @@ def test_an_unknown_id_names_those_that_are_known(tmp_path: Path) -> None:
 
 
 def test_a_second_daemon_on_the_same_directory_is_refused(cluster: LocalCluster) -> None:
-    """The directory's lock is told before a port: one line with the process that holds it."""
+    """The directory lock is reported before the port conflict, and the error names the process that holds it."""
     ended = run_coordinator("--config", str(cluster.config_path), "--id", "m1")
     assert ended.returncode == 1
     assert f"in use by another daemon (process {cluster.process('m1').process_id})" in ended.stderr
 
 
 def test_sessions_of_real_workers(tmp_path: Path) -> None:
-    """Two workers become active at the leader, with stats; a leader's death moves their sessions to the next one."""
+    """Two workers become active and send heartbeats. When the leader dies, their sessions move to its successor."""
     with LocalCluster(tmp_path, masters=3, workers=2) as cluster:
         cluster.start()
         status = cluster.wait_ready(60.0)

@@ -1,4 +1,4 @@
-"""What `[state] min_in_sync = 2` promises, on real workers: what was acknowledged is on two disks at that moment."""
+"""The guarantee of `[state] min_in_sync = 2` on real workers: a write is on two disks when it is acknowledged."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ USERS = [f"user-{number}" for number in range(40)]
 
 
 def two_copies(config: ClusterConfig) -> ClusterConfig:
-    """Eight shards, no write on one copy."""
+    """Use eight shards and require two in-sync replicas for a write."""
     placement = replace(config.placement, shards=8)
     return replace(config, placement=placement, state=replace(config.state, min_in_sync=2))
 
 
 @pytest.mark.timeout(120)
 async def test_two_workers_may_die_at_once_after_an_acknowledgement(tmp_path: Path) -> None:
-    """Writes go on when a worker dies, each acknowledged by both others; of these one may die right after the last."""
+    """Writes continue after one of three workers dies, and survive if a second dies right after acknowledging them."""
     with LocalCluster(tmp_path, workers=3, change=two_copies) as cluster:
         cluster.start()
         await asyncio.to_thread(cluster.wait_ready)
@@ -45,7 +45,7 @@ async def test_two_workers_may_die_at_once_after_an_acknowledgement(tmp_path: Pa
             while len(acknowledged) < len(USERS):
                 await asyncio.wait(working, timeout=0.05)
             cluster.kill("w1")
-            # What was in flight is over by the second round; whatever is acknowledged then is acknowledged without w1.
+            # The second write from now starts after the kill, so it is acknowledged without w1.
             before = dict(acknowledged)
             while any(int(acknowledged[user]) < int(before[user]) + 2 for user in USERS):
                 done, _ = await asyncio.wait(working, timeout=0.05)
@@ -63,8 +63,8 @@ async def test_two_workers_may_die_at_once_after_an_acknowledgement(tmp_path: Pa
                 assert int(entry.value) >= int(last[user]), f"{user} has lost what was acknowledged"
         async with AsyncClusterClient(addresses, credentials=cluster.credentials(), timeout_s=2.0) as connection:
             client = connection.state
-            # While the masters do not know of the second loss, a write is taken and waits: its outcome is in doubt. No
-            # write is acknowledged, and once they know it is refused for good.
+            # Until the masters detect the second failure, a write is accepted and waits, so its outcome is unknown.
+            # After that, writes fail with a definite error. No write is acknowledged in either phase.
             refused: CoordinatorError | None = None
             while not isinstance(refused, TooFewReplicas):
                 with pytest.raises(CoordinatorError) as caught:

@@ -1,4 +1,4 @@
-"""A move of real data as an operator sees it: progress, rate and estimate, the throttle at run time, an abort."""
+"""An operator's view of a shard move with real data: progress, rate, estimate, live throttling and abort."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ VALUE = bytes(100_000)
 
 
 def one_copy(config: ClusterConfig) -> ClusterConfig:
-    """One shard with one copy; a receiver that takes nothing for a second is given up."""
+    """Use one shard with one replica, and abort a copy whose receiver stalls for a second."""
     placement = replace(config.placement, shards=1, replicas=1)
     return replace(config, placement=placement, moves=replace(config.moves, copy_stall_s=1.0))
 
 
 @pytest.mark.timeout(180)
 def test_a_move_is_seen_slowed_down_and_rolled_back(tmp_path: Path) -> None:
-    """Moves list and show tell how far a copy is; a rate holds at once, also for a copy that runs, and is no stall."""
+    """`moves list` and `moves show` report progress. A new rate limit applies to a running copy and is not a stall."""
     with LocalCluster(tmp_path, workers=2, change=one_copy) as cluster:
         cluster.start()
         cluster.wait_ready()
@@ -65,7 +65,7 @@ def test_a_move_is_seen_slowed_down_and_rolled_back(tmp_path: Path) -> None:
             assert re.search(r" [\d.]+% +[\d.]+ (KiB|MiB|B)/s +\d+\S*s ", row), f"copied, rate and what is left: {row}"
 
             ctl("rebalance", "--copy-rate", "1")
-            time.sleep(3)  # What was read already leaves, and two reports of the stats come.
+            time.sleep(3)  # Let the data already read be sent, and wait for two stats reports.
             before = copied_bytes()
             time.sleep(5)
             assert copied_bytes() == before, "hardly anything leaves any more"

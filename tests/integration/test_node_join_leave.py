@@ -23,17 +23,17 @@ from tools.dev.bootstrap import clusterctl_arguments
 
 
 def command_of(name: str, *arguments: str) -> list[str]:
-    """The command line of one of the two tools."""
+    """Return the command line for node-join or node-leave."""
     return [str(program("clusterctl")), *clusterctl_arguments(name, list(arguments))]
 
 
 def tool(name: str, *arguments: str) -> subprocess.CompletedProcess[str]:
-    """Runs one of the two tools."""
+    """Run node-join or node-leave."""
     return subprocess.run(command_of(name, *arguments), capture_output=True, text=True, timeout=100, check=False)
 
 
 def swift(config: ClusterConfig) -> ClusterConfig:
-    """The configuration with more moves at once and shorter waits, so that the tests are short."""
+    """Allow more concurrent moves and shorten the waits, to keep the tests fast."""
     placement = dataclasses.replace(
         config.placement,
         shards=64,
@@ -49,7 +49,7 @@ def swift(config: ClusterConfig) -> ClusterConfig:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Three masters and two workers, for all tests: each leaves those two as they were, the last stops the masters."""
+    """Start three masters and two workers, shared by the tests. Each keeps both workers; the last stops the masters."""
     with LocalCluster(tmp_path_factory.mktemp("cluster"), workers=2, change=swift) as local:
         local.start()
         local.wait_ready()
@@ -58,7 +58,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def worker(tmp_path: Path) -> Iterator[LocalWorker]:
-    """The directory of the worker w9; its agent ends with the test."""
+    """Yield the local worker w9, and kill its agent after the test."""
     made = LocalWorker("w9", tmp_path / "w9")
     try:
         yield made
@@ -69,18 +69,18 @@ def worker(tmp_path: Path) -> Iterator[LocalWorker]:
 
 
 def arguments(cluster: LocalCluster, worker: LocalWorker) -> list[str]:
-    """The options that both tools take."""
+    """Return the options that both tools take."""
     return ["--id", worker.id, "--config", str(cluster.config_path), "--dir", str(worker.directory)]
 
 
 def state_of(cluster: LocalCluster, worker_id: str) -> types_pb2.NodeState.ValueType | None:
-    """The agreed state of a worker; None when nobody knows it."""
+    """Return a worker's committed state, or None if the masters do not know the worker."""
     views = {view.node.id: view for view in cluster.client().nodes.list().nodes}
     return views[worker_id].node.state if worker_id in views else None
 
 
 def begin_run(cluster: LocalCluster, worker_id: str, until: Path) -> str:
-    """Launches a job of the worker that runs until there is a file, and is never tried again; its name."""
+    """Launch a job on the worker that runs until the file `until` exists and is never retried. Return its id."""
     names = [f"slow_{number}" for number in range(9)]
     command = ["/bin/sh", "-c", f"until [ -e {until} ]; do sleep 0.1; done"]
     client = cluster.client()
@@ -97,9 +97,9 @@ def begin_run(cluster: LocalCluster, worker_id: str, until: Path) -> str:
 
 
 def test_join_and_leave(cluster: LocalCluster, worker: LocalWorker) -> None:
-    """Shows a worker that joins, gets its share, and leaves; each step again, and each dry run, changes nothing.
+    """A worker joins, gets its share of replicas, and leaves. Repeated commands and dry runs change nothing.
 
-    What runs there when it is to leave runs on to its end.
+    A launch that is running when the worker is told to leave runs to completion.
     """
     options = arguments(cluster, worker)
     dry = tool("node-join", *options, "--dry-run")
@@ -141,7 +141,7 @@ def test_join_and_leave(cluster: LocalCluster, worker: LocalWorker) -> None:
 
 
 def test_leave_is_refused_where_copies_would_be_missing(cluster: LocalCluster) -> None:
-    """Shows that one of two workers may not leave while every shard has two copies, and that nothing was changed."""
+    """With two replicas per shard, one of two workers cannot leave, and the attempt changes nothing."""
     done = tool("node-leave", "--id", "w1", "--config", str(cluster.config_path))
     assert done.returncode == 1
     assert done.stderr.startswith("error: w1 cannot leave now")
@@ -196,7 +196,7 @@ def test_leave_can_be_repeated_after_removal(cluster: LocalCluster, tmp_path: Pa
 
 
 def test_join_goes_on_after_a_kill_and_takes_a_drain_back(cluster: LocalCluster, worker: LocalWorker) -> None:
-    """Shows that a join repeated after the agent was killed, or after a drain was begun, ends with a serving worker."""
+    """Repeating a join after the agent was killed and a drain was started results in a serving worker."""
     options = arguments(cluster, worker)
     assert tool("node-join", *options).returncode == 0
     process = worker.process()
@@ -213,7 +213,7 @@ def test_join_goes_on_after_a_kill_and_takes_a_drain_back(cluster: LocalCluster,
 
 
 def test_what_cannot_be(cluster: LocalCluster, worker: LocalWorker, tmp_path: Path) -> None:
-    """Shows one clear line for an id that is in use, a cluster that is away, and a wrong configuration."""
+    """An id in use, a missing configuration and an unreachable cluster each produce a clear message."""
     taken = tool("node-join", "--id", "w1", "--config", str(cluster.config_path), "--dir", str(tmp_path / "other"))
     # It was started with the same configuration file, so it counts as a local worker.
     assert "w1 is already running" in taken.stdout
@@ -232,7 +232,7 @@ def test_what_cannot_be(cluster: LocalCluster, worker: LocalWorker, tmp_path: Pa
 
 @pytest.mark.timeout(240)
 def test_consul_agrees(tmp_path: Path, consul_binary: Path, worker: LocalWorker) -> None:
-    """Shows that with Consul a joined worker is listed there, and that leaving waits until it is gone there too."""
+    """With Consul, a joined worker is registered there, and leaving waits until it is deregistered."""
     with ConsulAgent(tmp_path / "consul", binary=consul_binary) as consul:
         discovery = DiscoverySettings("consul", ConsulSettings(address=consul.address, check_interval_s=1.0))
         with LocalCluster(tmp_path / "cluster", workers=2, discovery=discovery, change=swift) as cluster:

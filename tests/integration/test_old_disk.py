@@ -1,4 +1,4 @@
-"""A worker whose machine was restored from an image, on real processes: its stores are sound, and old."""
+"""A real worker whose machine was restored from an image, so that its stores are intact but out of date."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ USERS = [f"user-{number}" for number in range(20)]
 
 
 def few_shards(config: ClusterConfig) -> ClusterConfig:
-    """Each worker is primary of two."""
+    """Use four shards, so that each worker is the primary of two."""
     return replace(config, placement=replace(config.placement, shards=4))
 
 
 @pytest.mark.timeout(120)
 def test_an_old_disk_that_is_back_first_does_not_win(tmp_path: Path) -> None:
-    """After a power cut it serves nothing alone, as primary or not; the other worker brings the latest writes."""
+    """After a power failure, the restored worker serves nothing alone. The other worker supplies the latest writes."""
     with LocalCluster(tmp_path, workers=2, change=few_shards) as cluster:
         disk, image = cluster.directory / "data" / "w1", tmp_path / "image"
         addresses = [master.grpc_address for master in cluster.config.masters]

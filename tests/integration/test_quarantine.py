@@ -1,4 +1,4 @@
-"""A shard whose workers are killed one after another, on real workers: it stops moving, is shown, and is released."""
+"""A shard whose primaries are killed one after another is quarantined, reported and released, on real workers."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ CLUSTERCTL = str(Path(sys.executable).with_name("clusterctl"))
 
 
 def one_shard(config: ClusterConfig) -> ClusterConfig:
-    """One shard; the second worker that is lost as its primary is one too many."""
+    """Use one shard, and quarantine it when it loses its second primary."""
     placement = replace(config.placement, shards=1, repair_delay_s=0.0)
     return replace(config, placement=placement, moves=replace(config.moves, quarantine_workers=2))
 
 
 @pytest.mark.timeout(180)
 def test_a_shard_that_takes_workers_down_stops_moving(tmp_path: Path) -> None:
-    """The third worker is spared; status and show say why; nothing is lost, and it serves again when it is released."""
+    """The third worker is spared, and `status` and `shards show` say why. Once released, the shard has all its data."""
     with LocalCluster(tmp_path, workers=3, change=one_shard) as cluster:
         cluster.start()
         cluster.wait_ready()

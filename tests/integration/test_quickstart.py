@@ -1,4 +1,4 @@
-"""tools/quickstart with real processes: the check, a start and a second start, and what is refused."""
+"""tools/quickstart with real processes: the self-check, a start, a restart, and errors."""
 
 from __future__ import annotations
 
@@ -40,13 +40,13 @@ CLUSTERCTL = str(Path(sys.executable).with_name("clusterctl"))
 
 
 def run_quickstart(*arguments: str, timeout_s: float = 30) -> subprocess.CompletedProcess[str]:
-    """Runs a quickstart that ends by itself."""
+    """Run quickstart until it exits."""
     command = [CLUSTERCTL, *clusterctl_arguments("quickstart", list(arguments))]
     return subprocess.run(command, capture_output=True, text=True, timeout=timeout_s, check=False)
 
 
 class Running:
-    """A quickstart that stays, on free ports that its directory names."""
+    """A quickstart running in the background, on the free ports configured in its directory."""
 
     def __init__(self, directory: Path, log: Path, *arguments: str) -> None:
         self.directory = directory
@@ -56,7 +56,7 @@ class Running:
             self.process = subprocess.Popen(command, stdout=output, stderr=subprocess.STDOUT, cwd=log.parent)
 
     def wait_for(self, text: str, timeout_s: float = 60) -> str:
-        """What it printed, once that has `text`."""
+        """Wait until the output contains `text`, and return the output."""
         give_up_at_s = time.monotonic() + timeout_s
         while True:
             said = self.log.read_text()
@@ -67,12 +67,12 @@ class Running:
             time.sleep(0.1)
 
     def ctl(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        """Runs clusterctl against it."""
+        """Run clusterctl against this cluster."""
         command = [CLUSTERCTL, "--config", str(self.directory / "cluster.toml"), *arguments]
         return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
     def json(self, *arguments: str) -> object:
-        """What clusterctl answers for scripts."""
+        """Run clusterctl and return its parsed JSON output."""
         done = self.ctl("-o", "json", *arguments)
         assert done.returncode == 0, done.stderr
         return json.loads(done.stdout)
@@ -90,7 +90,7 @@ class Running:
         wait_until(lambda: "succeeded" in str(self.json("cron", "history", job)), 20, f"{job} succeeds")
 
     def end(self, number: signal.Signals = signal.SIGTERM) -> int:
-        """Asks it to stop and waits; its exit status."""
+        """Send a stop signal, wait, and return the exit status."""
         if self.process.poll() is None:
             self.process.send_signal(number)
         return self.process.wait(60)
@@ -98,7 +98,7 @@ class Running:
 
 @pytest.fixture
 def prepared(tmp_path: Path) -> Path:
-    """The directory of a quickstart with two workers on free ports, as an earlier start would have left it."""
+    """Create a quickstart directory with two workers on free ports, as an earlier start would have left it."""
     directory = tmp_path / "quickstart"
     save_directory(directory, with_example_jobs(make_config(3, 2)))
     return directory
@@ -106,7 +106,7 @@ def prepared(tmp_path: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
-    """A quickstart that runs, for the tests at the end of this file: nothing else is started beside it."""
+    """Run one quickstart for the tests at the end of this file, which start no other cluster."""
     directory = tmp_path_factory.mktemp("running") / "quickstart"
     save_directory(directory, with_example_jobs(make_config(3, 2)))
     quickstart = Running(directory, directory.with_name("output.log"))
@@ -120,7 +120,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
 
 @pytest.mark.timeout(300)
 def test_check_proves_every_point(tmp_path: Path) -> None:
-    """Shows that the check proves all points on real processes, exits with 0, and leaves nothing running."""
+    """--check passes every step on real processes, exits with status 0, and leaves nothing running."""
     directory = tmp_path / "check"
     done = run_quickstart("--check", "--dir", str(directory), timeout_s=280)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -197,7 +197,7 @@ def test_edited_loops_survive_a_change_of_app() -> None:
 
 
 def test_port_in_use_is_one_clear_line(prepared: Path) -> None:
-    """Shows that an occupied port is named before anything is started."""
+    """A port in use is reported before anything starts."""
     config = load_directory(prepared)
     assert config is not None
     address = config.masters[1].peer_address
@@ -211,7 +211,7 @@ def test_port_in_use_is_one_clear_line(prepared: Path) -> None:
 
 
 def test_directories_that_cannot_be_used(tmp_path: Path) -> None:
-    """Shows one line each for a directory of somebody else, a half-written one, and one that cannot be made."""
+    """An unrelated non-empty directory, an incomplete one and a plain file are each rejected with one line."""
     foreign, half, file = tmp_path / "foreign", tmp_path / "half", tmp_path / "file"
     foreign.mkdir()
     (foreign / "letter.txt").write_text("dear")
@@ -227,7 +227,7 @@ def test_directories_that_cannot_be_used(tmp_path: Path) -> None:
 
 
 def test_wrong_usage_is_two(tmp_path: Path) -> None:
-    """Shows that numbers of workers that make no sense are wrong usage."""
+    """Invalid worker counts, conflicting options and unknown options exit with status 2."""
     for arguments in (
         ["--workers", "0"],
         ["--workers", "many"],
@@ -246,7 +246,7 @@ def test_example_jobs_match_the_reference_configuration() -> None:
 
 
 def test_configuration_is_found_again(tmp_path: Path) -> None:
-    """Shows that what is written is read as the same, and that more workers can be added to it."""
+    """A saved configuration loads unchanged, and more workers can be added to it."""
     config = with_workers(default_config(), 2)
     save_directory(tmp_path / "new", config)
     again = load_directory(tmp_path / "new")
@@ -260,7 +260,7 @@ def test_configuration_is_found_again(tmp_path: Path) -> None:
 
 
 def test_clusterctl_against_a_running_cluster(running: Running, tmp_path: Path) -> None:
-    """Shows the commands of clusterctl on a real cluster: tables of 100 columns, JSON for scripts, exit statuses."""
+    """clusterctl works on a real cluster: tables fit 100 columns, JSON parses, and exit statuses are correct."""
     (tmp_path / "jobs.yaml").write_text(
         f'jobs:\n- id: hello\n  schedule: "0 0 1 1 *"\n  command: ["{sys.executable}", "-c", "print(6 * 7)"]\n'
     )
@@ -315,7 +315,7 @@ def test_clusterctl_against_a_running_cluster(running: Running, tmp_path: Path) 
 
 
 def test_completion_asks_the_cluster(running: Running) -> None:
-    """Shows that the names of workers and jobs are completed from the cluster."""
+    """Shell completion fetches worker and job names from the cluster."""
     config = running.directory / "cluster.toml"
     for words, wanted in (("nodes show ", {"w1", "w2"}), ("cron show loop_0", {f"loop_0{n}" for n in range(1, 10)})):
         line = f"clusterctl --config {config} {words}"
@@ -329,7 +329,7 @@ def test_completion_asks_the_cluster(running: Running) -> None:
 
 
 def test_second_quickstart_on_a_running_directory_is_refused(running: Running) -> None:
-    """Shows that a directory in use is named in one line with the processes, and that the first goes on."""
+    """A directory in use is rejected with one line that names its processes, and the first cluster keeps running."""
     done = run_quickstart("--dir", str(running.directory))
     assert (done.returncode, done.stdout) == (1, "")
     assert done.stderr.count("\n") == 1

@@ -38,7 +38,7 @@ from tests.support.raft_machine import POISON, applied, command, times
 
 
 async def test_propose_through_every_master(tmp_path: Path) -> None:
-    """A command may be given to any master, answers with its index, and is in the state of that master by then."""
+    """Any master accepts a command, and has applied it locally by the time it returns the index."""
     async with cluster(tmp_path) as masters:
         await masters.leader()
         for id, node in masters.nodes.items():
@@ -49,7 +49,7 @@ async def test_propose_through_every_master(tmp_path: Path) -> None:
 
 
 async def test_the_real_machine_runs_under_it(tmp_path: Path) -> None:
-    """Under the coordinator's own machine a cluster is bootstrapped, refuses a second one, and restarts."""
+    """With the real state machine, a cluster bootstraps, refuses a second bootstrap, and survives a restart."""
     async with cluster(tmp_path, machine=Machine()) as masters:
         leader = await masters.leader()
         bootstrap = command_pb2.Command(
@@ -67,7 +67,7 @@ async def test_the_real_machine_runs_under_it(tmp_path: Path) -> None:
 
 
 async def test_forwarded_commands_carry_the_leaders_time(tmp_path: Path) -> None:
-    """The log entry's time is the leader's, though a follower with a wrong clock was asked."""
+    """An entry has the leader's time, even if it was proposed through a follower with a wrong clock."""
     async with cluster(tmp_path) as masters:
         follower = (await masters.followers())[0].self_id
         masters.clocks[follower] = ManualClock(wall_ms=1_000)
@@ -79,7 +79,7 @@ async def test_forwarded_commands_carry_the_leaders_time(tmp_path: Path) -> None
 
 
 async def test_one_master_restarts_with_its_state(tmp_path: Path) -> None:
-    """A master that comes back has what it had and gets what it missed."""
+    """A restarted master keeps its state and catches up on what it missed."""
     async with cluster(tmp_path) as masters:
         leader = await masters.leader()
         away = (await masters.followers())[0].self_id
@@ -92,7 +92,7 @@ async def test_one_master_restarts_with_its_state(tmp_path: Path) -> None:
 
 
 async def test_all_masters_restart_with_their_state(tmp_path: Path) -> None:
-    """After all were stopped, everything acknowledged is there again, under a higher term."""
+    """After all masters restart, every acknowledged command is still there and the term is higher."""
     async with cluster(tmp_path) as masters:
         leader = await masters.leader()
         term = leader.term
@@ -106,7 +106,7 @@ async def test_all_masters_restart_with_their_state(tmp_path: Path) -> None:
 
 
 async def test_lost_leader_is_replaced_and_nothing_acknowledged_is_lost(tmp_path: Path) -> None:
-    """While clients write through all masters the leader goes without goodbye: others lead soon, each answer holds."""
+    """When the leader stops abruptly under load, another is elected quickly and every reported outcome holds."""
     async with cluster(tmp_path) as masters:
         leader = await masters.leader()
         acknowledged: list[str] = []
@@ -147,7 +147,7 @@ async def test_lost_leader_is_replaced_and_nothing_acknowledged_is_lost(tmp_path
 
 
 async def test_leadership_is_reported_after_catching_up(tmp_path: Path) -> None:
-    """Listeners hear of the new leader once, when its state has everything that was acknowledged before."""
+    """Listeners are notified of a new leader once, after it has applied every acknowledged command."""
     async with cluster(tmp_path) as masters:
         leader = await masters.leader()
         term = leader.term
@@ -163,7 +163,7 @@ async def test_leadership_is_reported_after_catching_up(tmp_path: Path) -> None:
 
 
 async def test_far_behind_master_gets_a_snapshot(tmp_path: Path) -> None:
-    """Snapshots are written and logs cut while commands go on, and a master that was long away catches up by one."""
+    """Snapshots and log compaction happen under load, and a master that is far behind catches up from a snapshot."""
     async with cluster(tmp_path, RaftSettings(snapshot_entries=100)) as masters:
         leader = await masters.leader()
         away = (await masters.followers())[0].self_id
@@ -183,7 +183,7 @@ async def test_far_behind_master_gets_a_snapshot(tmp_path: Path) -> None:
 
 
 async def test_transitions_come_in_order(tmp_path: Path) -> None:
-    """Each master's listeners hear of every entry once, in the order of the log, with the state that it made."""
+    """Each master's listeners receive every entry once, in log order, with the resulting state."""
     async with cluster(tmp_path) as masters:
         leader = await masters.leader()
         heard: dict[str, list[int]] = {id: [] for id in masters.nodes}
@@ -196,7 +196,7 @@ async def test_transitions_come_in_order(tmp_path: Path) -> None:
 
 
 async def test_barriers_share_commits(tmp_path: Path) -> None:
-    """A thousand readers at once cost a few log entries, and each sees what was acknowledged elsewhere before."""
+    """A thousand concurrent barriers cost at most two log entries, and the reader sees earlier acknowledged writes."""
     async with cluster(tmp_path) as masters:
         leader = await masters.leader()
         reader = (await masters.followers())[0]
@@ -208,7 +208,7 @@ async def test_barriers_share_commits(tmp_path: Path) -> None:
 
 
 async def test_transfer_of_leadership(tmp_path: Path) -> None:
-    """The leader hands over to the follower that is named; others refuse to, and an unknown target is refused."""
+    """Leadership moves to the named follower. A request to a follower or for an unknown target is refused."""
     async with cluster(tmp_path) as masters:
         leader = await masters.leader()
         target = (await masters.followers())[1]
@@ -223,7 +223,7 @@ async def test_transfer_of_leadership(tmp_path: Path) -> None:
 
 
 async def test_a_transfer_waits_for_what_is_in_flight(tmp_path: Path) -> None:
-    """Under load every follower lacks what was just appended; the leader lets one have it, and then hands over."""
+    """If the followers lack the latest entry, the leader replicates it to one of them before the transfer."""
     async with cluster(tmp_path) as masters:
         leader = await masters.leader()
         await leader.barrier()
@@ -240,7 +240,7 @@ async def test_a_transfer_waits_for_what_is_in_flight(tmp_path: Path) -> None:
 
 
 async def test_without_majority_nothing_is_promised(tmp_path: Path) -> None:
-    """A leader without followers may not know (TimedOut); once it has stepped down, it is definite (NoLeader)."""
+    """Without a quorum, a proposal fails indefinitely (TimedOut), and definitely (NoLeader) after the step-down."""
     settings = RaftSettings(quorum_timeout_s=0.5)
     async with cluster(tmp_path, settings) as masters:
         leader = await masters.leader()
@@ -255,7 +255,7 @@ async def test_without_majority_nothing_is_promised(tmp_path: Path) -> None:
 
 
 async def test_stop_answers_what_is_in_flight(tmp_path: Path) -> None:
-    """Whoever waits when a master stops hears that the outcome is unknown, at once."""
+    """When a master stops, its pending proposals fail immediately with OutcomeUnknown."""
     async with cluster(tmp_path) as masters:
         leader = await masters.leader()
         await masters.stop(*(node.self_id for node in await masters.followers()))
@@ -270,7 +270,7 @@ async def test_stop_answers_what_is_in_flight(tmp_path: Path) -> None:
 
 
 async def test_limits_are_definite(tmp_path: Path) -> None:
-    """A command that is too large and one too many are refused before anything is sent."""
+    """Oversized commands and proposals beyond the limit are refused before anything is sent."""
     settings = RaftSettings(command_bytes_max=1_000, proposals_max=5)
     async with cluster(tmp_path, settings) as masters:
         leader = await masters.leader()
@@ -284,7 +284,7 @@ async def test_limits_are_definite(tmp_path: Path) -> None:
 
 
 async def test_largest_commands_pass(tmp_path: Path) -> None:
-    """Commands of the largest size travel, alone and many at once, also through a follower."""
+    """Several concurrent commands of nearly the maximum size are replicated, even when proposed through a follower."""
     async with cluster(tmp_path) as masters:
         follower = (await masters.followers())[0]
         size = masters.settings.command_bytes_max - 100
@@ -294,7 +294,7 @@ async def test_largest_commands_pass(tmp_path: Path) -> None:
 
 
 async def test_port_in_use_is_named(tmp_path: Path) -> None:
-    """A peer port that somebody else has is a configuration error with the address, and no file is touched."""
+    """A peer port in use raises a ConfigError that names the address, and no file is created."""
     async with cluster(tmp_path) as masters:
         second = masters.make("m1")
         second._directory = tmp_path / "second"
@@ -304,7 +304,7 @@ async def test_port_in_use_is_named(tmp_path: Path) -> None:
 
 
 async def test_corrupt_snapshot_refuses_to_start(tmp_path: Path) -> None:
-    """A master whose snapshot cannot be trusted says which file and does not go on with an empty state."""
+    """A master with a corrupt snapshot names the file and refuses to start, instead of starting empty."""
     async with cluster(tmp_path) as masters:
         leader = await masters.leader()
         await leader.propose(command("kept"))
@@ -320,7 +320,7 @@ async def test_corrupt_snapshot_refuses_to_start(tmp_path: Path) -> None:
 
 
 async def test_machine_that_raises_is_fatal(tmp_path: Path) -> None:
-    """An exception in the machine ends every master with the entry named, instead of being retried for ever."""
+    """An exception in the state machine stops the master and names the entry, instead of being retried forever."""
     async with cluster(tmp_path) as masters:
         leader = await masters.leader()
         with pytest.raises(OutcomeUnknown):
@@ -332,12 +332,12 @@ async def test_machine_that_raises_is_fatal(tmp_path: Path) -> None:
 
 @pytest.mark.skipif(not Path("/proc/self/mem").exists(), reason="needs Linux' /proc")
 async def test_an_io_error_stops_one_master_and_loses_nothing(tmp_path: Path) -> None:
-    """The disk of the leader fails: it stops, says why and acknowledges nothing, and the others go on without it."""
+    """When the leader's disk fails, it stops with an error and acknowledges nothing more. The others continue."""
     async with cluster(tmp_path) as masters:
         leader = await masters.leader()
         await leader.propose(command("before"))
         assert leader._components is not None
-        # Nothing is mapped at address 0, so the system answers a write there with EIO.
+        # Nothing is mapped at address 0, so a write there fails with EIO.
         failing = os.open("/proc/self/mem", os.O_RDWR)
         os.dup2(failing, leader._components.journal._descriptor)
         os.close(failing)
@@ -356,20 +356,20 @@ async def test_an_io_error_stops_one_master_and_loses_nothing(tmp_path: Path) ->
 
 
 async def connect(masters_address: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Opens a connection to a peer port."""
+    """Open a connection to a peer port."""
     host, port = masters_address.rsplit(":", 1)
     return await asyncio.open_connection(host, int(port))
 
 
 async def until_cut(reader: asyncio.StreamReader) -> None:
-    """Reads on until the other side ends the connection."""
+    """Read until the other side closes the connection."""
     async with asyncio.timeout(5.0):
         with contextlib.suppress(ConnectionError):
             await reader.read()
 
 
 def hello(from_id: str = "m2", to_id: str = "m1", cluster_name: str = CLUSTER_NAME, version: int = 1) -> bytes:
-    """A first frame."""
+    """Return an encoded hello frame."""
     return pack(
         peer_pb2.PeerFrame(
             hello=peer_pb2.PeerHello(
@@ -413,7 +413,7 @@ AFTER_HELLO = {
 async def test_hostile_bytes_close_the_connection(
     tmp_path: Path, content: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Whatever comes in on the peer port, the connection is cut with one line in the log, and the cluster goes on."""
+    """Invalid input on the peer port closes the connection and logs one line. The cluster keeps working."""
     async with cluster(tmp_path) as masters:
         await masters.leader()
         caplog.set_level(logging.WARNING)
@@ -428,7 +428,7 @@ async def test_hostile_bytes_close_the_connection(
 
 
 async def test_silent_master_is_disconnected(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """A peer that said hello and then vanished without closing is noticed within two election timeouts."""
+    """A peer that goes silent after its hello is disconnected within two election timeouts."""
     async with cluster(tmp_path) as masters:
         await masters.leader()
         await masters.stop("m2")
@@ -441,7 +441,7 @@ async def test_silent_master_is_disconnected(tmp_path: Path, caplog: pytest.LogC
 
 
 async def test_an_abandoned_connection_is_not_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """After a pause of the process hello and deadline come together: no dead link stays behind."""
+    """If the hello and the accept timeout coincide, as after a process pause, no dead connection stays registered."""
     async with cluster(tmp_path) as masters:
         await masters.leader()
         await masters.stop("m2")
@@ -465,7 +465,7 @@ async def test_an_abandoned_connection_is_not_used(tmp_path: Path, monkeypatch: 
 
 
 async def test_silent_client_is_disconnected(tmp_path: Path) -> None:
-    """Who connects and says nothing does not stay."""
+    """A client that connects and sends nothing is disconnected."""
     async with cluster(tmp_path) as masters:
         reader, writer = await connect(masters.masters[0].peer_address)
         await until_cut(reader)
@@ -473,7 +473,7 @@ async def test_silent_client_is_disconnected(tmp_path: Path) -> None:
 
 
 async def test_master_of_another_cluster_stays_out(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """A master with another cluster's name is named in the log and elects nobody."""
+    """A master configured with another cluster name is logged and cannot connect to its peers."""
     async with cluster(tmp_path) as masters:
         await masters.leader()
         await masters.stop("m3")
@@ -486,7 +486,7 @@ async def test_master_of_another_cluster_stays_out(tmp_path: Path, caplog: pytes
 
 
 async def test_configuration_that_cannot_work_is_refused(tmp_path: Path) -> None:
-    """Unknown own id, an address without a port, and commands larger than a frame are named before anything starts."""
+    """An unknown id, a command limit above the frame size, and an address without a port fail before startup."""
     async with cluster(tmp_path) as masters:
         masters.clocks["m9"] = masters.clocks["m1"]
         with pytest.raises(ConfigError, match="'m9' is not among the masters m1, m2, m3"):

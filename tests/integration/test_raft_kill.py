@@ -21,7 +21,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 @dataclass
 class Master:
-    """One process and what it said."""
+    """A master process and its latest output."""
 
     process: asyncio.subprocess.Process
     status: tuple[str, int] = ("None", 0)
@@ -29,7 +29,7 @@ class Master:
     reader: asyncio.Task[None] | None = None
 
     def send(self, line: str) -> None:
-        """Gives a command; one that is dead does not mind."""
+        """Send a command, or do nothing if the process has exited."""
         assert self.process.stdin is not None
         if not self.process.stdin.is_closing():
             self.process.stdin.write(line.encode() + b"\n")
@@ -37,7 +37,7 @@ class Master:
 
 @dataclass
 class Processes:
-    """Three masters and the outcomes of all that was proposed."""
+    """Three master processes and the outcome of every proposal."""
 
     directory: Path
     ports: dict[str, int]
@@ -45,7 +45,7 @@ class Processes:
     outcomes: dict[str, str] = field(default_factory=dict)
 
     async def start(self, id: str) -> None:
-        """Starts a master on its directory."""
+        """Start a master on its data directory."""
         spec = json.dumps({"id": id, "directory": str(self.directory / id), "ports": self.ports})
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-m", "tests.support.raft_process", spec, cwd=ROOT, limit=1 << 22,
@@ -66,7 +66,7 @@ class Processes:
                     self.outcomes[cause] = outcome
 
     async def kill(self, id: str) -> None:
-        """kill -9."""
+        """Kill a master with SIGKILL."""
         master = self.masters.pop(id)
         if master.process.returncode is None:
             master.process.kill()
@@ -77,7 +77,7 @@ class Processes:
         master.process.stdin.close()
 
     async def agreed_leader(self) -> str:
-        """The leader that all who run name, once they are ready and have applied the same."""
+        """Wait until all running masters are ready and report the same leader and applied index. Return the leader."""
 
         def agree() -> bool:
             for master in self.masters.values():
@@ -91,14 +91,14 @@ class Processes:
         return next(iter(self.masters.values())).status[0]
 
     async def write(self, prefix: str, count: int) -> None:
-        """Proposes through all in turn; returns once a good part is acknowledged, while the rest is on its way."""
+        """Propose through each master in turn. Return once a third is acknowledged, without waiting for the rest."""
         causes = [f"{prefix}-{number}" for number in range(count)]
         for number, cause in enumerate(causes):
             list(self.masters.values())[number % len(self.masters)].send(f"propose {cause}")
         await until(lambda: sum(self.outcomes.get(cause) == "ok" for cause in causes) >= count // 3, 20.0)
 
     async def check(self) -> None:
-        """All masters applied the same, with everything acknowledged, nothing denied, and nothing twice."""
+        """Check that all masters applied the same commands: all acknowledged ones, no rejected ones, no duplicates."""
         await self.agreed_leader()
         async with asyncio.timeout(20.0):
             while True:
@@ -108,7 +108,7 @@ class Processes:
                 await until(lambda: all(master.applied is not None for master in self.masters.values()))
                 found = self.masters["m1"].applied
                 if all(master.applied == found for master in self.masters.values()):
-                    break  # Else what was still on its way came between one answer and another.
+                    break  # Otherwise a command in flight was applied between two responses.
         assert found is not None
         assert len(found) == len(set(found))
         acknowledged = {cause for cause, outcome in self.outcomes.items() if outcome == "ok"}
@@ -119,7 +119,7 @@ class Processes:
 
 @asynccontextmanager
 async def processes(directory: Path) -> AsyncIterator[Processes]:
-    """Three masters; whatever runs at the end is killed."""
+    """Start three masters, and kill those still running on exit."""
     made = Processes(directory, dict(zip(IDS, free_ports(len(IDS)), strict=True)))
     try:
         for id in IDS:
@@ -132,7 +132,7 @@ async def processes(directory: Path) -> AsyncIterator[Processes]:
 
 
 async def test_kill_of_the_leader_loses_nothing(tmp_path: Path) -> None:
-    """kill -9 of the leader under load, several times, over snapshots and cuts of the log."""
+    """Repeated kill -9 of the leader under load loses nothing, across snapshots and log compaction."""
     async with processes(tmp_path) as masters:
         for round_number in range(4):
             leader = await masters.agreed_leader()
@@ -146,7 +146,7 @@ async def test_kill_of_the_leader_loses_nothing(tmp_path: Path) -> None:
 
 @pytest.mark.skipif(not hasattr(signal, "SIGSTOP"), reason="Windows cannot stop a process")
 async def test_paused_leader_is_replaced_and_comes_back_as_follower(tmp_path: Path) -> None:
-    """SIGSTOP of the leader: its silent connections are noticed, others lead, and it loses nothing on its return."""
+    """A leader paused with SIGSTOP is detected by its silence and replaced. It resumes without losing anything."""
     async with processes(tmp_path) as masters:
         leader = await masters.agreed_leader()
         await masters.write("before", 60)
@@ -162,7 +162,7 @@ async def test_paused_leader_is_replaced_and_comes_back_as_follower(tmp_path: Pa
 
 
 async def test_kill_of_all_loses_nothing(tmp_path: Path) -> None:
-    """kill -9 of all three under load: what was acknowledged is there when they come back."""
+    """Acknowledged commands survive kill -9 of all three masters under load."""
     async with processes(tmp_path) as masters:
         for round_number in range(3):
             await masters.write(f"all{round_number}", 300)

@@ -1,4 +1,4 @@
-"""What Prometheus is told about the consensus, from real masters over real sockets."""
+"""Prometheus metrics for Raft, from real masters over real sockets."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.raft_machine import command
 
 
 def metrics_of(raft: RaftNode) -> dict[str, float]:
-    """All samples by name and labels."""
+    """Return all samples, keyed by name and labels."""
     registry = CollectorRegistry()
     registry.register(RaftMetrics(raft))
     lines = generate_latest(registry).decode().splitlines()
@@ -27,7 +27,7 @@ def metrics_of(raft: RaftNode) -> dict[str, float]:
 
 
 async def test_metrics_reflect_activity(tmp_path: Path) -> None:
-    """After some commits the leader shows its lease, syncs, messages and followers; a lost follower falls behind."""
+    """After some commits, the leader reports its lease, syncs, messages and followers. A stopped follower lags."""
     async with cluster(tmp_path, RaftSettings(snapshot_entries=10)) as masters:
         leader = await masters.leader()
         for number in range(30):
@@ -66,7 +66,7 @@ async def test_metrics_reflect_activity(tmp_path: Path) -> None:
 
 
 async def test_every_name_is_in_the_docstring(tmp_path: Path) -> None:
-    """The table of names at the head of the module says what there is, no more and no less."""
+    """The table in the raft_metrics module docstring lists exactly the exported metrics."""
     async with cluster(tmp_path, RaftSettings(snapshot_entries=2)) as masters:
         leader = await masters.leader()
         await leader.propose(command("one"))
@@ -78,7 +78,7 @@ async def test_every_name_is_in_the_docstring(tmp_path: Path) -> None:
 
 
 def test_buckets_add_up() -> None:
-    """Each bucket counts what took at most so long; what is longer than all is in the last one alone."""
+    """Buckets are cumulative and include their bound. A value above all bounds counts only in +Inf."""
     durations = DurationHistogram((0.1, 1.0))
     for seconds in (0.05, 0.1, 0.5, 7.0):
         durations.observe(seconds)
@@ -87,6 +87,6 @@ def test_buckets_add_up() -> None:
 
 
 def test_chunks_are_distinguished_from_appends() -> None:
-    """PySyncObj gives both the same type; the stats do not."""
+    """PySyncObj gives snapshot chunks and appends the same message type, but the metrics distinguish them."""
     assert message_type({"type": "append_entries", "entries": []}) == "append_entries"
     assert message_type({"type": "append_entries", "serialized": None}) == "install_snapshot"

@@ -1,4 +1,4 @@
-"""A master with an empty disk among real ones: silent until it is replaced, a full master afterwards; five as three."""
+"""Replacing a real master that lost its disk, in clusters of three and five. It does not vote until it is replaced."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from coordinator.model.errors import IndefiniteError, NoLeader, Refused
 
 @contextmanager
 def running(directory: Path, masters: int = 3) -> Iterator[LocalCluster]:
-    """Masters that have elected a leader."""
+    """Start the masters and wait for a leader."""
     with LocalCluster(directory, masters=masters, workers=0) as cluster:
         cluster.start()
         cluster.wait_leader()
@@ -29,7 +29,7 @@ def running(directory: Path, masters: int = 3) -> Iterator[LocalCluster]:
 
 
 def lose_disk(cluster: LocalCluster, master_id: str) -> Path:
-    """Kills a master and takes its data directory away; where that is kept."""
+    """Kill a master, move its data directory away, and return the directory's new path."""
     cluster.kill(master_id)
     kept = cluster.directory / f"kept-{master_id}"
     shutil.move(cluster.directory / "data" / master_id, kept)
@@ -37,18 +37,18 @@ def lose_disk(cluster: LocalCluster, master_id: str) -> Path:
 
 
 def master(cluster: LocalCluster, master_id: str) -> cluster_pb2.Master:
-    """What the list of masters says of one."""
+    """Return a master's entry in the master list."""
     return next(one for one in cluster.client().masters.list().masters if one.id == master_id)
 
 
 def follower_of(cluster: LocalCluster) -> str:
-    """A master that does not lead."""
+    """Return the id of a follower."""
     leader = cluster.wait_leader()
     return next(master_id for master_id in cluster.master_ids if master_id != leader)
 
 
 def test_a_lost_disk_is_replaced(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """A master without its disk is a learner that makes no majority; replaced, it does; its old disk is refused."""
+    """A master with an empty disk is a learner and counts for a quorum only once replaced. Its old disk is refused."""
     with running(tmp_path) as cluster:
         config = str(cluster.config_path)
         client = cluster.client()
@@ -94,7 +94,7 @@ def test_a_lost_disk_is_replaced(tmp_path: Path, capsys: pytest.CaptureFixture[s
 
 
 def test_a_master_moves_to_another_address(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """With --with the others find it at its new port, also two that start alone, and a wrong address is taken back."""
+    """--with rejects an invalid address. The others connect to the new one, even after a restart without a leader."""
     with running(tmp_path) as cluster:
         lost = follower_of(cluster)
         lose_disk(cluster, lost)
@@ -107,12 +107,12 @@ def test_a_master_moves_to_another_address(tmp_path: Path, capsys: pytest.Captur
         arguments = ["--config", str(cluster.config_path), "masters", "replace", lost]
         assert cli_main.run([*arguments, "--with", "nowhere"]) == 1
         assert "is not an address" in " ".join(capsys.readouterr().err.split())
-        # A process has to start within that time, on a machine that may be busy.
+        # The timeout must cover a process start on a busy machine.
         status = cli_main.run(["--timeout", "60", *arguments, "--with", moved])
         assert status == 0, capsys.readouterr().err
         cluster.stop()
         others = [one for one in cluster.master_ids if one != lost]
-        # Of two masters the one with the higher id dials; the third, whom all find, stays away until there is a leader.
+        # The master with the higher id dials. The third master, whose address all know, starts after the election.
         cluster.start([lost, max(others)])
         cluster.wait_leader()
         cluster.start([min(others)])
@@ -120,7 +120,7 @@ def test_a_master_moves_to_another_address(tmp_path: Path, capsys: pytest.Captur
 
 
 def test_a_majority_of_lost_disks_elects_nobody(tmp_path: Path) -> None:
-    """Two of three masters come back empty: they stay learners, and what the third one has is not overruled."""
+    """If two of three masters restart with empty disks, they stay learners and the third one's state is preserved."""
     with running(tmp_path) as cluster:
         cluster.client().change_settings(replicas=3)
         stays = cluster.wait_leader()
@@ -142,7 +142,7 @@ def test_a_majority_of_lost_disks_elects_nobody(tmp_path: Path) -> None:
 
 
 def test_five_masters_work_as_three_do(tmp_path: Path) -> None:
-    """Two of five are killed and the rest goes on; one of them comes back empty and is replaced; a third one may go."""
+    """Five masters survive two failures. After one returns empty and is replaced, a third master may fail."""
     with running(tmp_path, masters=5) as cluster:
         cluster.client().change_settings(replicas=3)
         leader = cluster.wait_leader()

@@ -1,4 +1,4 @@
-"""Corruption on the disk of a running worker, found by its scrub and repaired from another worker."""
+"""Disk corruption on a running worker is detected by its scrub and repaired from another worker."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ USER, SECRET = "ann", b"a value that stands nowhere else"
 
 
 def scrubbing(config: ClusterConfig) -> ClusterConfig:
-    """A few shards, which are checked every other second and repaired soon."""
+    """Use a few shards, scrub them every two seconds, and repair them quickly."""
     placement = replace(config.placement, shards=4, repair_delay_s=1.0, move_cooldown_s=0.0)
     return replace(config, placement=placement, state=replace(config.state, scrub_interval_s=2.0))
 
 
 def files_of(cluster: LocalCluster, worker: str, shard_id: int) -> list[Path]:
-    """Database and write-ahead log of a replica."""
+    """Return the paths of a replica's database and write-ahead log."""
     folder = cluster.directory / cluster.config.data_directory / worker / "shards"
     return [folder / f"{shard_id}.sqlite", folder / f"{shard_id}.sqlite-wal"]
 
 
 def flip(paths: Iterable[Path]) -> int:
-    """Flips a bit of the value wherever it stands in these files; how often that was."""
+    """Flip one bit in every occurrence of SECRET in the files, and return the number of occurrences."""
     count = 0
     for path in paths:
         content = path.read_bytes()
@@ -49,7 +49,7 @@ def flip(paths: Iterable[Path]) -> int:
 
 
 def digest_of(path: Path) -> Digest:
-    """What a replica has, checked from the first row to the last."""
+    """Scrub the whole replica and return its digest."""
     store = ShardStore(path)
     try:
         cursor = store.scrub(b"")
@@ -64,7 +64,7 @@ def digest_of(path: Path) -> Digest:
 @pytest.mark.parametrize("role", ["replica", "primary"])
 @pytest.mark.timeout(120)
 def test_a_flipped_bit_is_found_and_repaired(tmp_path: Path, role: str) -> None:
-    """A bit of a row flips on a worker's disk: its copy is made anew; the event log tells, all are equal."""
+    """After a bit flip on disk, the replica is rebuilt, the event log records it, and both replicas are equal."""
     with LocalCluster(tmp_path, workers=2, change=scrubbing) as cluster:
         cluster.start()
         cluster.wait_ready()
@@ -77,7 +77,7 @@ def test_a_flipped_bit_is_found_and_repaired(tmp_path: Path, role: str) -> None:
             [shard] = client.shards.list(shard_ids=[shard_id]).shards
             [other] = set(shard.in_sync) - {shard.primary}
             victim = shard.primary if role == "primary" else other
-            # The other replica applies with the next word of its primary; a row that is not there cannot be hit.
+            # A backup applies the write with the primary's next message. Only then can the row be corrupted.
             wait_until(lambda: state.read(USER, ["secret"], stale=True).entries, 10, "the row is applied")
             wait_until(lambda: flip(files_of(cluster, victim, shard_id)), 10, "the value is in the files")
 
@@ -106,13 +106,13 @@ def test_a_flipped_bit_is_found_and_repaired(tmp_path: Path, role: str) -> None:
 
 
 def single(config: ClusterConfig) -> ClusterConfig:
-    """The same with one copy of each shard."""
+    """Configure scrubbing with one replica per shard."""
     made = scrubbing(config)
     return replace(made, placement=replace(made.placement, replicas=1))
 
 
 def metric(cluster: LocalCluster, worker: str, name: str) -> float:
-    """One stat of a worker's /metrics."""
+    """Return one value from a worker's /metrics."""
     [address] = [view.node.http_address for view in cluster.client().nodes.list().nodes if view.node.id == worker]
     with urllib.request.urlopen(f"http://{address}/metrics", timeout=5) as answer:
         lines = answer.read().decode().splitlines()
@@ -121,7 +121,7 @@ def metric(cluster: LocalCluster, worker: str, name: str) -> float:
 
 @pytest.mark.timeout(120)
 def test_a_corrupted_last_copy_is_told_until_it_is_repaired(tmp_path: Path) -> None:
-    """A row's only copy rots: status, shards show and metrics say so, all else goes on, until it is written again."""
+    """Status, `shards show` and metrics report a row's corrupt only copy until it is rewritten. Other rows work."""
     with LocalCluster(tmp_path, workers=1, change=single) as cluster:
         cluster.start()
         cluster.wait_ready()

@@ -42,7 +42,7 @@ def run_job(cluster: LocalCluster) -> bytes:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """A cluster with a job that has printed its secret and failed."""
+    """Start a cluster with a job that has printed its secret and failed."""
     key = tmp_path_factory.mktemp("secrets") / "key"
     key.write_text(f"{FILE_SECRET}\n")
     job = types_pb2.CronJobSpec(

@@ -1,4 +1,4 @@
-"""The sessions of workers at one real master in this process: the handshake, leases, and what ends a session."""
+"""Worker sessions with one real in-process master: the handshake, leases, and the ways a session ends."""
 
 from __future__ import annotations
 
@@ -28,21 +28,21 @@ PLAIN_TEXT = SecuritySettings(mode="plaintext")
 
 @pytest.fixture
 def config(tmp_path: Path) -> ClusterConfig:
-    """A cluster of one master."""
+    """Configure a cluster with one master."""
     made = make_config(masters=1, workers=0)
-    # Sessions are the subject here, not TLS.
+    # These tests cover sessions, not TLS.
     return ClusterConfig(name=made.name, data_directory=str(tmp_path), masters=made.masters, security=PLAIN_TEXT)
 
 
 @pytest.fixture
 async def master(config: ClusterConfig) -> AsyncIterator[Master]:
-    """That master, leading."""
+    """Start the master and wait until it leads."""
     running = Master(config, "m1")
     await running.start()
     try:
         async with AsyncClusterClient([config.masters[0].grpc_address]) as client:
             async with asyncio.timeout(DEADLINE_S):
-                # The first event of every cluster is that it was made.
+                # The first event of every cluster records its bootstrap.
                 await anext(client.events(from_sequence=1, follow=True))
         yield running
     finally:
@@ -51,20 +51,20 @@ async def master(config: ClusterConfig) -> AsyncIterator[Master]:
 
 @pytest.fixture
 async def stub(config: ClusterConfig, master: Master) -> AsyncIterator[Any]:
-    """Opens sessions with the master."""
+    """Yield a SessionService stub connected to the master."""
     async with aio.insecure_channel(config.masters[0].grpc_address, options=channel_options()) as channel:
         yield session_pb2_grpc.SessionServiceStub(channel)
 
 
 def hello(**changes: Any) -> session_pb2.OpenRequest:
-    """A good Hello of worker w1, with changes."""
+    """Return a valid Hello from worker w1, with the given fields overridden."""
     node = types_pb2.Node(id="w1", weight=1.0, incarnation="i1", grpc_address="127.0.0.1:7301")
     fields: dict[str, Any] = {"node": node, "cluster_name": "local", "protocol_version": 1, **changes}
     return session_pb2.OpenRequest(hello=session_pb2.Hello(**fields))
 
 
 async def read_until(stream: Stream, wanted: Callable[[session_pb2.OpenResponse], bool]) -> session_pb2.OpenResponse:
-    """The first response that is wanted; fails when the stream ends before it."""
+    """Return the first response that matches `wanted`. Fail if the stream ends first."""
     async with asyncio.timeout(DEADLINE_S):
         while True:
             response = await stream.read()
@@ -75,7 +75,7 @@ async def read_until(stream: Stream, wanted: Callable[[session_pb2.OpenResponse]
 
 
 async def test_a_worker_is_welcomed_and_earns_leases(stub: Any) -> None:
-    """Hello is answered by Welcome first, each heartbeat by its own grant, and the assignment comes along."""
+    """A Hello is answered with a Welcome and then an assignment. Each heartbeat gets its own lease grant."""
     stream = stub.Open()
     await stream.write(hello())
     first = await stream.read()
@@ -99,7 +99,7 @@ async def test_a_worker_is_welcomed_and_earns_leases(stub: Any) -> None:
     ],
 )
 async def test_a_worker_that_can_never_belong_is_sent_away(stub: Any, changes: dict[str, Any], words: str) -> None:
-    """A wrong cluster, protocol or name ends in a final Farewell with the reason, and the stream ends cleanly."""
+    """A wrong cluster, protocol or identity gets a final Farewell with the reason, and the stream ends cleanly."""
     stream = stub.Open()
     await stream.write(hello(**changes))
     answer = await stream.read()
@@ -110,7 +110,7 @@ async def test_a_worker_that_can_never_belong_is_sent_away(stub: Any, changes: d
 
 
 async def test_a_session_begins_with_a_hello(stub: Any) -> None:
-    """Anything else first is refused as an invalid request."""
+    """A first message other than Hello is refused with INVALID_ARGUMENT."""
     stream = stub.Open()
     await stream.write(session_pb2.OpenRequest(heartbeat=session_pb2.Heartbeat(sequence=1)))
     with pytest.raises(aio.AioRpcError) as caught:
@@ -120,7 +120,7 @@ async def test_a_session_begins_with_a_hello(stub: Any) -> None:
 
 
 async def test_the_newest_session_of_a_worker_wins(stub: Any) -> None:
-    """A second stream of the same worker ends the first one with a reason, and is itself welcomed."""
+    """A worker's second stream is welcomed, and its first one ends with a non-final Farewell."""
     first = stub.Open()
     await first.write(hello())
     await read_until(first, lambda response: response.HasField("welcome"))
@@ -133,7 +133,7 @@ async def test_the_newest_session_of_a_worker_wins(stub: Any) -> None:
 
 
 async def test_a_master_that_stops_sends_its_workers_away(master: Master, stub: Any) -> None:
-    """A clean stop ends sessions with a Redirect and the stream with OK, so that workers look for the next leader."""
+    """A clean stop sends a Redirect and closes the stream normally, so that workers look for the next leader."""
     stream = stub.Open()
     await stream.write(hello())
     await read_until(stream, lambda response: response.HasField("welcome"))
@@ -145,7 +145,7 @@ async def test_a_master_that_stops_sends_its_workers_away(master: Master, stub: 
 async def test_a_worker_that_calls_during_an_election_waits_for_its_end(
     config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is welcomed as soon as the master leads, not sent away to come back after a pause."""
+    """The worker is welcomed as soon as the master leads, instead of being told to retry later."""
     monkeypatch.setattr("coordinator.server.leader.ELECTION_WAIT_S", DEADLINE_S)
     slow = replace(config.raft, election_timeout_s_min=2.0, election_timeout_s_max=3.0)
     master = Master(replace(config, raft=slow), "m1")
@@ -163,7 +163,7 @@ async def test_a_worker_that_calls_during_an_election_waits_for_its_end(
 
 
 async def test_a_controller_that_fails_ends_the_master(master: Master, stub: Any, caplog: Any) -> None:
-    """An exception of a controller is never swallowed: the daemon is told to end, with that exception."""
+    """An exception in a controller is never swallowed. It makes the daemon exit with that exception."""
     control = master._driver.control
     assert control is not None
 
@@ -180,7 +180,7 @@ async def test_a_controller_that_fails_ends_the_master(master: Master, stub: Any
 
 
 async def test_a_worker_that_does_not_read_is_cut() -> None:
-    """Messages pile up to a bound; then the session ends instead of growing."""
+    """The outgoing queue is bounded, and the session ends when it overflows."""
     session = Session(1, "w1")
     message = session_pb2.OpenResponse(lease_grant=session_pb2.LeaseGrant(heartbeat_sequence=1))
     for _ in range(OUTGOING_MAX):
@@ -192,7 +192,7 @@ async def test_a_worker_that_does_not_read_is_cut() -> None:
 
 
 async def test_assignments_that_wait_become_one() -> None:
-    """Ten changes while the worker is slow are one message, built when its turn comes."""
+    """Ten changes queued for a slow worker become one assignment, which is built when it is sent."""
     session = Session(1, "w1")
     sent: list[session_pb2.OpenResponse] = []
     built: list[str] = []

@@ -1,4 +1,4 @@
-"""A real master that was away for longer than the log reaches back: it gets a snapshot, and is there all the time."""
+"""A real master that is behind the start of the leader's log installs a snapshot and stays responsive meanwhile."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from tests.support.chaos import job
 
 JOBS = 200
 JOB_BYTES = 100_000
-"""Together 20 MB of state, some 80 chunks."""
+"""With JOBS, this makes 20 MB of state, or about 80 chunks."""
 CHUNKS_MIN = 50
 ANSWER_S_MAX = 1.0
-"""A health check that takes longer counts as failed where masters are watched."""
+"""Monitoring treats a slower health check as failed."""
 
 
 def with_snapshots(config: ClusterConfig) -> ClusterConfig:
-    """Snapshots come soon, and often enough to be needed."""
+    """Take snapshots often enough that a lagging master needs one."""
     return replace(config, raft=replace(config.raft, snapshot_entries=100))
 
 
 def get(url: str) -> str:
-    """What is answered, whatever the status."""
+    """Return the response body, whatever the status code."""
     try:
         with urllib.request.urlopen(url, timeout=30) as response:
             return str(response.read(), "utf-8")
@@ -38,14 +38,14 @@ def get(url: str) -> str:
 
 
 def chunks_received(address: str) -> float:
-    """Snapshot chunks that a master got."""
+    """Return the number of snapshot chunks that a master has received."""
     lines = get(f"http://{address}/metrics").splitlines()
     wanted = 'coordinator_peer_messages_total{direction="received",type="install_snapshot"}'
     return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith(wanted))
 
 
 class HealthWatch(threading.Thread):
-    """Asks for /health again and again."""
+    """Polls /health and records the response times."""
 
     def __init__(self, address: str) -> None:
         super().__init__(daemon=True)
@@ -60,14 +60,14 @@ class HealthWatch(threading.Thread):
             try:
                 get(self._url)
             except OSError:
-                # Before its first answer the port is not open yet.
+                # Ignore failures before the first response, when the port is not open yet.
                 self.unanswered += bool(self.took_s)
                 continue
             self.took_s.append(time.monotonic() - began_s)
 
 
 def test_health_is_answered_while_a_snapshot_is_installed(tmp_path: Path) -> None:
-    """20 MB of state come in many chunks, are checked and put in place; meanwhile /health never takes long."""
+    """/health responds quickly while 20 MB of state is received in chunks, verified and installed."""
     with LocalCluster(tmp_path, masters=3, workers=0, change=with_snapshots) as cluster:
         cluster.start()
         leader = cluster.wait_leader()

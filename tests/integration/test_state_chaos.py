@@ -1,6 +1,6 @@
 """Real workers under kill -9, SIGSTOP, restarts, drains, joins and master changes, while clients write and read state.
 
-`STATE_CHAOS_SECONDS` sets how long each campaign lasts (600 by default), `CHAOS_SEED` the order of the faults:
+`STATE_CHAOS_SECONDS` sets the length of each campaign (600 by default), and `CHAOS_SEED` the order of the faults:
 `STATE_CHAOS_SECONDS=600 tools/test -m campaign tests/integration/test_state_chaos.py`.
 """
 
@@ -22,7 +22,7 @@ from tests.support.state_chaos import StateClients
 from tests.support.state_faults import Faults, Operator, small, wait_whole
 
 SUITE_S = 60.0
-"""Of faults."""
+"""How long faults are injected outside of campaigns."""
 CAMPAIGN_S = float(os.environ.get("STATE_CHAOS_SECONDS", "600"))
 SEED = int(os.environ.get("CHAOS_SEED", "1"))
 WORKERS = 4
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="SIGSTOP is POSI
 
 @asynccontextmanager
 async def clients_at_work(directory: Path, seed: int) -> AsyncIterator[tuple[LocalCluster, StateClients]]:
-    """A cluster with clients that write and read all the time; what must hold in any case is checked at the end."""
+    """Run a cluster with clients that write and read continuously. On exit, wait for repair and check the history."""
     with LocalCluster(directory, masters=3, workers=WORKERS, change=small) as cluster:
         cluster.start()
         await asyncio.to_thread(cluster.wait_ready)
@@ -60,7 +60,7 @@ async def clients_at_work(directory: Path, seed: int) -> AsyncIterator[tuple[Loc
 
 
 async def play_faults(directory: Path, seconds: float) -> None:
-    """Every kind of fault in turn until the time is over."""
+    """Inject every kind of fault in turn for `seconds`."""
     async with clients_at_work(directory, SEED) as (cluster, _):
         faults = Faults(cluster, SEED)
         await faults.run(seconds)
@@ -68,7 +68,7 @@ async def play_faults(directory: Path, seconds: float) -> None:
 
 
 async def change_everything(cluster: LocalCluster, clients: StateClients) -> None:
-    """Everything that an operator does by plan, once, each when what came before is done."""
+    """Perform each planned operation once, waiting for one to finish before starting the next."""
     operator = Operator(cluster)
     for change in (
         operator.has_a_worker_join,
@@ -87,13 +87,13 @@ async def change_everything(cluster: LocalCluster, clients: StateClients) -> Non
 
 @pytest.mark.timeout(SUITE_S + 180)
 async def test_nothing_is_lost_or_stale_when_workers_fail(tmp_path: Path) -> None:
-    """Every kind of fault: linearizable per user, nothing lost, no denied write seen, whole at the end."""
+    """Under faults, each user's history is linearizable, no write is lost, no rejected write shows, and shards heal."""
     await play_faults(tmp_path, SUITE_S)
 
 
 @pytest.mark.timeout(300)
 async def test_planned_changes_fail_no_request(tmp_path: Path) -> None:
-    """A worker joins and leaves, moves, a drain, cuts, restarts of every worker and master: no request fails."""
+    """No request fails during a join, a leave, moves, a drain, splits, merges, or restarts of all daemons."""
     async with clients_at_work(tmp_path, SEED) as (cluster, clients):
         await change_everything(cluster, clients)
     assert clients.history.errors == []
@@ -102,14 +102,14 @@ async def test_planned_changes_fail_no_request(tmp_path: Path) -> None:
 @pytest.mark.campaign
 @pytest.mark.timeout(CAMPAIGN_S + 300)
 async def test_state_campaign(tmp_path: Path) -> None:
-    """The first of these for STATE_CHAOS_SECONDS."""
+    """The guarantees under faults hold for STATE_CHAOS_SECONDS."""
     await play_faults(tmp_path, CAMPAIGN_S)
 
 
 @pytest.mark.campaign
 @pytest.mark.timeout(CAMPAIGN_S + 300)
 async def test_planned_campaign(tmp_path: Path) -> None:
-    """The second of these, again and again for STATE_CHAOS_SECONDS."""
+    """No request fails while the planned changes repeat for STATE_CHAOS_SECONDS."""
     end_s = time.monotonic() + CAMPAIGN_S
     async with clients_at_work(tmp_path, SEED) as (cluster, clients):
         while time.monotonic() < end_s and not clients.history.errors:

@@ -1,6 +1,6 @@
-"""Load alone never moves the leadership: three real masters at default settings, clients that write without a pause.
+"""Load alone never causes an election among three real masters with default settings and continuous writes.
 
-`STEADY_SECONDS` sets how long the campaign lasts, 3,600 by default; `STEADY_CLIENTS` how many write at once.
+`STEADY_SECONDS` sets the length of the campaign (3,600 by default), and `STEADY_CLIENTS` the number of writers.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ CLIENTS = int(os.environ.get("STEADY_CLIENTS", "8"))
 @pytest.mark.campaign
 @pytest.mark.timeout(SECONDS + 300)
 async def test_load_alone_causes_no_election(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """The leader of the beginning leads at the end, in the same term, after every write was acknowledged."""
+    """Every write is acknowledged, and the leader and term are the same at the end."""
     waits_s: list[float] = []
 
     async def write(number: int, until_s: float) -> None:

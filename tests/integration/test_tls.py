@@ -1,4 +1,4 @@
-"""A real cluster under mutual TLS: who is refused at which port, what each role may call, and what stays secret."""
+"""A real cluster with mutual TLS: authentication on each port, authorization by role, and protection of keys."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ STREAMS_OUT = (
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Three masters and two workers."""
+    """Start three masters and two workers."""
     with LocalCluster(tmp_path_factory.mktemp("cluster"), masters=3, workers=2) as running:
         running.start()
         running.wait_ready(60.0)
@@ -65,7 +65,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 @pytest.fixture(scope="module")
 def ports(cluster: LocalCluster) -> list[tuple[str, Role]]:
-    """Every gRPC port of the cluster, with the role of who answers there."""
+    """Return every gRPC address in the cluster, with the role of its server."""
     workers = [view.node.grpc_address for view in cluster.client().nodes.list().nodes]
     masters = [master.grpc_address for master in cluster.config.masters]
     return [*((one, Role.MASTER) for one in masters), *((one, Role.WORKER) for one in workers)]
@@ -74,13 +74,13 @@ def ports(cluster: LocalCluster) -> list[tuple[str, Role]]:
 def certified(
     cluster: LocalCluster, directory: Path, role: Role, name: str, now: datetime.datetime = NOW, days: int = 5
 ) -> Credentials:
-    """A new certificate of the cluster's authority."""
+    """Issue a new certificate from the cluster's CA."""
     identity = Identity(cluster.config.name, role, name)
     return Credentials(identity, issue(cluster.certificates, identity, now, days, directory))
 
 
 def strangers(cluster: LocalCluster, directory: Path) -> dict[str, CertificateFiles | None]:
-    """Certificates that nobody may take, of holders who would take ours: so it is the cluster that refuses."""
+    """Return unacceptable client certificates. Each client trusts the cluster's CA, so only the server can refuse."""
     identity = Identity(cluster.config.name, Role.MASTER, "m1")
     create_ca(directory / "foreign", cluster.config.name, NOW)
     foreign = issue(directory / "foreign", identity, NOW)
@@ -94,7 +94,7 @@ def strangers(cluster: LocalCluster, directory: Path) -> dict[str, CertificateFi
 
 
 async def health_status(channel: Any) -> grpc.StatusCode:
-    """How a health check ends: the one call that every role may make."""
+    """Return the status of a health check, which every role may call."""
     async with channel:
         try:
             await channel.unary_unary(HEALTH)(b"", timeout=TIMEOUT_S)
@@ -106,7 +106,7 @@ async def health_status(channel: Any) -> grpc.StatusCode:
 async def test_every_grpc_port_refuses_strangers(
     cluster: LocalCluster, ports: list[tuple[str, Role]], tmp_path: Path
 ) -> None:
-    """Shows for each port of masters and workers: plain text, no certificate, a foreign, an expired one get nothing."""
+    """Every master and worker port rejects plaintext and a missing, foreign or expired certificate."""
     ours = leaf_files(cluster.certificates, Role.MASTER, "m1").ca.read_bytes()
     refused = strangers(cluster, tmp_path)
     reader = certified(cluster, tmp_path, Role.READER, "bob")
@@ -122,7 +122,7 @@ async def test_every_grpc_port_refuses_strangers(
 
 
 def answer(cluster: LocalCluster, files: CertificateFiles | None, from_id: str, *, plain: bool = False) -> bytes:
-    """What m1's peer port answers to a hello; nothing when it ends the connection."""
+    """Send a hello to m1's peer port and return the response, which is empty if m1 just closes the connection."""
     m1 = cluster.config.masters[0]
     host, _, port = m1.peer_address.rpartition(":")
     with socket.create_connection((host, int(port)), TIMEOUT_S) as connection:
@@ -148,7 +148,7 @@ def answer(cluster: LocalCluster, files: CertificateFiles | None, from_id: str, 
 
 
 def test_the_peer_port_takes_only_masters_under_their_own_name(cluster: LocalCluster, tmp_path: Path) -> None:
-    """Shows that m1 answers the hello of m2 with m2's certificate, and no other; and that its log names who came."""
+    """m1 answers a hello from m2 only if it comes with m2's certificate, and logs each rejected caller."""
     m2 = leaf_files(cluster.certificates, Role.MASTER, "m2")
     assert b"m1" in answer(cluster, m2, "m2")
     said = answer(cluster, None, "m2", plain=True)
@@ -174,7 +174,7 @@ def test_the_peer_port_takes_only_masters_under_their_own_name(cluster: LocalClu
 
 
 async def is_forbidden(channel: Any, method: str) -> bool:
-    """Makes a call with an empty message, which changes nothing; True when the role may not make it."""
+    """Call `method` with an empty message, which changes nothing, and return whether the role is denied."""
     refusal = await failure_of(channel, method)
     if refusal is None or refusal.code() is not grpc.StatusCode.PERMISSION_DENIED:
         assert refusal is None or refusal.code() is not grpc.StatusCode.UNAUTHENTICATED, refusal.details()
@@ -184,11 +184,11 @@ async def is_forbidden(channel: Any, method: str) -> bool:
 
 
 async def failure_of(channel: Any, method: str) -> aio.AioRpcError | None:
-    """How a call with an empty message fails; None when it is answered."""
+    """Call `method` with an empty message and return the error, or None on success."""
     try:
         if method in STREAMS_IN + STREAMS_OUT:
-            # The message leaves together with the call, also where a stream of them is expected: grpc's client loses
-            # the status of a call that is refused while it writes.
+            # Send the message together with the call, even for client-streaming methods. The gRPC client loses the
+            # status of a call that is refused during a write.
             events = channel.unary_stream(method)(b"", timeout=TIMEOUT_S)
             await events.read()
             events.cancel()
@@ -201,7 +201,7 @@ async def failure_of(channel: Any, method: str) -> aio.AioRpcError | None:
 
 @pytest.mark.parametrize("role", list(Role))
 async def test_the_whole_table_over_the_wire(cluster: LocalCluster, tmp_path: Path, role: Role) -> None:
-    """Shows for one role and every call that who serves it refuses it exactly where the table says so."""
+    """For every method, the server denies the role exactly when the access table says so."""
     shown = certified(cluster, tmp_path, role, "w2" if role is Role.WORKER else "somebody")
     places = {
         Role.MASTER: cluster.config.masters[0].grpc_address,
@@ -216,7 +216,7 @@ async def test_the_whole_table_over_the_wire(cluster: LocalCluster, tmp_path: Pa
 
 
 async def test_a_session_is_for_the_certificates_holder(cluster: LocalCluster, tmp_path: Path) -> None:
-    """Shows that a worker cannot open a session under another worker's name."""
+    """A worker cannot open a session under another worker's id."""
     shown = certified(cluster, tmp_path, Role.WORKER, "w7")
     leader = cluster.client().status().leader_id
     address = next(one.grpc_address for one in cluster.config.masters if one.id == leader)
@@ -235,7 +235,7 @@ async def test_a_session_is_for_the_certificates_holder(cluster: LocalCluster, t
 
 @pytest.fixture
 def sibling(cluster: LocalCluster, tmp_path: Path) -> Credentials:
-    """An operator of another cluster with the same authority key: what a careless copy of the authority makes."""
+    """Return an operator of another cluster that shares this cluster's CA key, as after a careless copy of the CA."""
     identity = Identity("other", Role.OPERATOR, "ann")
     create_ca(tmp_path / "other", "other", NOW)
     (tmp_path / "other" / "authority.key").write_bytes((cluster.certificates / "authority.key").read_bytes())
@@ -244,14 +244,14 @@ def sibling(cluster: LocalCluster, tmp_path: Path) -> Credentials:
 
 
 def issue_for_other_cluster(directory: Path, identity: Identity) -> CertificateFiles:
-    """Issues what `issue` refuses to."""
+    """Issue a certificate for another cluster, bypassing the check in `issue`."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("coordinator.security.certificates._ca_cluster", lambda certificate: identity.cluster)
         return issue(directory, identity, NOW)
 
 
 async def test_another_clusters_operator_is_refused(cluster: LocalCluster, sibling: Credentials) -> None:
-    """Shows that a certificate of our authority that names another cluster may call nothing."""
+    """A certificate from this cluster's CA that names another cluster is rejected as unauthenticated."""
     named = [*channel_options(), *tls.channel_options(cluster.config.name, Role.MASTER)]
     address = cluster.config.masters[0].grpc_address
     channel = aio.secure_channel(address, sibling.for_channel(), options=named)
@@ -259,7 +259,7 @@ async def test_another_clusters_operator_is_refused(cluster: LocalCluster, sibli
 
 
 def test_clusterctl_says_in_words_why_it_is_refused(cluster: LocalCluster, tmp_path: Path) -> None:
-    """Shows one clear line without noise of gRPC for an operator of another authority and for a reader's change."""
+    """An operator from another CA and a reader who attempts a change each get one clear error without gRPC noise."""
     ensure(tmp_path / "foreign", cluster.config.name, [(Role.OPERATOR, "eve")])
     certified(cluster, tmp_path / "ours", Role.READER, "bob")
     address = cluster.config.masters[0].grpc_address
@@ -279,7 +279,7 @@ def test_clusterctl_says_in_words_why_it_is_refused(cluster: LocalCluster, tmp_p
 
 
 def test_private_keys_stay_in_their_files(cluster: LocalCluster) -> None:
-    """Shows that no log and nothing in the data directories holds a key, and that only the owner may read one."""
+    """No log or data file contains a private key."""
     cluster.wait_leader()
     keys = list(cluster.certificates.glob("*.key"))
     secrets = [line.encode() for key in keys for line in key.read_text().splitlines()[1:-1]]
@@ -292,7 +292,7 @@ def test_private_keys_stay_in_their_files(cluster: LocalCluster) -> None:
 
 
 def test_the_worker_certificate_is_bound_to_the_role(cluster: LocalCluster, ports: list[tuple[str, Role]]) -> None:
-    """Shows that a worker's port cannot pass for a master's, although its certificate is of the same authority."""
+    """A worker cannot impersonate a master, although its certificate is from the same CA."""
     (address, _), operator = ports[-1], cluster.credentials()
     assert operator is not None
     host, _, port = address.rpartition(":")
@@ -303,7 +303,7 @@ def test_the_worker_certificate_is_bound_to_the_role(cluster: LocalCluster, port
 
 
 def test_plain_text_has_to_be_asked_for_and_is_told(tmp_path: Path) -> None:
-    """Shows that a cluster in plain text works when its configuration says so, with one warning in each log."""
+    """A cluster configured for plaintext works, and each daemon logs one warning."""
 
     def plain(config: ClusterConfig) -> ClusterConfig:
         return dataclasses.replace(config, security=SecuritySettings(mode="plaintext"))
@@ -317,7 +317,7 @@ def test_plain_text_has_to_be_asked_for_and_is_told(tmp_path: Path) -> None:
 
 
 def test_a_daemon_without_its_certificate_says_what_it_needs(tmp_path: Path) -> None:
-    """Shows one line and exit status 1 for a missing certificate, another's, and one whose time is over."""
+    """A daemon with a missing, mismatched or expired certificate exits with a one-line error."""
     with LocalCluster(tmp_path, masters=1, workers=1) as cluster:
         master = leaf_files(cluster.certificates, Role.MASTER, "m1")
         worker = leaf_files(cluster.certificates, Role.WORKER, "w1")
@@ -338,7 +338,7 @@ def test_a_daemon_without_its_certificate_says_what_it_needs(tmp_path: Path) -> 
 
 
 def cluster_operator(cluster: LocalCluster) -> Credentials:
-    """The operator's credentials."""
+    """Return the operator's credentials."""
     found = cluster.credentials()
     assert found is not None
     return found

@@ -1,7 +1,7 @@
-"""What sets shards in motion by itself, on real workers with the settings of the specification: users, and membership.
+"""Automatic resharding on real workers with the specified limits, triggered by user count and by membership.
 
-The third trigger, memory, cannot differ between workers of one machine; tests/unit/coordinator/control/test_sizes.py
-has it.
+The third trigger, memory, cannot differ between workers on one machine. It is covered by
+tests/unit/coordinator/control/test_sizes.py.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ from coordinator.dev.local_cluster import LocalCluster, wait_until
 from coordinator.model.errors import CoordinatorError
 
 USERS_MAX = 1_200
-"""Of the specification, and the default."""
+"""The limit in the specification, which is also the default."""
 BATCH = 400
 
 
 def one_shard(config: ClusterConfig) -> ClusterConfig:
-    """One shard for everybody; what is small is joined soon."""
+    """Start with one shard, and merge small shards quickly."""
     assert config.placement.users_max == USERS_MAX
     return replace(config, placement=replace(config.placement, shards=1, merge_after_s=3.0, move_cooldown_s=1.0))
 
 
 def users_of_shards(cluster: LocalCluster) -> list[int]:
-    """Users of each shard as their primaries told last; fewer than there are shards while some have not."""
+    """Return the last reported user count of each shard, sorted. Shards without a report are omitted."""
     return sorted(stat.users for stat in cluster.client().shards.list(with_stats=True).stats)
 
 
 async def do(client: AsyncStateClient, operations: Iterable[Request]) -> None:
-    """Many operations; none may fail."""
+    """Execute the operations in batches, and raise the first error."""
     waiting = list(operations)
     for start in range(0, len(waiting), BATCH):
         for outcome in await client.execute(waiting[start : start + BATCH]):
@@ -47,7 +47,7 @@ async def do(client: AsyncStateClient, operations: Iterable[Request]) -> None:
 
 
 async def work(client: AsyncStateClient, until: asyncio.Event) -> int:
-    """A client that writes and reads all the time; how often. Raises at the first error."""
+    """Write and read until `until` is set, and return the number of rounds. Raise the first error."""
     count = 0
     while not until.is_set():
         user = f"user-{count * 7 % USERS_MAX}"
@@ -61,7 +61,7 @@ async def work(client: AsyncStateClient, until: asyncio.Event) -> int:
 
 @pytest.mark.timeout(180)
 async def test_users_cut_a_shard_and_join_it_again(tmp_path: Path) -> None:
-    """1,200 users leave a shard whole, one more cuts it at their median, with few left it is joined; nobody sees it."""
+    """A shard holds 1,200 users, splits at the median on the next one, and merges when few remain. No request fails."""
     with LocalCluster(tmp_path, workers=2, change=one_shard) as cluster:
         cluster.start()
         await asyncio.to_thread(cluster.wait_ready)
@@ -75,7 +75,7 @@ async def test_users_cut_a_shard_and_join_it_again(tmp_path: Path) -> None:
                 wait_until(lambda: users_of_shards(cluster) == list(expected), 60, f"shards of {expected} users")
 
             await asyncio.to_thread(wait_users, USERS_MAX)
-            await asyncio.sleep(5)  # Two more reports of the stats: nothing follows from them.
+            await asyncio.sleep(5)  # Two more stats reports must not trigger a split.
             assert users_of_shards(cluster) == [USERS_MAX]
             until = asyncio.Event()
             working = asyncio.create_task(work(client, until))
@@ -97,7 +97,7 @@ async def test_users_cut_a_shard_and_join_it_again(tmp_path: Path) -> None:
             left = 100
             await asyncio.to_thread(wait_users, left)
             [whole] = cluster.client().shards.list().shards
-            # What an operator cuts without a place is cut at the median, too, until it is joined again.
+            # A manual split without a split point also uses the median. The halves merge again later.
             await asyncio.to_thread(cluster.client().shards.split, whole.id)
             await asyncio.to_thread(wait_users, left // 2, left // 2)
         assert cluster.stop() == []
@@ -105,7 +105,7 @@ async def test_users_cut_a_shard_and_join_it_again(tmp_path: Path) -> None:
 
 @pytest.mark.timeout(180)
 def test_membership_moves_shards(tmp_path: Path) -> None:
-    """A worker that comes, one whose weight changes, one to be drained: each sets moves off, and they end."""
+    """Adding a worker, changing its weight and draining it each trigger moves, which all complete."""
 
     def small(config: ClusterConfig) -> ClusterConfig:
         return replace(config, placement=replace(config.placement, shards=24, move_cooldown_s=0.0, repair_delay_s=1.0))

@@ -1,4 +1,4 @@
-"""The real worker agent, in this process and as a process of its own, against a master that the test plays."""
+"""The real worker agent, in-process and as a subprocess, against a fake master."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ SERVING = session_pb2.REPLICA_PROGRESS_SERVING
 def entry(
     shard_id: int, epoch: int, role: session_pb2.ReplicaRole.ValueType, handoff_to: str = ""
 ) -> session_pb2.ShardAssignment:
-    """One line of an assignment."""
+    """Build one shard entry of an assignment."""
     shard = types_pb2.Shard(id=shard_id, lo=0, hi=0, epoch=epoch, primary="w2", in_sync=["w2"], joining=["w1"])
     if role == PRIMARY:
         shard = types_pb2.Shard(id=shard_id, lo=0, hi=0, epoch=epoch, primary="w1", in_sync=["w1"])
@@ -47,7 +47,7 @@ def entry(
 
 
 def make_config(directory: Path, *masters: PlayedMaster) -> ClusterConfig:
-    """A cluster of the masters that the test plays, found without Consul."""
+    """Configure a cluster of fake masters, without Consul."""
     return ClusterConfig(
         name="test",
         data_directory=str(directory / "data"),
@@ -56,7 +56,7 @@ def make_config(directory: Path, *masters: PlayedMaster) -> ClusterConfig:
             for number, master in enumerate(masters, start=1)
         ),
         session=SessionSettings(heartbeat_s=0.1),
-        # The played masters speak plain text; TLS is not the subject here.
+        # The fake masters use plaintext. These tests do not cover TLS.
         security=SecuritySettings(mode="plaintext"),
     )
 
@@ -81,7 +81,7 @@ async def other_master() -> AsyncIterator[PlayedMaster]:
 async def running(
     directory: Path, *masters: PlayedMaster, worker_id: str = "w1", **settings: Any
 ) -> AsyncIterator[tuple[WorkerAgent, asyncio.Task[End]]]:
-    """An agent that is ready; it is stopped at the end unless it has ended."""
+    """Start an agent and wait until it is ready. Stop it on exit if it is still running."""
     agent = WorkerAgent(make_config(directory, *masters), WorkerSettings(id=worker_id, zone="z1", **settings))
     task = asyncio.create_task(agent.run())
     ready = asyncio.create_task(agent.ready.wait())
@@ -97,13 +97,13 @@ async def running(
 
 
 async def health_of(agent: WorkerAgent) -> tuple[int, dict[str, Any]]:
-    """Status and document of the agent's `/health`."""
+    """Return the status code and document of the agent's `/health`."""
     async with aiohttp.ClientSession() as client, client.get(f"http://{agent.http_address}/health") as answer:
         return answer.status, await answer.json()
 
 
 async def metrics_of(agent: WorkerAgent) -> str:
-    """The text of the agent's `/metrics`."""
+    """Return the text of the agent's `/metrics`."""
     async with aiohttp.ClientSession() as client, client.get(f"http://{agent.http_address}/metrics") as answer:
         return await answer.text()
 
@@ -111,7 +111,7 @@ async def metrics_of(agent: WorkerAgent) -> str:
 async def health_becomes(
     agent: WorkerAgent, is_right: Callable[[int, dict[str, Any]], bool]
 ) -> tuple[int, dict[str, Any]]:
-    """Asks until the health is right; fails with the last answer."""
+    """Poll `/health` until `is_right` accepts the response. On timeout, fail with the last response."""
     deadline = time.monotonic() + WAIT_S
     while True:
         status, document = await health_of(agent)
@@ -122,7 +122,7 @@ async def health_becomes(
 
 
 async def reports_of(session: PlayedSession, count: int) -> list[tuple[int, int, int]]:
-    """The next replica reports as (shard, epoch, progress)."""
+    """Return the next replica reports as (shard, epoch, progress)."""
     reports: list[tuple[int, int, int]] = []
     while len(reports) < count:
         message = await session.next("replica_reports")
@@ -134,7 +134,7 @@ async def reports_of(session: PlayedSession, count: int) -> list[tuple[int, int,
 
 
 async def test_a_worker_introduces_itself_and_earns_a_lease(tmp_path: Path, master: PlayedMaster) -> None:
-    """The Hello names the addresses that are really bound; grants make the worker healthy, and its stats arrive."""
+    """The Hello has the bound addresses, heartbeats carry metrics, and lease grants make the worker healthy."""
     async with running(tmp_path, master, weight=2.0, labels=(("disk", "fast"),)) as (agent, _):
         session = await master.session()
         hello = session.hello
@@ -162,7 +162,7 @@ async def test_a_worker_introduces_itself_and_earns_a_lease(tmp_path: Path, mast
 
 
 async def test_assignments_are_written_applied_and_reported(tmp_path: Path, master: PlayedMaster) -> None:
-    """Each role is reported at its epoch; the file holds what was reported; health and metrics show it."""
+    """An assignment is persisted, each role is reported with its epoch, and health and metrics reflect it."""
     async with running(tmp_path, master) as (agent, _):
         session = await master.session()
         jobs = [session_pb2.JobAssignment(job_id="loop_01"), session_pb2.JobAssignment(job_id="loop_02", rank=1)]
@@ -186,12 +186,12 @@ async def test_assignments_are_written_applied_and_reported(tmp_path: Path, mast
         await session.say(
             assignment=session_pb2.Assignment(generation=8, shards=[entry(1, 3, PRIMARY, handoff_to="w2")])
         )
-        # It serves until it has prepared that.
+        # The primary serves until it has prepared the handoff.
         assert await reports_of(session, 2) == [(1, 3, SERVING), (1, 3, HANDED_OFF)]
 
 
 async def test_an_old_assignment_is_ignored(tmp_path: Path, master: PlayedMaster) -> None:
-    """A generation that is not above the last one changes nothing; the next one that is, does."""
+    """An assignment applies only if its generation is higher than the last one."""
     async with running(tmp_path, master):
         session = await master.session()
         await session.say(assignment=session_pb2.Assignment(generation=7, shards=[entry(1, 3, PRIMARY)]))
@@ -204,7 +204,7 @@ async def test_an_old_assignment_is_ignored(tmp_path: Path, master: PlayedMaster
 async def test_the_leader_is_found_through_a_redirect(
     tmp_path: Path, master: PlayedMaster, other_master: PlayedMaster
 ) -> None:
-    """A follower's Redirect leads the worker to the leader, also to one that its configuration does not name."""
+    """The worker follows a Redirect to the leader, even if the leader is not in its configuration."""
     master.redirect_to = other_master.address
     async with running(tmp_path, master):
         assert (await other_master.session()).hello.node.id == "w1"
@@ -213,7 +213,7 @@ async def test_the_leader_is_found_through_a_redirect(
 async def test_a_leader_that_dies_is_replaced_within_the_suspect_time(
     tmp_path: Path, master: PlayedMaster, other_master: PlayedMaster
 ) -> None:
-    """After the leader's death the worker is with the new one within 1.5 s, keeps its lease, and says all again."""
+    """The worker reaches a new leader within 1.5 s of a leader's death, keeps its lease, and resends its reports."""
     other_master.redirect_to = ""
     async with running(tmp_path, master, other_master) as (agent, _):
         session = await master.session()
@@ -233,7 +233,7 @@ async def test_a_leader_that_dies_is_replaced_within_the_suspect_time(
 async def test_a_silent_leader_is_left_for_another(
     tmp_path: Path, master: PlayedMaster, other_master: PlayedMaster
 ) -> None:
-    """A leader that stops granting leases, with its stream still open, is given up."""
+    """The worker leaves a leader that stops granting leases, even though the stream is still open."""
     async with running(tmp_path, master, other_master):
         session = await master.session()
         await session.next("heartbeat")
@@ -243,7 +243,7 @@ async def test_a_silent_leader_is_left_for_another(
 
 
 async def test_a_frozen_master_does_not_hold_the_worker(tmp_path: Path, master: PlayedMaster) -> None:
-    """A port that takes connections and never speaks costs less than a second."""
+    """A master that accepts connections but never responds delays the worker only briefly."""
     with socket.socket() as frozen_socket:
         frozen_socket.bind(("127.0.0.1", 0))
         frozen_socket.listen()
@@ -256,7 +256,7 @@ async def test_a_frozen_master_does_not_hold_the_worker(tmp_path: Path, master: 
 
 
 async def test_a_worker_without_masters_waits_degraded(tmp_path: Path, master: PlayedMaster) -> None:
-    """While no master answers the worker stays up, says so, and finds its leader when one comes."""
+    """While no master responds, the worker stays up and reports degraded. It connects once a leader appears."""
     address = master.address
     await master.stop()
     async with running(tmp_path, master) as (agent, _):
@@ -273,7 +273,7 @@ async def test_a_worker_without_masters_waits_degraded(tmp_path: Path, master: P
 async def test_a_launch_runs_and_is_reported_until_its_ack(
     tmp_path: Path, master: PlayedMaster, other_master: PlayedMaster
 ) -> None:
-    """An order runs a real process; its end is reported, and again to the next leader, until an ack comes."""
+    """A dispatch runs a real process. Its result is reported, also to the next leader, until it is acknowledged."""
     other_master.redirect_to = ""
     async with running(tmp_path, master, other_master) as (agent, _):
         session = await master.session()
@@ -305,11 +305,11 @@ async def test_a_launch_runs_and_is_reported_until_its_ack(
         assert 'coordinator_worker_launches_total{state="succeeded"} 1.0' in text
 
 
-# Endings
+# Shutdown
 
 
 async def test_a_clean_stop_says_goodbye_and_closes_everything(tmp_path: Path, master: PlayedMaster) -> None:
-    """The leader hears a Goodbye with the reason; after its Farewell the agent ends and its ports are free."""
+    """The agent sends a Goodbye with the reason. After the leader's Farewell, it exits and releases its ports."""
     async with running(tmp_path, master) as (agent, task):
         session = await master.session()
         await session.next("heartbeat")
@@ -322,7 +322,7 @@ async def test_a_clean_stop_says_goodbye_and_closes_everything(tmp_path: Path, m
 
 
 async def test_a_leader_that_does_not_answer_cannot_hold_the_stop(tmp_path: Path, master: PlayedMaster) -> None:
-    """Without a Farewell the agent is away within a few seconds."""
+    """Without a Farewell, the agent still exits within a few seconds."""
     async with running(tmp_path, master) as (agent, task):
         session = await master.session()
         session.answers_goodbye = False
@@ -333,7 +333,7 @@ async def test_a_leader_that_does_not_answer_cannot_hold_the_stop(tmp_path: Path
 
 
 async def test_a_final_farewell_ends_the_agent(tmp_path: Path, master: PlayedMaster) -> None:
-    """A worker that has left ends by itself, well, and says why."""
+    """After a final Farewell, the agent exits with status 0 and the reason."""
     async with running(tmp_path, master) as (_, task):
         session = await master.session()
         await session.say(farewell=session_pb2.Farewell(reason="w1 has left", final=True))
@@ -342,7 +342,7 @@ async def test_a_final_farewell_ends_the_agent(tmp_path: Path, master: PlayedMas
 
 
 async def test_a_disk_that_cannot_be_written_is_unhealthy_and_recovers(tmp_path: Path, master: PlayedMaster) -> None:
-    """An assignment that cannot be written is neither in force nor reported; it is both once the disk is well again."""
+    """An assignment that cannot be persisted is neither applied nor reported until the disk recovers."""
     in_the_way = tmp_path / "data" / "w1" / "assignment.bin.new"
     in_the_way.mkdir(parents=True)
     async with running(tmp_path, master) as (agent, _):
@@ -361,7 +361,7 @@ async def test_a_disk_that_cannot_be_written_is_unhealthy_and_recovers(tmp_path:
 
 
 async def test_the_grpc_address_answers_health_and_reflection(tmp_path: Path, master: PlayedMaster) -> None:
-    """What the worker registers is real: it serves grpc.health.v1 and tells what it serves."""
+    """The registered gRPC address serves grpc.health.v1 and reflection."""
     async with running(tmp_path, master) as (agent, _), aio.insecure_channel(agent.grpc_address) as channel:
         check = channel.unary_unary(
             "/grpc.health.v1.Health/Check",
@@ -386,7 +386,7 @@ async def test_the_grpc_address_answers_health_and_reflection(tmp_path: Path, ma
 
 @pytest.mark.parametrize("key", ["grpc_address", "http_address"])
 async def test_a_port_in_use_is_one_clear_line(tmp_path: Path, master: PlayedMaster, key: str) -> None:
-    """An address that another process holds is refused with its name, and nothing of the agent stays behind."""
+    """An address in use fails with an error that names the setting, and the agent releases all its resources."""
     with pytest.raises(CoordinatorError, match=rf"configure another {key}"):
         async with running(tmp_path, master, **{key: master.address}):
             pass
@@ -395,7 +395,7 @@ async def test_a_port_in_use_is_one_clear_line(tmp_path: Path, master: PlayedMas
 
 
 async def test_a_second_agent_on_the_directory_is_refused(tmp_path: Path, master: PlayedMaster) -> None:
-    """One directory has one agent."""
+    """Only one agent can use a data directory."""
     async with running(tmp_path, master):
         await master.session()
         with pytest.raises(DirectoryLocked, match="is in use by another daemon"):
@@ -406,13 +406,13 @@ async def test_a_second_agent_on_the_directory_is_refused(tmp_path: Path, master
 
 
 class AgentProcess:
-    """`worker-agent` as a process of its own."""
+    """`worker-agent` running as a subprocess."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self.process = process
 
     async def ended(self) -> tuple[int, str]:
-        """Exit status and standard error."""
+        """Wait for the process to exit, and return its status and standard error."""
         async with asyncio.timeout(30):
             _, errors = await self.process.communicate()
         assert self.process.returncode is not None
@@ -443,12 +443,12 @@ async def start_process(tmp_path: Path) -> AsyncIterator[Callable[..., Any]]:
         if process.returncode is None:
             process.kill()
             _, errors = await process.communicate()
-            # pytest shows it when the test failed.
+            # pytest shows this output if the test failed.
             sys.stderr.write(errors.decode("utf-8"))
 
 
 def write_config(directory: Path, *masters: PlayedMaster) -> str:
-    """A cluster.toml for the masters that the test plays."""
+    """Write a cluster.toml for the fake masters and return its path."""
     path = directory / "cluster.toml"
     path.write_text(render(make_config(directory, *masters)), encoding="utf-8")
     return str(path)
@@ -458,7 +458,7 @@ def write_config(directory: Path, *masters: PlayedMaster) -> str:
 async def test_sigterm_ends_the_process_cleanly(
     tmp_path: Path, master: PlayedMaster, start_process: Callable[..., Any]
 ) -> None:
-    """The daemon logs that it is ready, says Goodbye at SIGTERM, and ends with 0 and no warning."""
+    """The daemon logs that it is ready, sends a Goodbye on SIGTERM, and exits with status 0 and no warning."""
     agent = await start_process("--config", write_config(tmp_path, master), "--id", "w1")
     session = await master.session()
     await session.next("heartbeat")
@@ -476,7 +476,7 @@ async def test_sigterm_ends_the_process_cleanly(
 async def test_a_second_signal_ends_the_process_at_once(
     tmp_path: Path, master: PlayedMaster, start_process: Callable[..., Any]
 ) -> None:
-    """Whoever signals twice does not wait for a Farewell."""
+    """A second signal exits without waiting for a Farewell."""
     agent = await start_process("--config", write_config(tmp_path, master), "--id", "w1")
     session = await master.session()
     await session.next("heartbeat")
@@ -492,7 +492,7 @@ async def test_a_second_signal_ends_the_process_at_once(
 async def test_a_killed_worker_comes_back_as_a_new_incarnation(
     tmp_path: Path, master: PlayedMaster, start_process: Callable[..., Any]
 ) -> None:
-    """After kill -9 the worker starts again on its directory, holds nothing, and takes the same assignment again."""
+    """After kill -9, the worker restarts on its directory with no roles and accepts the same assignment again."""
     config = write_config(tmp_path, master)
     assignment = session_pb2.Assignment(generation=7, shards=[entry(1, 3, PRIMARY)])
     agent = await start_process("--config", config, "--id", "w1")
@@ -513,7 +513,7 @@ async def test_a_killed_worker_comes_back_as_a_new_incarnation(
 async def test_two_processes_on_one_directory(
     tmp_path: Path, master: PlayedMaster, start_process: Callable[..., Any]
 ) -> None:
-    """The second process ends with 1 and one line that names the first."""
+    """The second process exits with status 1 and one line that names the first."""
     config = write_config(tmp_path, master)
     first = await start_process("--config", config, "--id", "w1")
     await master.session()
@@ -526,7 +526,7 @@ async def test_two_processes_on_one_directory(
 async def test_the_wrong_cluster_is_one_clear_line(
     tmp_path: Path, master: PlayedMaster, start_process: Callable[..., Any]
 ) -> None:
-    """Masters of another cluster refuse the worker; it ends with 1 and their reason."""
+    """When the masters of another cluster refuse the worker, it exits with status 1 and their reason."""
     master.refusal = "the worker belongs to cluster 'test', this is cluster 'prod'"
     status, errors = await (await start_process("--config", write_config(tmp_path, master), "--id", "w1")).ended()
     assert status == 1
@@ -536,7 +536,7 @@ async def test_the_wrong_cluster_is_one_clear_line(
 async def test_data_of_another_cluster_is_refused(
     tmp_path: Path, master: PlayedMaster, start_process: Callable[..., Any]
 ) -> None:
-    """A directory that belongs to one cluster is not taken into another one."""
+    """A data directory from one cluster cannot be used in another."""
     config = write_config(tmp_path, master)
     agent = await start_process("--config", config, "--id", "w1")
     session = await master.session()
@@ -554,7 +554,7 @@ async def test_data_of_another_cluster_is_refused(
 async def test_a_corrupted_file_stops_the_agent(
     tmp_path: Path, master: PlayedMaster, start_process: Callable[..., Any]
 ) -> None:
-    """A file that cannot be trusted is named, with the way out; the agent ends with 1."""
+    """The agent exits with status 1 and one line that names the corrupt file and the remedy."""
     path = tmp_path / "data" / "w1" / "assignment.bin"
     path.parent.mkdir(parents=True)
     path.write_bytes(b"half a fi")
@@ -582,7 +582,7 @@ async def test_usage_and_configuration(
     status: int,
     text: str,
 ) -> None:
-    """Wrong usage ends with 2, an unusable configuration with 1, each with a line that says what was wrong."""
+    """A usage error exits with status 2 and a bad configuration with status 1, each with a clear message."""
     write_config(tmp_path, master)
     (tmp_path / "broken.toml").write_text("name = \n", encoding="utf-8")
     got, errors = await (await start_process(*arguments)).ended()

@@ -1,4 +1,4 @@
-"""Launches of the real worker agent, against a master that the test plays: stops, the end of the lease, output."""
+"""Launches on the real worker agent, against a fake master: stops, lease expiry and output."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ RUNS_ON = "import os, time; os.write(1, b'up %d\\n' % os.getpid()); time.sleep(6
 
 
 def order_of(source: str, token: session_pb2.LaunchToken = TOKEN) -> session_pb2.LaunchDispatch:
-    """An order for a Python program."""
+    """Build a dispatch that runs the given Python source."""
     return session_pb2.LaunchDispatch(
         launch=types_pb2.Launch(
             job_id=token.job_id, scheduled_at_unix_ms=token.scheduled_at_unix_ms, attempt=token.attempt, worker="w1"
@@ -41,7 +41,7 @@ async def master() -> AsyncIterator[PlayedMaster]:
 
 
 async def output_of(address: str, *, follow: bool) -> AsyncIterator[bytes]:
-    """What the worker says that the run printed, as it comes."""
+    """Yield the run's output as the worker streams it."""
     request = launch_pb2.ReadOutputRequest(
         job_id=TOKEN.job_id, scheduled_at_unix_ms=TOKEN.scheduled_at_unix_ms, follow=follow
     )
@@ -53,14 +53,14 @@ async def output_of(address: str, *, follow: bool) -> AsyncIterator[bytes]:
 
 
 async def process_of(address: str) -> psutil.Process:
-    """The run, which has printed its number."""
+    """Return the run's process, identified by the process id that it prints."""
     async for data in output_of(address, follow=True):
         return psutil.Process(int(data.split()[1]))
     raise AssertionError("the run has ended")
 
 
 async def heartbeat_names(session: PlayedSession, *tokens: session_pb2.LaunchToken) -> None:
-    """Waits for a heartbeat that names just these launches."""
+    """Wait for a heartbeat that lists exactly these launches."""
     while list((await session.next("heartbeat")).launches) != list(tokens):
         pass
 
@@ -68,7 +68,7 @@ async def heartbeat_names(session: PlayedSession, *tokens: session_pb2.LaunchTok
 async def test_a_short_run_is_reported_once(
     tmp_path: Path, master: PlayedMaster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The leader is not told of a begin that is over; the end says when it was."""
+    """A run that ends quickly sends no start report. Its final report includes the start time."""
     monkeypatch.setattr(driver, "START_REPORT_DELAY_S", 2 * WAIT_S)
     async with running(tmp_path, master):
         session = await master.session()
@@ -80,7 +80,7 @@ async def test_a_short_run_is_reported_once(
 
 
 async def test_a_stop_reaches_the_run_and_its_follower(tmp_path: Path, master: PlayedMaster) -> None:
-    """Heartbeats name the launch until its ack; the stop ends it as CANCELLED, and the stream of its output."""
+    """Heartbeats list a launch until its ack. A stop ends the run as CANCELLED and closes its output stream."""
     async with running(tmp_path, master, stop_grace_s=0.5) as (agent, _):
         session = await master.session()
         await session.next("heartbeat")
@@ -105,12 +105,12 @@ async def test_a_stop_reaches_the_run_and_its_follower(tmp_path: Path, master: P
 
 
 async def collect(address: str) -> bytes:
-    """All that a follower gets."""
+    """Follow the run's output to its end and return all of it."""
     return b"".join([data async for data in output_of(address, follow=True)])
 
 
 async def test_the_end_of_the_lease_ends_the_run(tmp_path: Path, master: PlayedMaster) -> None:
-    """When no master grants anything the run ends with the lease, and the next session hears nothing of a result."""
+    """Without lease grants, the run ends when the lease expires, and the next session reports no result."""
     master.lease_s = 1.0
     async with running(tmp_path, master, stop_grace_s=0.3) as (agent, _):
         session = await master.session()
@@ -124,7 +124,7 @@ async def test_the_end_of_the_lease_ends_the_run(tmp_path: Path, master: PlayedM
         again = await master.session()
         assert list(again.hello.launches) == []
         await heartbeat_names(again)
-        # It never starts again: an order of it is answered with that, and a stop without a success.
+        # The run never restarts. A repeated dispatch is reported as LOST, and a stop as CANCELLED.
         await again.say(launch_dispatch=order_of(RUNS_ON))
         assert (await again.next("launch_report")).state == types_pb2.LAUNCH_STATE_LOST
         await again.say(launch_stop=session_pb2.LaunchStop(token=TOKEN, reason="given up"))
@@ -134,7 +134,7 @@ async def test_the_end_of_the_lease_ends_the_run(tmp_path: Path, master: PlayedM
 
 
 async def test_a_killed_agent_leaves_its_run_until_the_lease_ends(tmp_path: Path, master: PlayedMaster) -> None:
-    """After kill -9 of the daemon, which nobody starts again, its run goes on under the lease, and ends with it."""
+    """After kill -9 of the agent without a restart, its run continues until the lease expires and then ends."""
     master.lease_s = 3.0
     command = ["-m", "worker_agent.main", "--config", write_config(tmp_path, master), "--id", "w1"]
     agent = await asyncio.create_subprocess_exec(sys.executable, *command, stderr=asyncio.subprocess.DEVNULL)
@@ -152,7 +152,7 @@ async def test_a_killed_agent_leaves_its_run_until_the_lease_ends(tmp_path: Path
         assert is_alive(process)
         async with asyncio.timeout(WAIT_S):
             await wait_for_exit(process)
-            # Grants are counted from heartbeats, which are 0.1 s apart, unless this machine is slow.
+            # A lease is counted from its heartbeat. Heartbeats are 0.1 s apart, or more on a slow machine.
             assert monotonic_s() - killed_at_s > 0.5 * master.lease_s
             for helper in helpers:
                 await wait_for_exit(helper)

@@ -1,4 +1,4 @@
-"""Whatever the clocks and the network are: offsets are what they are said to be, and somebody may always lead."""
+"""For any clocks and network delays, offset estimates are correct and at least one master may lead."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from coordinator.raft.protocol.clocks import Clocks
 SETTINGS = RaftSettings()
 MAX_S = SETTINGS.clock_offset_max_s
 ROUNDED_S = 1e-5
-"""Times travel in whole microseconds, and a wall clock of 2023 has room for a quarter of one in a float."""
+"""Rounding tolerance. Times are sent in whole microseconds, and a float holds a 2023 wall time to about 0.25 us."""
 
 offsets_s = st.one_of(
     st.floats(-20.0, 20.0),
@@ -23,7 +23,7 @@ messages = st.tuples(st.integers(0, 4), st.integers(0, 4), st.floats(0.0, 4.0), 
 
 
 class Fleet:
-    """Masters whose monotonic and wall clocks differ; messages between any two take as long as said."""
+    """Masters with different monotonic and wall clocks, and messages with given delays."""
 
     def __init__(self, fleet: list[float]) -> None:
         self.walls = fleet
@@ -40,7 +40,7 @@ class Fleet:
         return self._manual[number].monotonic()
 
     def send(self, one: int, other: int, delay_s: float, *, relay_all: bool = True) -> None:
-        """One message, alone on the network; messages of a pair keep their order, so more of them show nothing else."""
+        """Send one message at a time. Messages between a pair stay in order, so overlapping them adds no cases."""
         reading = self.clocks[one].stamp(self.ids[other], self.now_s(one), relay_all=relay_all)
         for clock in self._manual:
             clock.advance(delay_s)
@@ -61,13 +61,13 @@ class Fleet:
 @settings(max_examples=300, deadline=None)
 @given(fleets, st.lists(messages, max_size=40))
 def test_the_truth_is_within_the_interval(fleet: list[float], event_log: list[tuple[int, int, float, bool]]) -> None:
-    """Shows that what a master knows of another's clock, directly or through others, is true whatever the delays."""
+    """A master's interval for another's clock offset, direct or relayed, contains the true offset for any delays."""
     played = Fleet(fleet)
     played.play(event_log)
     for number, clocks in enumerate(played.clocks):
         for id, interval in clocks.offsets(played.now_s(number)).items():
             truth_s = fleet[played.ids.index(id)] - fleet[number]
-            # ManualClock rounds each advance to a millisecond, and steps too.
+            # ManualClock rounds every advance and step to a millisecond.
             tolerance_s = ROUNDED_S + 0.001 * (len(event_log) + 2)
             assert interval.low_s - tolerance_s <= truth_s <= interval.high_s + tolerance_s
 
@@ -77,11 +77,11 @@ def test_the_truth_is_within_the_interval(fleet: list[float], event_log: list[tu
 def test_somebody_may_lead(
     fleet: list[float], event_log: list[tuple[int, int, float, bool]], delays_s: list[float]
 ) -> None:
-    """Shows that of masters that know each other's clocks, however well, at least one does not refuse."""
+    """Once all masters have estimates of each other's clocks, however rough, at least one is willing to lead."""
     played = Fleet(fleet)
     played.play(event_log)
     rest = iter(delays_s)
-    # Three rounds on a ring: nobody hears more than two others directly.
+    # Three rounds on a ring, in which each master talks only to its two neighbours.
     for _ in range(3):
         for number in range(len(fleet)):
             other = (number + 1) % len(fleet)
@@ -96,7 +96,7 @@ def test_somebody_may_lead(
 @settings(max_examples=300, deadline=None)
 @given(st.lists(st.floats(-MAX_S / 2 + 0.1, MAX_S / 2 - 0.1), min_size=1, max_size=5), st.lists(messages, max_size=60))
 def test_a_slow_network_makes_nobody_refuse(fleet: list[float], event_log: list[tuple[int, int, float, bool]]) -> None:
-    """Shows that masters whose clocks are close never refuse, whatever the delays, and whoever has heard whom."""
+    """Masters with close clocks never refuse to lead, for any delays and any pattern of messages."""
     played = Fleet(fleet)
     for step in range(len(event_log)):
         played.play(event_log[step : step + 1])

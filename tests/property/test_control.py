@@ -1,4 +1,4 @@
-"""What holds for the leader's controllers whatever happens."""
+"""Properties of the leader's controllers under random inputs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ shard_ids = st.integers(1, 5)
 
 
 def start_move(shard_id: int, source: str, target: str, kind: int) -> command_pb2.StartMove:
-    """A move that may or may not fit the shard; the epoch is filled in when it is applied."""
+    """Build a move that may be invalid for the shard. `prepare` fills in the epoch."""
     return command_pb2.StartMove(
         shard_id=shard_id,
         source="" if kind == types_pb2.MOVE_KIND_REPAIR else source,
@@ -74,7 +74,7 @@ commands = st.one_of(
 
 
 def prepare(machine: MachineDriver, operation: str, argument: object) -> dict[str, object]:
-    """The command's fields, decided on the machine's present state."""
+    """Build the command's fields from the machine's current state."""
     state = machine.state
     if isinstance(argument, command_pb2.StartMove | command_pb2.SplitShard):
         shard = state.shards.get(argument.shard_id)
@@ -112,7 +112,7 @@ def prepare(machine: MachineDriver, operation: str, argument: object) -> dict[st
 
 
 def content(assignment: session_pb2.Assignment) -> bytes:
-    """What a worker can tell apart, without the generation and the masters' own notes."""
+    """Serialize the parts of an assignment that matter to a worker, omitting generations and master-only fields."""
     copy = session_pb2.Assignment()
     copy.CopyFrom(assignment)
     copy.generation = 0
@@ -126,7 +126,7 @@ def content(assignment: session_pb2.Assignment) -> bytes:
 @settings(deadline=None, max_examples=150)
 @given(st.lists(commands, max_size=40))
 def test_the_index_equals_a_full_scan_and_nobody_is_left_untold(steps: list[tuple[str, object]]) -> None:
-    """After every command the kept index gives what a scan gives, and names every worker whose assignment changed."""
+    """After every command, the index matches a full scan and reports every worker whose assignment changed."""
     machine = MachineDriver()
     machine.bootstrap(shards=3)
     for name in WORKERS:
@@ -151,7 +151,7 @@ def test_the_index_equals_a_full_scan_and_nobody_is_left_untold(steps: list[tupl
 
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.none() | st.integers(0, 20), st.integers(0, 3))))
 def test_timers_ring_like_a_plain_table(steps: list[tuple[str, int | None, int]]) -> None:
-    """Set, replace, clear and ring: the heap behaves as a dictionary that is scanned."""
+    """The timer heap behaves like a scanned dict when timers are set, replaced, cleared and fired."""
     timers = Timers[str]()
     table: dict[str, float] = {}
     now = 0.0

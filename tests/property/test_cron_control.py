@@ -19,13 +19,13 @@ from coordinator.model import WallMs
 from tests.support.cron_harness import START_MS, CronHarness, every_second, report_of
 
 SCHEDULES = ("* * * * * *", "*/1 * * * * *", "0-59 * * * * *", "@every 1s")
-"""All with the same times."""
+"""Equivalent schedules."""
 SUMMARY_COUNT = re.compile(r"this record covers (\d+) times")
 ENDS = (LaunchState.SUCCEEDED, LaunchState.SUCCEEDED, LaunchState.FAILED, LaunchState.TIMED_OUT)
 
 
 def _leader_gap(harness: CronHarness, rng: random.Random, longest_s: float) -> None:
-    """The leader dies: what it had proposed is applied or lost; another one leads after a while."""
+    """Kill the leader, apply or lose each pending proposal, and start a new leader after a gap."""
     for propose in list(harness.held):
         if rng.random() < 0.5:
             harness.control = None
@@ -36,7 +36,7 @@ def _leader_gap(harness: CronHarness, rng: random.Random, longest_s: float) -> N
 
 
 def _worker_fault(harness: CronHarness, rng: random.Random, incarnations: dict[str, int]) -> None:
-    """A worker is not heard, expires, or is back as another process."""
+    """Suspect, expire or restart a random worker."""
     worker = rng.choice(("w1", "w2", "w3"))
     incarnation = str(incarnations[worker])
     node = harness.state.nodes[worker]
@@ -51,7 +51,7 @@ def _worker_fault(harness: CronHarness, rng: random.Random, incarnations: dict[s
 
 
 def _work(harness: CronHarness, rng: random.Random) -> None:
-    """Workers start and end some of what was ordered, at times twice, late or badly; they stop what they shall stop."""
+    """Send worker reports for some dispatches and stop requests, including duplicate, late and failed ones."""
     for order in harness.orders[-20:]:
         if rng.random() < 0.5:
             harness.report(order.node_id, report_of(order.launch, LaunchState.RUNNING))
@@ -73,7 +73,7 @@ def _open(harness: CronHarness) -> list[Launch]:
 
 
 def _check_overlap(harness: CronHarness, spec: CronJobSpec) -> None:
-    """So many launches have begun and not ended as the policy allows, and so many wait in the queue."""
+    """Assert that the active and queued launches are within the overlap policy's limits."""
     launches = _open(harness)
     begun = [launch for launch in launches if launch.attempt > 0]
     queued = [launch for launch in launches if launch.attempt == 0 and not launch.not_before_ms]
@@ -86,7 +86,7 @@ def _check_overlap(harness: CronHarness, spec: CronJobSpec) -> None:
 
 
 def _bring_back(harness: CronHarness, incarnations: dict[str, int]) -> None:
-    """All workers start anew."""
+    """Restart all workers."""
     for worker in ("w1", "w2", "w3"):
         incarnations[worker] += 1
         harness.open_session(worker)
@@ -94,7 +94,7 @@ def _bring_back(harness: CronHarness, incarnations: dict[str, int]) -> None:
 
 
 def _end_everything(harness: CronHarness, incarnations: dict[str, int]) -> None:
-    """Once all workers are there and end what they are given, every launch but the latest comes to its end."""
+    """Pause the job, restart the workers and finish their launches. Assert that no launch stays open."""
     harness.accept(set_job_paused=command_pb2.SetJobPaused(job_id="tick", paused=True))
     _bring_back(harness, incarnations)
     for _ in range(40):
@@ -106,7 +106,7 @@ def _end_everything(harness: CronHarness, incarnations: dict[str, int]) -> None:
 
 
 def _operate(harness: CronHarness, spec: CronJobSpec, rng: random.Random) -> CronJobSpec:
-    """Somebody pauses or resumes the job or all jobs, changes a note, or the schedule to one with the same times."""
+    """Pause or resume the job or all jobs, edit the description, or switch to an equivalent schedule."""
     job, settings = JOBS.of(harness.state)["tick"], harness.state.settings
     change = rng.choice(("job", "job", "all", "all", "schedule", "note"))
     if change == "job":
@@ -128,7 +128,7 @@ def _resume(harness: CronHarness) -> None:
 
 
 def _times_of(record: Launch) -> list[WallMs]:
-    """The scheduled seconds that a new launch or record stands for."""
+    """Return the scheduled times that a new launch or summary record covers."""
     shared = SUMMARY_COUNT.search(record.reason)
     count = int(shared[1]) if shared else 1
     return [WallMs(record.scheduled_at_ms - 1_000 * back) for back in reversed(range(count))]
@@ -161,8 +161,10 @@ def test_every_second_has_exactly_one_record(
     overlap_limit: int,
     jitter_s: float,
 ) -> None:
-    """Whatever dies, is paused or edited, each scheduled second is decided once and in order, begins as the overlap
-    policy allows, and ends; with `never` it is started at most once."""
+    """Each scheduled second is decided once and in order, despite failures, pauses and edits.
+
+    Every launch obeys the overlap policy and eventually ends. With the retry policy `never`, it starts at most once.
+    """
     rng = random.Random(seed)
     spec = every_second(
         overlap=overlap,
@@ -207,7 +209,7 @@ def test_every_second_has_exactly_one_record(
         _settle(harness)
         _work(harness, rng)
     _resume(harness)
-    # Without any worker what is due may stay undecided, where it is made up for.
+    # With catch-up, due times may stay undecided while no worker is available.
     _bring_back(harness, incarnations)
     harness.advance(start_deadline_s + 2)
     _settle(harness)

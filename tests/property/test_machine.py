@@ -24,7 +24,7 @@ shard_ids = st.integers(1, 12)
 move_ids = st.integers(1, 12)
 jobs = st.sampled_from(["j", "k"])
 OPEN, PRESENT = -1, 99
-"""As scheduled time: that of a launch of the job that has not ended; as attempt: the launch's present one."""
+"""Placeholders: OPEN is the scheduled time of an unfinished launch, and PRESENT is a launch's current attempt."""
 times = st.integers(0, 12).map(lambda number: START_MS + number * 5_000)
 open_times = st.one_of(st.just(OPEN), times)
 attempts = st.sampled_from([PRESENT, PRESENT, 0, 1, 2])
@@ -40,7 +40,7 @@ rules = st.builds(
 
 
 def commands() -> st.SearchStrategy[command_pb2.Command]:
-    """Commands that mean something now and then: few names, so that they meet."""
+    """Generate commands over a small set of names, so that they often refer to the same objects."""
     return st.one_of(
         st.builds(lambda n, i, z, w: command_pb2.Command(register_node=command_pb2.RegisterNode(node=types_pb2.Node(
             id=n, incarnation=i, zone=z, weight=w))), names, incarnations, st.sampled_from(["", "z"]),
@@ -88,7 +88,7 @@ def commands() -> st.SearchStrategy[command_pb2.Command]:
 
 
 def launch_commands() -> st.SearchStrategy[command_pb2.Command]:
-    """Commands about launches, most of them about one that has not ended."""
+    """Generate launch commands, mostly for unfinished launches."""
     return st.one_of(
         st.builds(lambda j, t, w, k, n: command_pb2.Command(commit_launch=command_pb2.CommitLaunch(
             job_id=j, scheduled_at_unix_ms=t, worker=w, trigger=k, not_before_unix_ms=n)), jobs, times, maybe_names,
@@ -113,7 +113,7 @@ def launch_commands() -> st.SearchStrategy[command_pb2.Command]:
 
 
 def with_epoch(state: State, command: command_pb2.Command) -> command_pb2.Command:
-    """The command as a controller that sees the present state would decide it."""
+    """Fill in the epochs and placeholders, as a controller that sees the current state would."""
     operation = command.WhichOneof("operation")
     if operation in ("start_move", "drop_replica"):
         body = getattr(command, operation)
@@ -137,7 +137,7 @@ def with_epoch(state: State, command: command_pb2.Command) -> command_pb2.Comman
 
 
 def _aim(state: State, body: Any) -> None:
-    """Has a command about a launch mean the job's first one that has not ended, and its present attempt."""
+    """Resolve OPEN to the job's first unfinished launch, and PRESENT to the launch's current attempt."""
     kept = [LAUNCHES.of(state)[(body.job_id, at_ms)] for at_ms in LAUNCH_TIMES.of(state).get(body.job_id, ())]
     if body.scheduled_at_unix_ms == OPEN:
         first = next((launch for launch in kept if not launch.state.has_ended), None)
@@ -148,7 +148,7 @@ def _aim(state: State, body: Any) -> None:
 
 
 def beginning() -> list[command_pb2.Command]:
-    """A cluster of four shards on the workers a, b and c."""
+    """Return the commands that create a cluster with four shards on workers a, b and c."""
     made = command_pb2.BootstrapCluster(cluster_id="c", shards=4, settings=types_pb2.Settings(replicas=2))
     entries = [command_pb2.Command(bootstrap_cluster=made)]
     for name in ("a", "b", "c"):
@@ -168,7 +168,7 @@ def beginning() -> list[command_pb2.Command]:
 @settings(max_examples=150, deadline=None)
 @given(st.lists(commands(), max_size=80), st.integers(0, 80))
 def test_invariants_hold_and_masters_agree(entries: list[command_pb2.Command], restart_at: int) -> None:
-    """Shows that random commands keep every invariant, and that a master restored from a snapshot ends up equal."""
+    """Random commands preserve every invariant, and a master restored from a snapshot reaches the same state."""
     state = other = State()
     for number, entry in enumerate([*beginning(), *entries], start=1):
         command = with_epoch(state, entry)
@@ -188,7 +188,7 @@ def test_invariants_hold_and_masters_agree(entries: list[command_pb2.Command], r
 @settings(max_examples=150, deadline=None)
 @given(st.lists(commands(), max_size=60))
 def test_no_shard_loses_its_last_copy(entries: list[command_pb2.Command]) -> None:
-    """Shows that a shard that was ever assigned has an in-sync worker after every command."""
+    """A shard that has been assigned keeps at least one in-sync replica after every command."""
     state = State()
     for number, entry in enumerate([*beginning(), *entries], start=1):
         state = apply(state, with_epoch(state, entry), number, WallMs(START_MS + number * 700)).state
@@ -199,7 +199,7 @@ def test_no_shard_loses_its_last_copy(entries: list[command_pb2.Command]) -> Non
 @settings(max_examples=300, deadline=None)
 @given(st.lists(launch_commands(), min_size=10, max_size=60))
 def test_launches_go_only_where_the_table_says(entries: list[command_pb2.Command]) -> None:
-    """Shows that no command takes a launch back, past its end, to a second start of a token, or past a cancellation."""
+    """No command lowers a launch's attempt, changes an ended launch, starts a token twice or undoes a cancellation."""
     state = State()
     made = [
         command_pb2.Command(

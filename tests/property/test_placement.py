@@ -41,7 +41,7 @@ states = st.sampled_from([NodeState.ACTIVE] * 6 + [NodeState.DRAINING, NodeState
 
 @st.composite
 def fleets(draw: st.DrawFn, size_min: int = 1, size_max: int = 9) -> list[Node]:
-    """Workers with random weights, zones and states."""
+    """Generate workers with random weights and zones."""
     size = draw(st.integers(size_min, size_max))
     return [worker(f"w{number}", draw(zones), draw(weights)) for number in range(size)]
 
@@ -51,7 +51,7 @@ def fleets(draw: st.DrawFn, size_min: int = 1, size_max: int = 9) -> list[Node]:
 def test_preference_is_a_function_of_the_membership(
     fleet: list[Node], position: int, count: int, random: object
 ) -> None:
-    """The order of insertion changes nothing, nobody comes twice, and distinct zones come first."""
+    """The preference list ignores insertion order, has no duplicates, and prefers distinct zones."""
     members = [RingMember(node.id, node.zone, node.weight) for node in fleet]
     ring, turned = Ring(members, 32), Ring(reversed(members), 32)
     preferred = ring.preference(position, count)
@@ -65,7 +65,7 @@ def test_preference_is_a_function_of_the_membership(
 @given(fleets(), st.integers(1, 200), st.integers(1, 4))
 @MANY
 def test_shares_add_up_and_their_bands_leave_room(fleet: list[Node], shards: int, replicas: int) -> None:
-    """Fair shares add up to the copies, none is above the number of shards, and the bands contain a placement."""
+    """Fair shares sum to the replica count, none exceeds the shard count, and the bands admit a placement."""
     members = [RingMember(node.id, node.zone, node.weight) for node in fleet]
     shares = fair_shares(members, shards, replicas)
     copies = shards * min(replicas, len(members))
@@ -85,7 +85,7 @@ def test_shares_add_up_and_their_bands_leave_room(fleet: list[Node], shards: int
 
 
 def zone_faults(state: State) -> int:
-    """Copies that share a zone with another copy of their shard."""
+    """Count the replicas that share a zone with another replica of the same shard."""
     faults = 0
     for shard in state.shards.values():
         used = [state.nodes[name].zone or name for name in shard.in_sync]
@@ -94,7 +94,7 @@ def zone_faults(state: State) -> int:
 
 
 def assert_within_bands(state: State) -> None:
-    """Every worker that may receive is within its band."""
+    """Assert that every eligible worker's load is within its band."""
     members = [
         RingMember(n.id, n.zone, n.weight) for n in sorted(state.nodes.values(), key=lambda n: n.id) if n.may_receive
     ]
@@ -108,7 +108,7 @@ def assert_within_bands(state: State) -> None:
 @given(fleets(), st.integers(1, 64), st.integers(1, 3))
 @MANY
 def test_a_new_cluster_is_whole_and_at_rest(fleet: list[Node], shards: int, replicas: int) -> None:
-    """The first assignment gives every shard its copies, and the plan that follows ends."""
+    """The initial assignment fully replicates every shard, and later planning converges."""
     planner = Planner(SETTINGS)
     state = assigned(cluster(fleet, shards, replicas), planner)
     for shard in state.shards.values():
@@ -128,7 +128,7 @@ def test_equal_workers_without_zones_begin_in_their_bands(count: int, shards: in
 
 @st.composite
 def changes(draw: st.DrawFn) -> tuple[State, State]:
-    """A settled cluster, and the same after random joins, drains, losses and weight changes."""
+    """Generate a cluster before and after random joins, drains, losses and weight changes."""
     planner = Planner(SETTINGS)
     state = assigned(cluster(draw(fleets(size_min=2)), draw(st.integers(4, 64)), draw(st.integers(1, 3))), planner)
     before = state
@@ -153,7 +153,7 @@ def changes(draw: st.DrawFn) -> tuple[State, State]:
 @given(changes())
 @MANY
 def test_plans_converge_and_keep_the_constraints(change: tuple[State, State]) -> None:
-    """After any change, plans carried out within their budgets end; no step loses a copy, drained workers end empty."""
+    """After any change, planning converges within its budgets, loses no replica and empties drained workers."""
     _, state = change
     planner = Planner(SETTINGS)
     after, moves = settle(state, planner, SETTINGS)
@@ -188,7 +188,7 @@ def test_zones_only_get_better(change: tuple[State, State]) -> None:
 @given(changes())
 @MANY
 def test_the_same_state_gives_the_same_plan(change: tuple[State, State]) -> None:
-    """Two planners, and two ways to build the maps, give one plan."""
+    """The plan depends neither on the planner instance nor on the maps' insertion order."""
     _, state = change
     turned = replace(
         state,
@@ -201,7 +201,7 @@ def test_the_same_state_gives_the_same_plan(change: tuple[State, State]) -> None
 @given(changes())
 @MANY
 def test_no_move_is_undone_within_the_dwell_time(change: tuple[State, State]) -> None:
-    """With the clock standing still, no shard is balanced or transferred twice, whatever was planned in between."""
+    """While the clock stands still, no shard is balanced or transferred twice."""
     _, state = change
     planner = Planner(SETTINGS)
     moved: list[PlannedMove] = []
@@ -223,7 +223,7 @@ def test_no_move_is_undone_within_the_dwell_time(change: tuple[State, State]) ->
 def test_a_join_and_a_leave_move_little_more_than_they_must(
     count: int, zone_count: int, per_worker: int, data: st.DataObject
 ) -> None:
-    """One equal worker more or less moves at most 1.15 times the ideal, and the balance holds before and after."""
+    """Adding or removing an equal worker moves at most 1.15 times the ideal, and a join keeps the load balanced."""
     count = count * 3 if zone_count else count
     planner = Planner(SETTINGS)
     shards = count * per_worker
@@ -248,7 +248,7 @@ def test_a_join_and_a_leave_move_little_more_than_they_must(
 @given(fleets(size_max=7), st.integers(0, 30), st.data())
 @MANY
 def test_jobs_are_even_and_at_rest(fleet: list[Node], count: int, data: st.DataObject) -> None:
-    """Jobs have distinct workers that may take them, within the bound; decided once, nothing more changes."""
+    """Each job gets a distinct, eligible owner and backups, and job placement converges."""
     planner = Planner(SETTINGS)
     state = with_jobs(cluster(fleet), *(f"job_{number:02}" for number in range(count)))
     state = with_job_decisions(state, planner)

@@ -1,8 +1,8 @@
-"""A master's files, corrupted at random while it was stopped: it refuses with a clear line, or it has lost nothing.
+"""After random corruption of a stopped master's files, it either refuses to start with a clear error or loses nothing.
 
-The directory is one that a real master made: several segments, a snapshot, terms and votes. "Lost nothing" means that
-state, log, term and vote are what they were, or, where the cut is what a power cut can leave, that only entries are
-missing that were never synced. Each corruption has a seed, which is the name of its test.
+The real storage code writes the directory: several segments, a snapshot, terms and votes. "Loses nothing" means that
+the state, log, term and vote are unchanged. If the corruption looks like a power loss, entries that were never synced
+may be missing. Each corruption is seeded, and the seed is in the test ID.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ OWNER = "test/m1"
 SEGMENT_BYTES = 2_000
 ENTRIES = 200
 COMPACTED = 60
-"""Entries that the snapshot includes; the segments hold the later ones, and a few of these."""
+"""The number of entries in the snapshot. The segments hold the later entries and a few of these."""
 
 
 @dataclass(frozen=True)
 class Found:
-    """What a start finds."""
+    """The state that a master recovers at startup."""
 
     state: State
     last: Entry
@@ -44,18 +44,18 @@ class Found:
 
     @property
     def causes(self) -> list[str]:
-        """The commands, in their order."""
+        """The causes of the applied commands, in order."""
         return applied(self.state)
 
 
 def entry(index: int) -> Entry:
-    """A command that can be told apart; some take several sectors."""
+    """Build a unique entry. Some entries span several sectors."""
     cause = f"c{index}-" + "x" * (index * 37 % 900 if index % 5 == 0 else index % 60)
     return stamp(command(cause).SerializeToString(), WallMs(1_000 + index)), index, 1 + index // 50
 
 
 def apply_all(state: State, entries: list[Entry]) -> State:
-    """What a master does with them."""
+    """Apply the entries as a master would."""
     for content, index, _ in entries:
         assert is_command(content)
         state = MACHINE.apply(state, payload_of(content), index, time_of(content)).state
@@ -63,7 +63,7 @@ def apply_all(state: State, entries: list[Entry]) -> State:
 
 
 def open_journal(directory: Path) -> Journal:
-    """Small segments, so that there are several."""
+    """Open the journal with small segments, so that there are several."""
     return Journal(directory, OWNER, SEGMENT_BYTES)
 
 
@@ -80,7 +80,7 @@ def killed(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def make_directory(directory: Path, *, is_clean: bool) -> Path:
-    """Entries 1 to ENTRIES in four terms, a snapshot up to COMPACTED, and the log cut up to there."""
+    """Write entries 1 to ENTRIES over several terms, with a snapshot at COMPACTED and the log compacted to there."""
     entries = [entry(index) for index in range(1, ENTRIES + 1)]
     with closing(open_journal(directory)) as journal:
         journal.setCurrentTerm(1, "m1")
@@ -103,11 +103,11 @@ def make_directory(directory: Path, *, is_clean: bool) -> Path:
 
 
 WHOLE = Found(apply_all(State(), [entry(index) for index in range(1, ENTRIES + 1)]), entry(ENTRIES), 5, "m3")
-"""What an undamaged directory holds."""
+"""The contents of an intact directory."""
 
 
 def start(directory: Path) -> Found:
-    """Loads a directory as Consensus does. Raises CorruptData."""
+    """Load a directory as Consensus does. Raises CorruptData."""
     with closing(open_journal(directory)) as journal:
         with closing(SnapshotStore(directory, InlineExecutor(), MACHINE.encode, MACHINE.decode)) as store:
             snapshot = store.load()
@@ -122,7 +122,7 @@ def start(directory: Path) -> Found:
 
 
 def flip(path: Path, rng: random.Random) -> str:
-    """Flips one to three bits of a file, which is not empty."""
+    """Flip one to three bits of a non-empty file."""
     content = bytearray(path.read_bytes())
     places = [rng.randrange(len(content)) for _ in range(rng.randint(1, 3))]
     for place in places:
@@ -132,7 +132,7 @@ def flip(path: Path, rng: random.Random) -> str:
 
 
 def cut(path: Path, rng: random.Random) -> str:
-    """Cuts a file."""
+    """Truncate a file."""
     content = path.read_bytes()
     size = rng.randrange(len(content))
     path.write_bytes(content[:size])
@@ -140,7 +140,7 @@ def cut(path: Path, rng: random.Random) -> str:
 
 
 def blank(path: Path, rng: random.Random) -> str:
-    """Makes one sector of a file zero."""
+    """Zero one sector of a file."""
     content = bytearray(path.read_bytes())
     first = rng.randrange(len(content)) // 512 * 512
     content[first : first + 512] = bytes(len(content[first : first + 512]))
@@ -149,7 +149,7 @@ def blank(path: Path, rng: random.Random) -> str:
 
 
 def scramble(path: Path, rng: random.Random) -> str:
-    """Writes random bytes over a part of a file."""
+    """Overwrite part of a file with random bytes."""
     content = bytearray(path.read_bytes())
     first = rng.randrange(len(content))
     size = min(rng.randint(1, 2_000), len(content) - first)
@@ -159,13 +159,13 @@ def scramble(path: Path, rng: random.Random) -> str:
 
 
 def remove(path: Path, rng: random.Random) -> str:
-    """Removes a file."""
+    """Remove a file."""
     path.unlink()
     return f"removed {path.name}"
 
 
 def swap(path: Path, rng: random.Random) -> str:
-    """Puts another file of the directory in the place of one."""
+    """Overwrite a file with another from the same directory."""
     other = rng.choice([found for found in sorted(path.parent.iterdir()) if found != path])
     path.write_bytes(other.read_bytes())
     return f"put {other.name} in the place of {path.name}"
@@ -175,14 +175,14 @@ DAMAGES: tuple[Callable[[Path, random.Random], str], ...] = (flip, flip, flip, c
 
 
 def corruption(directory: Path, rng: random.Random) -> str:
-    """Damages one file; every second time the last segment, where a torn write may be."""
+    """Corrupt one file. Half of the time, pick the last segment, where a torn write is possible."""
     paths = sorted(directory.iterdir())
     last = max(directory.glob("journal-*.log"))
     return rng.choice(DAMAGES)(last if rng.random() < 0.5 else rng.choice(paths), rng)
 
 
 def check_message(error: CorruptData, directory: Path) -> None:
-    """One line with file, offset and what to do."""
+    """Assert that the error is one line with the file, the offset and the next step."""
     message = str(error)
     assert "\n" not in message
     assert str(directory) in message
@@ -192,7 +192,7 @@ def check_message(error: CorruptData, directory: Path) -> None:
 
 @pytest.mark.parametrize("seed", range(100))
 def test_corruption_after_a_clean_stop_refuses_or_loses_nothing(stopped: Path, tmp_path: Path, seed: int) -> None:
-    """After a clean stop the whole log is marked as durable, so that no cut of it can pass for a torn write."""
+    """A clean stop marks the whole log as durable, so no truncation can be mistaken for a torn write."""
     directory = tmp_path / "m1"
     shutil.copytree(stopped, directory)
     what = corruption(directory, random.Random(seed))
@@ -206,7 +206,7 @@ def test_corruption_after_a_clean_stop_refuses_or_loses_nothing(stopped: Path, t
 
 @pytest.mark.parametrize("seed", range(100))
 def test_corruption_after_a_kill_loses_the_unmarked_tail_at_most(killed: Path, tmp_path: Path, seed: int) -> None:
-    """After a kill the end of the last segment may go as a torn write, but nothing before the latest mark, ever."""
+    """After a kill, the last segment's tail may be dropped as a torn write, but never anything before the mark."""
     directory = tmp_path / "m1"
     shutil.copytree(killed, directory)
     with closing(open_journal(directory)) as journal:
@@ -226,7 +226,7 @@ def test_corruption_after_a_kill_loses_the_unmarked_tail_at_most(killed: Path, t
 
 
 def test_a_flipped_bit_of_the_log_is_found_wherever_it_is(killed: Path, tmp_path: Path) -> None:
-    """Also in the last record, which looked like a torn write before; nothing but the exact log starts."""
+    """A flipped bit is detected anywhere in the last segment, and is not mistaken for a torn write at its end."""
     directory = shutil.copytree(killed, tmp_path / "m1")
     path = max(directory.glob("journal-*.log"))
     content = path.read_bytes()
@@ -241,7 +241,7 @@ def test_a_flipped_bit_of_the_log_is_found_wherever_it_is(killed: Path, tmp_path
 
 
 def test_truncation_of_a_log_that_was_stopped_cleanly_is_found(stopped: Path, tmp_path: Path) -> None:
-    """Lost sectors at the end, wherever they begin: between two records too, and in the segment's header."""
+    """Truncation is detected at any offset, including between records and inside the segment header."""
     directory = shutil.copytree(stopped, tmp_path / "m1")
     path = max(directory.glob("journal-*.log"))
     content = path.read_bytes()
@@ -253,7 +253,7 @@ def test_truncation_of_a_log_that_was_stopped_cleanly_is_found(stopped: Path, tm
 
 
 def test_a_segment_that_is_missing_is_found(killed: Path, tmp_path: Path) -> None:
-    """Whichever it is: the first (the snapshot does not reach it), one in the middle, or the last."""
+    """A missing segment is detected, whether it is the first (beyond the snapshot), a middle one or the last."""
     names = sorted(path.name for path in killed.glob("journal-*.log"))
     for name in names:
         directory = shutil.copytree(killed, tmp_path / name)
@@ -264,7 +264,7 @@ def test_a_segment_that_is_missing_is_found(killed: Path, tmp_path: Path) -> Non
 
 
 def test_a_torn_write_is_still_dropped(killed: Path, tmp_path: Path) -> None:
-    """A power cut may leave a part of the last record, or its length without its sectors; the master starts."""
+    """The master starts after a power loss that leaves the last record truncated or with unwritten sectors."""
     directory = shutil.copytree(killed, tmp_path / "m1")
     path = max(directory.glob("journal-*.log"))
     content = path.read_bytes()
@@ -281,7 +281,7 @@ def test_a_torn_write_is_still_dropped(killed: Path, tmp_path: Path) -> None:
 
 
 def test_a_log_truncated_by_a_leader_is_not_corrupt(tmp_path: Path) -> None:
-    """A conflict shortens the log on purpose, below the mark: the mark is lowered first, at every step of a crash."""
+    """A conflict may truncate the log below the mark. The mark is lowered first, so a crash at any step is safe."""
     with closing(open_journal(tmp_path)) as journal:
         for index in range(1, 21):
             journal.add(*entry(index))
@@ -295,7 +295,7 @@ def test_a_log_truncated_by_a_leader_is_not_corrupt(tmp_path: Path) -> None:
 
 
 def test_an_empty_segment_with_a_wrong_number_is_found(tmp_path: Path) -> None:
-    """A header has no checksum, and one without records has nothing else to be compared with than its name."""
+    """A header has no checksum, so an empty segment's first index is checked against the file name."""
     with closing(open_journal(tmp_path)) as journal:
         journal.add(*entry(1))
     path = max(tmp_path.glob("journal-*.log"))

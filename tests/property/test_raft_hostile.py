@@ -1,8 +1,8 @@
-"""What a hostile or broken peer sends: only ProtocolViolation or CorruptData comes out, and what was applied stays.
+"""Input from a hostile or broken peer raises only ProtocolViolation or CorruptData, and never undoes applied entries.
 
-The bytes go through FrameSplitter, parse and to_message into the Consensus of a real master, as link.py hands them on:
-random ones, frames of random fields, and valid frames with bytes changed. A peer that has said a right hello is trusted
-not to lie (mutual TLS says who it is); it is not trusted to be sound.
+The inputs are random bytes, frames with random fields, and mutated valid frames. They pass through FrameSplitter, parse
+and to_message into a real master's Consensus, as in link.py. A peer that sent a valid hello is trusted not to lie
+(mutual TLS identifies it), but it may still be faulty.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ MESSAGES: dict[str, SearchStrategy[Any]] = {
 
 
 signed = st.one_of(st.integers(-(2**63), 2**63 - 1), st.sampled_from((0, 2**63 - 1, -(2**63))))
-# Virtual time begins at 1,000 s, so some of these are echoes that may be believed.
+# Virtual time starts at 1,000 s, so some of these echoes are plausible.
 echoes = st.one_of(numbers, st.integers(1_000_000_000, 1_002_000_000))
 readings = st.builds(
     peer_pb2.ClockReading, wall_unix_ms=signed, sent_at_us=numbers, echo_us=echoes, held_us=numbers,
@@ -126,7 +126,7 @@ frames = st.one_of(*(_framed(kind, messages) for kind, messages in MESSAGES.item
 
 @st.composite
 def mutated(draw: st.DrawFn) -> bytes:
-    """A sound frame's body with some bytes changed, removed or put in."""
+    """Generate a valid frame body with some bytes changed, removed or inserted."""
     body = bytearray(draw(frames).SerializeToString())
     for _ in range(draw(st.integers(1, 4))):
         place = draw(st.integers(0, len(body)))
@@ -142,7 +142,7 @@ def mutated(draw: st.DrawFn) -> bytes:
 
 @pytest.fixture(scope="module")
 def directories(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Iterator[Path]]:
-    """Fresh directories, on a disk that does not sync: these tests cut no power."""
+    """Yield fresh directories with fsync disabled, since these tests do not simulate power loss."""
     patch = pytest.MonkeyPatch()
     patch.setattr(os, "fsync", lambda descriptor: None)
     patch.setattr("coordinator.raft.storage.journal._fdatasync", lambda descriptor: None)
@@ -162,8 +162,7 @@ def directories(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Iterator[P
 @given(bodies=st.lists(st.one_of(frames.map(peer_pb2.PeerFrame.SerializeToString), mutated()), min_size=1, max_size=6),
        at_leader=st.booleans())  # fmt: skip
 def test_a_master_survives_any_frames(directories: Iterator[Path], bodies: list[bytes], at_leader: bool) -> None:
-    """At a leader and at a follower, between turns: violations and corruption are told, what was applied stays
-    applied."""
+    """A leader or follower given arbitrary frames raises only the expected errors and keeps its applied entries."""
     with network(next(directories)) as net:
         leader = net.elect()
         for number in range(3):
@@ -182,7 +181,7 @@ def test_a_master_survives_any_frames(directories: Iterator[Path], bodies: list[
             except (ProtocolViolation, CorruptData):
                 break
         else:
-            # Long enough for elections in whatever term the master believes in now.
+            # Run long enough for elections in whatever term the master has adopted.
             with contextlib.suppress(ProtocolViolation, CorruptData):
                 for _ in range(150):
                     net.turn()
@@ -191,7 +190,7 @@ def test_a_master_survives_any_frames(directories: Iterator[Path], bodies: list[
 
 
 def message_of(frame: peer_pb2.PeerFrame) -> Message:
-    """The frame as it arrives."""
+    """Convert a frame to the message that Consensus receives."""
     message = to_message(frame)
     assert message is not None
     return message
@@ -199,7 +198,7 @@ def message_of(frame: peer_pb2.PeerFrame) -> Message:
 
 @pytest.mark.parametrize("kind", ["append_entries", "request_vote", "next_node_index", "pre_vote_answer"])
 def test_a_term_that_would_end_all_elections_is_refused(directories: Iterator[Path], kind: str) -> None:
-    """A term is for ever: the highest one of 64 bits, taken over, would leave no next one to be elected in."""
+    """The largest 64-bit term is refused. Terms never decrease, so adopting it would prevent all later elections."""
     frame = peer_pb2.PeerFrame()
     field = "voter_term" if kind == "pre_vote_answer" else "term"
     setattr(getattr(frame, kind), field, 2**64 - 1)
@@ -211,7 +210,7 @@ def test_a_term_that_would_end_all_elections_is_refused(directories: Iterator[Pa
 
 
 def test_an_answer_from_the_future_does_not_lengthen_the_lease(directories: Iterator[Path]) -> None:
-    """The lease counts from what the leader sent; what it has not sent yet cannot have been answered."""
+    """The lease runs from the leader's send time, so a response that echoes a future send time is refused."""
     with network(next(directories)) as net:
         leader = net.elect()
         master = net.masters[leader]
@@ -227,7 +226,7 @@ def test_an_answer_from_the_future_does_not_lengthen_the_lease(directories: Iter
 
 
 def test_an_entry_of_a_later_term_than_its_leader_is_refused(directories: Iterator[Path]) -> None:
-    """No leader has an entry of a term that is still to come; taken in, it would be the most complete log of all."""
+    """An entry with a term above its leader's is refused. It would make this log appear the most up to date."""
     with network(next(directories)) as net:
         leader = net.elect()
         follower = next(id for id in net.ids if id != leader)
@@ -245,7 +244,7 @@ def test_an_entry_of_a_later_term_than_its_leader_is_refused(directories: Iterat
 @SETTINGS
 @given(data=st.binary(max_size=300), cuts=st.lists(st.integers(1, 50), max_size=8))
 def test_random_bytes_are_cut_into_frames_or_refused(data: bytes, cuts: list[int]) -> None:
-    """However the bytes are delivered, what comes out is the same, and nothing but a violation is raised."""
+    """The result does not depend on how the bytes are chunked, and only ProtocolViolation is raised."""
 
     def outcome(parts: list[bytes]) -> list[object]:
         splitter, found = FrameSplitter(64), list[object]()
@@ -266,7 +265,7 @@ def test_random_bytes_are_cut_into_frames_or_refused(data: bytes, cuts: list[int
 @SETTINGS
 @given(body=st.one_of(mutated(), st.binary(max_size=200)))
 def test_any_body_is_a_message_or_a_violation(body: bytes) -> None:
-    """parse and to_message raise nothing else, also for fields that do not belong together."""
+    """parse and to_message raise only ProtocolViolation, even for inconsistent fields."""
     try:
         message = to_message(parse(body))
     except ProtocolViolation:
@@ -291,7 +290,7 @@ def test_the_machine_takes_any_payload(payload: bytes, time_ms: int) -> None:
 
 
 def test_buffering_before_the_hello_is_bounded() -> None:
-    """A megabyte for which no length was promised, in small pieces, never makes the splitter hold more than a hello."""
+    """Before the hello, the splitter's memory stays bounded over a megabyte of input and larger frames are refused."""
     splitter = FrameSplitter(HELLO_BYTES_MAX)
     tracemalloc.start()
     try:

@@ -1,4 +1,4 @@
-"""Schedules against an independent evaluator that looks at every minute."""
+"""Compare schedules with an independent evaluator that checks every minute."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ ZONES = (
 
 
 def _changes(name: str) -> list[int]:
-    """Seconds since 1970 of the offset changes of 2024 to 2030, to the minute."""
+    """Return the Unix times of a zone's offset changes from 2024 to 2030, to the minute."""
     zone = ZoneInfo(name)
     found = []
     moment = datetime(2024, 1, 1, tzinfo=UTC)
@@ -47,7 +47,7 @@ CHANGES = {name: _changes(name) or [1_711_846_800] for name in ZONES}
 
 @st.composite
 def cases(draw: st.DrawFn) -> tuple[str, str, int, list[int], list[int]]:
-    """(expression, zone, a second near a change, minutes, hours)."""
+    """Generate (expression, zone, a Unix time near an offset change, minutes, hours)."""
     zone = draw(st.sampled_from(ZONES))
     start_s = draw(st.sampled_from(CHANGES[zone])) + draw(st.integers(-6 * 60, 4 * 60)) * 60
     minute_step = draw(st.sampled_from((0, 1, 7, 15, 20, 30)))
@@ -63,7 +63,7 @@ def cases(draw: st.DrawFn) -> tuple[str, str, int, list[int], list[int]]:
 def _expected(
     expression: str, zone_name: str, start_s: int, end_s: int, minutes: list[int], hours: list[int]
 ) -> list[int]:
-    """The due seconds in (start, end], by looking at each minute of real time, or of local time for set times."""
+    """Return the due times in (start, end] by checking each real minute, or each local minute for fixed times."""
     zone = ZoneInfo(zone_name)
     due = set()
     if "*/" in expression.removeprefix("0 ").rsplit(" * * *", 1)[0]:
@@ -81,7 +81,7 @@ def _expected(
 
 
 def _first_moment(local: datetime, zone: ZoneInfo) -> int:
-    """When a local time comes first; in a gap, the first existing local time after it."""
+    """Return the first occurrence of a local time or, if it is skipped, of the next one that exists."""
     while True:
         moment = local.replace(tzinfo=zone).astimezone(UTC)
         if moment.astimezone(zone).replace(tzinfo=None, fold=0) == local:
@@ -92,7 +92,7 @@ def _first_moment(local: datetime, zone: ZoneInfo) -> int:
 @settings(max_examples=150, deadline=None)
 @given(cases())
 def test_agrees_with_looking_at_every_minute(case: tuple[str, str, int, list[int], list[int]]) -> None:
-    """Around every change of clocks, each due minute is found once and nothing else is."""
+    """Around every clock change, each due minute is returned exactly once and no others are."""
     expression, zone, start_s, minutes, hours = case
     end_s = start_s + 30 * 3_600
     found = Schedule(expression, zone).between(WallMs(start_s * 1_000), WallMs(end_s * 1_000), 10_000)
@@ -104,7 +104,7 @@ def test_agrees_with_looking_at_every_minute(case: tuple[str, str, int, list[int
 def test_between_is_next_after_repeated(
     case: tuple[str, str, int, list[int], list[int]], offset_ms: int, limit: int
 ) -> None:
-    """`between` gives what repeated `next_after` gives: ascending, without repetition, from any start within a gap."""
+    """`between` matches repeated `next_after` from any starting point, in ascending order without duplicates."""
     expression, zone, start_s, _, _ = case
     schedule = Schedule(expression, zone)
     start_ms = WallMs(start_s * 1_000 + offset_ms)
@@ -128,7 +128,7 @@ def test_between_is_next_after_repeated(
 def test_latest_is_the_end_of_between(
     case: tuple[str, str, int, list[int], list[int]], hours_back: int, count: int
 ) -> None:
-    """`latest` gives the last of what `between` gives."""
+    """`latest` returns the last items of `between`."""
     expression, zone, start_s, _, _ = case
     schedule = Schedule(expression, zone)
     until_ms = WallMs(start_s * 1_000)

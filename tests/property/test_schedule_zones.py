@@ -1,6 +1,6 @@
-"""Schedules around every change of clocks of every zone from 2024 to 2030, against `tests/support/schedule_oracle.py`.
+"""Compare schedules with `tests/support/schedule_oracle.py` around every clock change in every zone, 2024 to 2030.
 
-The suite takes a few expressions for each change, others for each zone; the campaign takes many:
+The regular suite draws a few expressions for each change, different ones in each zone. The campaign draws many:
 `SCHEDULE_DRAWS=60 tools/test -m campaign -k schedule`.
 """
 
@@ -32,43 +32,43 @@ MUST_HAVE = {
     "Africa/Casablanca": 15,  # Back for Ramadan, forward after it.
     "America/Scoresbysund": 13,
     "Antarctica/Troll": 14,  # Two hours.
-    "Asia/Almaty": 1,  # Back once, for good.
+    "Asia/Almaty": 1,  # Set back once, permanently.
 }
 """Zones that the enumeration must find, with their numbers of changes."""
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One change of clocks."""
+    """One clock change in one zone."""
 
     zone_name: str
     at_s: int
 
     @property
     def zone(self) -> ZoneInfo:
-        """Where."""
+        """The time zone."""
         return ZoneInfo(self.zone_name)
 
     def local(self, seconds_later: int) -> datetime:
-        """What clocks show so long after it."""
+        """Return the local time `seconds_later` seconds after the change."""
         return datetime.fromtimestamp(self.at_s + seconds_later, self.zone).replace(tzinfo=None)
 
 
 @cache
 def all_changes() -> tuple[Change, ...]:
-    """Every change of every zone, those of zones that are alike once."""
+    """Return the clock changes of all zones, counting zones with identical changes once."""
     found: dict[tuple[object, ...], list[Change]] = {}
     for name in sorted(zoneinfo.available_timezones()):
         changes = [Change(name, at_s) for at_s in changes_of(ZoneInfo(name), *YEARS)]
         alike = tuple((change.at_s, change.local(-1), change.local(0)) for change in changes)
-        # A zone that must be there keeps its own name.
+        # A zone in MUST_HAVE represents its group.
         if alike and (alike not in found or name in MUST_HAVE):
             found[alike] = changes
     return tuple(change for changes in found.values() for change in changes)
 
 
 def expressions(change: Change, rng: random.Random) -> Iterator[str]:
-    """Five-field expressions that come near the change, without end, set times and intervals."""
+    """Yield an endless stream of five-field expressions, fixed-time and interval, that are due near the change."""
     near = [change.local(-1), change.local(0), change.local(-1) + timedelta(seconds=1), change.local(7_200)]
     while True:
         moment = rng.choice(near)
@@ -97,7 +97,7 @@ def expressions(change: Change, rng: random.Random) -> Iterator[str]:
 
 
 def compare(change: Change, walk: Walk, expression: str, start_s: int, end_s: int) -> None:
-    """The schedule and the oracle agree, and a time that a change touches says so, and only such a time."""
+    """Assert that the schedule matches the oracle, and that clock notes appear only on the affected times."""
     schedule, fields = Schedule(expression, change.zone_name), read(expression)
     found = schedule.between(WallMs(start_s * 1_000), WallMs(end_s * 1_000), 100_000)
     expected = walk.due(fields)
@@ -118,7 +118,7 @@ def compare(change: Change, walk: Walk, expression: str, start_s: int, end_s: in
 
 
 def minutes_around(change: Change, draws: int, rng: random.Random) -> None:
-    """Every minute from four hours before the change to six after it."""
+    """Check every minute from four hours before the change to six hours after it."""
     start_s, end_s = change.at_s - 4 * 3_600, change.at_s + 6 * 3_600
     walk = Walk(change.zone, start_s, end_s, 60)
     drawn = expressions(change, rng)
@@ -127,7 +127,7 @@ def minutes_around(change: Change, draws: int, rng: random.Random) -> None:
 
 
 def seconds_around(change: Change, draws: int, rng: random.Random) -> None:
-    """Every second of the two minutes before the change and after it."""
+    """Check every second within two minutes of the change."""
     start_s, end_s = change.at_s - 120, change.at_s + 120
     walk = Walk(change.zone, start_s, end_s, 1)
     drawn = expressions(change, rng)
@@ -137,7 +137,7 @@ def seconds_around(change: Change, draws: int, rng: random.Random) -> None:
 
 
 def test_the_zones_are_all_there() -> None:
-    """The enumeration has the zones with half an hour, midnight, negative and single changes, with all of these."""
+    """The enumeration includes every change of the zones with half-hour, midnight, negative and one-time changes."""
     counts: dict[str, int] = {}
     for change in all_changes():
         counts[change.zone_name] = counts.get(change.zone_name, 0) + 1
@@ -146,19 +146,19 @@ def test_the_zones_are_all_there() -> None:
 
 
 def test_every_minute_around_every_change() -> None:
-    """Around each change of each zone, drawn schedules are due at the minutes that looking at every minute finds."""
+    """Around every change in every zone, random schedules match the oracle minute by minute."""
     for number, change in enumerate(all_changes()):
         minutes_around(change, DRAWS_IN_SUITE, random.Random(number))
 
 
 def test_every_second_around_changes() -> None:
-    """Around each change of each zone, schedules with seconds are due at the seconds that looking at each finds."""
+    """Around every change in every zone, random schedules with a seconds field match the oracle second by second."""
     for number, change in enumerate(all_changes()):
         seconds_around(change, DRAWS_IN_SUITE, random.Random(number))
 
 
 def test_intervals_are_the_multiples_of_real_seconds() -> None:
-    """`@every` is due at each second that its interval divides, whatever clocks do, by looking at every second."""
+    """`@every` is due at each Unix time that is a multiple of its interval, regardless of clock changes."""
     rng = random.Random(1)
     for change in random.Random(2).sample(all_changes(), 20):
         interval_s = rng.choice((1, 7, 90, 600, 1_800, 3_600, 5_400))
@@ -173,7 +173,7 @@ def test_intervals_are_the_multiples_of_real_seconds() -> None:
 @pytest.mark.campaign
 @pytest.mark.timeout(7_200)
 def test_schedule_campaign() -> None:
-    """The same with many more schedules at every change, minutes and seconds."""
+    """Many more random schedules match the oracle at every change, by minute and by second."""
     for number, change in enumerate(all_changes()):
         minutes_around(change, DRAWS_IN_CAMPAIGN, random.Random(f"minutes {number}"))
         seconds_around(change, max(1, DRAWS_IN_CAMPAIGN // 4), random.Random(f"seconds {number}"))

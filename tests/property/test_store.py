@@ -1,4 +1,4 @@
-"""The store of a shard agrees with the model of it, whatever happens to both, also to their power."""
+"""The shard store matches its model under random operations, including power loss."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SETTINGS = StoreSettings(
 USERS = ["ann", "\u00fc\u0000r", "zoe"]
 KEYS = ["", "a", "b\u0000", "\U0001f600"]
 MEMORY = Path("/dev/shm")
-"""Power is cut here by cutting files, so no disk is needed to wait for."""
+"""Power loss is simulated by truncating files, so the tests can avoid waiting for a real disk."""
 
 effects = st.builds(
     lambda user, changes, request_id: replication_pb2.Effects(
@@ -48,12 +48,12 @@ class Pair:
         self.synced = self.wal_bytes()
 
     def wal_bytes(self) -> int:
-        """Length of the write-ahead log; it only grows here, for no checkpoint is due."""
+        """Return the size of the write-ahead log, which only grows because checkpoints are disabled."""
         wal = self.path.with_name(self.path.name + "-wal")
         return wal.stat().st_size if wal.exists() else 0
 
     def both(self, call: str, *args: object, **named: object) -> Any:
-        """The same call on both, with the same result or kind of error."""
+        """Call a method on the store and the model, and assert the same result or error type."""
         outcomes: list[tuple[object, type[Exception] | None]] = []
         for store in (self.real, self.model):
             before = store.position()
@@ -68,7 +68,7 @@ class Pair:
         return outcomes[0][0]
 
     def compare(self) -> None:
-        """All rows and counts."""
+        """Assert that all rows and counts match."""
         real, model = self.real, self.model
         assert real.position() == model.position()
         assert real.digest() == model.digest()
@@ -77,7 +77,7 @@ class Pair:
         assert real.read_chunk(b"", bytes_max=1 << 20) == model.read_chunk(b"", bytes_max=1 << 20)
 
     def compare_reads(self) -> None:
-        """The log, and everything that a reader can be asked."""
+        """Assert that the log and the reader queries match."""
         real, model = self.real, self.model
         first = real.position().first
         assert real.read_log(first, records_max=99, bytes_max=9_999) == model.read_log(
@@ -93,13 +93,13 @@ class Pair:
                 assert left.request(user, request_id) == right.request(user, request_id)
 
     def scrub(self) -> None:
-        """A whole round finds nothing."""
+        """Assert that a full scrub finds no corruption."""
         cursor = self.real.scrub(b"")
         while cursor:
             cursor = self.real.scrub(cursor)
 
     def reopen_as(self, directory: Path, wal_bytes: int | None) -> None:
-        """Goes on with copies of the files as they are now; with the write-ahead log cut where that is given."""
+        """Reopen the store from a copy of its current files, truncating the write-ahead log to `wal_bytes` if set."""
         directory.mkdir()
         for file in self.path.parent.glob(f"{self.path.name}*"):
             if not file.name.endswith("-shm"):
@@ -114,12 +114,12 @@ class Pair:
 
 
 def is_copying(stores: Stores) -> bool:
-    """True while the second store is an unfinished copy."""
+    """Return whether the second store is an unfinished copy."""
     return not stores.pairs[1].model.position().is_complete
 
 
 class Stores(RuleBasedStateMachine):
-    """Two pairs; the second one is copied from the first one now and then."""
+    """Two store and model pairs. The second is occasionally copied from the first."""
 
     @initialize(made=st.lists(effects, min_size=1, max_size=8))
     def begin(self, made: list[replication_pb2.Effects]) -> None:
@@ -150,7 +150,7 @@ class Stores(RuleBasedStateMachine):
 
     @rule(which=which, made=st.lists(effects, min_size=1, max_size=5), keeps=st.booleans())
     def write(self, which: int, made: list[replication_pb2.Effects], keeps: bool) -> None:
-        """The usual thing: records, and they are applied."""
+        """Append records and apply them."""
         self.append(which, made, 0, 1)
         self.apply_all(which, keeps)
 
@@ -161,7 +161,7 @@ class Stores(RuleBasedStateMachine):
 
     @rule(which=which, back=st.integers(0, 4), epoch=st.integers(0, 9))
     def follow_another(self, which: int, back: int, epoch: int) -> None:
-        """A new primary has another log."""
+        """Follow a new primary whose log diverges."""
         self.pairs[which].both("see_epoch", epoch)
         self.pairs[which].both("truncate", self.pairs[which].model.position().last - back)
 
@@ -180,14 +180,14 @@ class Stores(RuleBasedStateMachine):
     @precondition(is_copying)
     @rule(size=st.integers(1, 150), stale=st.sampled_from([False] * 9 + [True]))
     def copy(self, size: int, stale: bool) -> None:
-        """One chunk; a stale one is refused unless it is the first."""
+        """Copy one chunk. A stale chunk is refused unless it is the first."""
         cursor = b"" if stale else self.pairs[1].model.position().copy_cursor
         self.pairs[1].both("merge_chunk", self.pairs[0].both("read_chunk", cursor, bytes_max=size))
 
     @precondition(is_copying)
     @rule(made=st.lists(effects, min_size=1, max_size=5))
     def write_both(self, made: list[replication_pb2.Effects]) -> None:
-        """Written to the first one, applied there, and streamed to the second one beside the copy."""
+        """Write to the first store and stream the records to the second during its copy."""
         self.write(0, made, True)
         self.stream()
 
@@ -202,7 +202,7 @@ class Stores(RuleBasedStateMachine):
     @precondition(is_copying)
     @rule(size=st.integers(20, 150))
     def copy_all(self, size: int) -> None:
-        """The rest of a copy."""
+        """Complete the copy."""
         while (cursor := self.pairs[1].model.position().copy_cursor) != CURSOR_END:
             self.copy(size, False)
             assert self.pairs[1].model.position().copy_cursor != cursor
@@ -217,7 +217,7 @@ class Stores(RuleBasedStateMachine):
 
     @rule(which=which, how=st.sampled_from(["close", "kill", "power"]), more=st.sampled_from([0, 1, 24, 4_119]))
     def restart(self, which: int, how: str, more: int) -> None:
-        """A process that is killed loses nothing, one without power what was not synced; a torn frame may be left."""
+        """Restart the store. A kill loses nothing; a power loss drops unsynced data and may leave a torn frame."""
         self.count += 1
         pair, directory = self.pairs[which], self.directory / str(self.count)
         if how == "close":
@@ -233,7 +233,7 @@ class Stores(RuleBasedStateMachine):
 
     @rule(which=which, cut=st.integers(1, HASH_SPACE - 1))
     def split_and_merge(self, which: int, cut: int) -> None:
-        """The children have the parent's rows; and the parent goes on as what they are merged into."""
+        """Split the store, check the children against the model, and continue with the result of merging them."""
         pair = self.pairs[which]
         if not pair.model.position().is_complete:
             return

@@ -1,4 +1,4 @@
-"""The scanner of lines agrees with tomllib on every document."""
+"""The TOML line scanner agrees with tomllib on every document."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SCALARS = st.one_of(TEXT, st.integers(-(10**6), 10**6), st.booleans(), st.dates(
 
 @st.composite
 def written_text(draw: st.DrawFn, text: str) -> str:
-    """A text in one of the four ways in which TOML can hold it."""
+    """Generate one of TOML's four string forms for the text."""
     ways = [json.dumps(text, ensure_ascii=False)]
     if "'" not in text and "\n" not in text:
         ways.append(f"'{text}'")
@@ -30,7 +30,7 @@ def written_text(draw: st.DrawFn, text: str) -> str:
 
 @st.composite
 def written_key(draw: st.DrawFn, name: str) -> str:
-    """A key bare or in quotes."""
+    """Generate a bare or quoted key."""
     ways = [json.dumps(name, ensure_ascii=False)]
     if name and all(character.isascii() and (character.isalnum() or character in "_-") for character in name):
         ways.append(name)
@@ -41,7 +41,7 @@ def written_key(draw: st.DrawFn, name: str) -> str:
 
 @st.composite
 def written_value(draw: st.DrawFn, depth: int = 2) -> str:
-    """A value: a scalar, an array over several lines with comments, or an inline table."""
+    """Generate a scalar, a multi-line array with comments, or an inline table."""
     kind = draw(st.sampled_from(["scalar", "array", "table"] if depth else ["scalar"]))
     if kind == "array":
         elements = draw(st.lists(written_value(depth - 1), max_size=3))
@@ -64,7 +64,7 @@ def written_value(draw: st.DrawFn, depth: int = 2) -> str:
 
 @st.composite
 def documents(draw: st.DrawFn) -> str:
-    """A document with tables, arrays of tables, tables inside their elements, and dotted keys."""
+    """Generate a document with tables, arrays of tables, their subtables, and dotted keys."""
     parts: list[str] = []
     for number in range(draw(st.integers(0, 4))):
         unique = f"t{number}"
@@ -92,7 +92,7 @@ def documents(draw: st.DrawFn) -> str:
 
 
 def paths_of(value: Any, path: KeyPath = ()) -> set[KeyPath]:
-    """Every key and element below a value, as tomllib reads it."""
+    """Return the path of every key and array element under a parsed value."""
     found: set[KeyPath] = set()
     items = value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ()
     for name, inner in items:
@@ -103,7 +103,7 @@ def paths_of(value: Any, path: KeyPath = ()) -> set[KeyPath]:
 @settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(documents())
 def test_every_key_has_a_line_and_no_other_has(text: str) -> None:
-    """The scanner finds exactly the keys and elements that tomllib finds, on lines that exist and in their order."""
+    """The scanner finds exactly tomllib's keys and elements, on valid lines and never before their parents."""
     document = tomllib.loads(text)
     lines = key_lines(text)
     assert set(lines) == paths_of(document)
@@ -114,7 +114,7 @@ def test_every_key_has_a_line_and_no_other_has(text: str) -> None:
 @settings(deadline=None)
 @given(st.lists(written_value(), min_size=1, max_size=6))
 def test_the_line_is_where_the_key_is(values: list[str]) -> None:
-    """Whatever stands in the values before it, a key's line is that of its text."""
+    """A key's line number is correct whatever the preceding values contain."""
     text, expected = "", {}
     for number, value in enumerate(values):
         expected[f"key{number}"] = text.count("\n") + 1

@@ -1,4 +1,4 @@
-"""Users' state against a plain dict: whatever is pending, in whatever order it is applied or fails, the rules hold."""
+"""User state matches a plain dict, whichever writes are pending and whenever they are applied or fail."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ KEYS = ("a", "b", "é", "bb", "c")
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A write that comes in, or what becomes of the oldest pending writes first."""
+    """An incoming write, preceded by applying or failing pending writes."""
 
     request: state_pb2.WriteRequest
     applied_first: int
@@ -61,7 +61,7 @@ STEPS = st.lists(st.builds(Step, requests(), st.integers(0, 3), st.sampled_from(
 
 
 class Model:
-    """The rules, on a dict, one write after the other."""
+    """The write rules, applied sequentially to a dict."""
 
     def __init__(self) -> None:
         self.rows: dict[str, dict[str, tuple[bytes, int]]] = {user: {} for user in USERS}
@@ -69,7 +69,7 @@ class Model:
         self.version = 0
 
     def write(self, request: state_pb2.WriteRequest) -> int | type[CoordinatorError]:
-        """Version of a write, or what it is refused with."""
+        """Apply a write and return its version, or the type of error that refuses it."""
         rows = self.rows[request.user]
         if request.request_id and (request.user, request.request_id) in self.requests:
             return self.requests[request.user, request.request_id]
@@ -97,7 +97,7 @@ def _bytes(rows: dict[str, tuple[bytes, int]]) -> int:
 
 
 class Primary:
-    """What a primary does: evaluates, keeps what is pending, and waits for it where it must."""
+    """A minimal primary: it evaluates writes, tracks pending ones, and waits for them when required."""
 
     def __init__(self) -> None:
         self.rows = Rows()
@@ -106,16 +106,16 @@ class Primary:
         self.model = Model()
 
     def apply(self, count: int) -> None:
-        """The oldest pending writes are applied; the model follows in that order."""
+        """Apply the oldest `count` pending writes to the rows and to the model."""
         for write, payload, request in self.log[:count]:
             version = self.rows.apply(payload)
-            # What was accepted against pending writes is still right once its turn has come.
+            # A write accepted against pending writes must still be valid when it is applied.
             assert self.model.write(request) == version
             self.overlay.drop(write)
         del self.log[:count]
 
     def fail(self) -> None:
-        """The shard stops serving, and nothing that was pending is ever applied."""
+        """Discard all pending writes, as when the shard stops serving."""
         for write, _, _ in self.log:
             self.overlay.drop(write)
         self.log.clear()
@@ -134,7 +134,7 @@ class Primary:
             case AlreadyApplied(version):
                 assert self.model.write(request) == version
             case Refuse(error):
-                # It tells of applied rows, so it must be right for them as they are, whatever else is pending.
+                # A refusal reveals applied rows, so it must hold for them regardless of pending writes.
                 assert self.model.write(request) is type(error)
 
     def _evaluate(self, request: state_pb2.WriteRequest) -> Verdict:
@@ -144,7 +144,7 @@ class Primary:
 @settings(max_examples=200, deadline=None)
 @given(STEPS)
 def test_judging_over_pending_writes_equals_a_dict(steps: list[Step]) -> None:
-    """Random writes, evaluated while others are pending, applied late or never, leave what a dict would have."""
+    """Random writes, evaluated while others are pending and applied late or never, match the dict model."""
     primary = Primary()
     for step in steps:
         primary.apply(step.applied_first)
@@ -162,7 +162,7 @@ def test_judging_over_pending_writes_equals_a_dict(steps: list[Step]) -> None:
 @settings(max_examples=100, deadline=None)
 @given(st.sets(st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=4), max_size=20), st.data())
 def test_pages_are_the_sorted_keys(keys: set[str], data: st.DataObject) -> None:
-    """Pages of any size, from any key and with any prefix, joined, are the keys in the order of their bytes."""
+    """For any page size, start key and prefix, the pages concatenate to the matching keys in byte order."""
     rows = Rows()
     effects = state_pb2.WriteRequest(user="ann", mutations=[state_pb2.Mutation(key=key, put=b"v") for key in keys])
     if keys:

@@ -1,10 +1,10 @@
-"""An asyncio event loop in virtual time: one per life of a simulated process, so that its real coroutines run.
+"""An asyncio event loop in virtual time. Each simulated process gets one, and runs its real coroutines on it.
 
-A loop has turns, as asyncio's have: a turn calls what was ready when it began, in order; what becomes ready meanwhile
-waits for the next one. When a turn comes is the host's business, who may be paused or busy with its disk; between two
-calls of a turn the host may end the process, so a crash can come at any `await`.
+As in asyncio, the loop runs in turns. A turn runs the callbacks that were ready when it began, in order. Callbacks that
+become ready meanwhile wait for the next turn. The host schedules the turns, and may be paused or blocked on its disk.
+It may also end the process between two callbacks, so a crash can happen at any `await`.
 
-Of asyncio's interface there is what the code under test uses, and nothing else.
+The loop implements only the parts of asyncio's interface that the code under test uses.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ if TYPE_CHECKING:
 
 
 class Host(Protocol):
-    """The process that a loop is of."""
+    """The simulated process that owns a loop."""
 
     id: str
 
     def monotonic_s(self) -> float:
-        """Its clock."""
+        """Return the process's monotonic time."""
         ...
 
     def turn_later(self) -> None:
-        """Has `run_turn` called, once, as soon as its process does anything."""
+        """Schedule one call of `run_turn` for when the process can next run."""
         ...
 
     def after(self, seconds: float, action: Callable[[], None]) -> None:
-        """Has something done after so many seconds of its clock, whether or not its process does anything."""
+        """Run `action` after `seconds` on the process's clock, even if the process is paused."""
         ...
 
     def run_in_thread(self, executor: Any, job: Callable[[], object], future: asyncio.Future[Any]) -> None:
@@ -45,16 +45,16 @@ class Host(Protocol):
         ...
 
     def called(self) -> bool:
-        """Looks at what a call did; False when the rest of the turn has to wait. Raises to end the process."""
+        """Check the effects of a callback. Return False to defer the rest of the turn, or raise to end the process."""
         ...
 
     def failed(self, context: dict[str, Any]) -> None:
-        """Something went wrong that nobody waits for; as asyncio tells its exception handler."""
+        """Report an unhandled error, like asyncio's exception handler."""
         ...
 
 
 class Handle:
-    """A call that is to be made, unless it is cancelled before."""
+    """A scheduled callback that can be cancelled."""
 
     __slots__ = ("arguments", "callback", "context", "is_cancelled", "when_s")
 
@@ -68,7 +68,7 @@ class Handle:
         self.is_cancelled = False
 
     def cancel(self) -> None:
-        """Never makes the call."""
+        """Cancel the callback."""
         self.is_cancelled = True
 
 
@@ -84,9 +84,9 @@ class NumberedTask(asyncio.Task[Any]):
 
 
 class SimLoop:
-    """Invariant: while something is ready and the loop is alive, a turn has been asked of the host.
+    """Invariant: while the loop is alive and a callback is ready, a turn has been requested from the host.
 
-    No subclass of asyncio's loop, of which 34 methods would be left that nobody calls here.
+    This is not a subclass of asyncio's loop, which would add 34 unused methods.
     """
 
     def __init__(self, host: Host, network: Network) -> None:
@@ -102,7 +102,7 @@ class SimLoop:
     # Turns
 
     def run_turn(self) -> None:
-        """Makes the calls that are ready now."""
+        """Run the callbacks that are ready now."""
         self._is_turn_due = False
         ready = self._ready
         asyncio._set_running_loop(self._loop)
@@ -123,16 +123,16 @@ class SimLoop:
             self._host.turn_later()
 
     def die(self) -> None:
-        """The process is gone: nothing is called any more, whatever is still asked for."""
+        """Kill the loop. No more callbacks run, including those scheduled later."""
         self.is_dead = True
         self._ready.clear()
         for task in list(self._tasks):
-            # Now, as nobody knows when the garbage collector would do it.
+            # Close it now, because garbage collection is not deterministic.
             task._log_destroy_pending = False  # type: ignore[attr-defined]
             cast("Coroutine[Any, Any, Any]", task.get_coro()).close()
         self._tasks.clear()
 
-    # What asyncio and the code under test ask for
+    # The asyncio interface
 
     def time(self) -> float:
         return self._host.monotonic_s()
@@ -162,7 +162,7 @@ class SimLoop:
         if handle.is_cancelled or self.is_dead:
             return
         if self.time() < handle.when_s - 1e-9:
-            # Its clock stood still meanwhile.
+            # The host's clock was stopped in the meantime.
             self._wait(handle)
             return
         self._ready.append(handle)
@@ -223,7 +223,7 @@ class SimLoop:
         return await self._attach(protocol_factory, endpoint)
 
     async def _attach(self, protocol_factory: Callable[[], asyncio.Protocol], endpoint: Endpoint) -> tuple[Any, Any]:
-        """Gives an open connection its protocol, as asyncio does: in one turn made, in the same told."""
+        """Attach a protocol to an open connection. As in asyncio, one turn connects it and wakes the caller."""
         protocol = protocol_factory()
         made = self.create_future()
         self.call_soon(endpoint.attach, protocol)

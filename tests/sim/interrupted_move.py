@@ -1,16 +1,16 @@
-"""A move of a shard's replica to B in the simulated cluster, which may be cut at one of its steps.
+"""A replica move in the simulated cluster that can be interrupted at any one step.
 
-The world is cluster/world.py's without its random faults: the real consensus of three masters, the real state machine
-and controllers, and the real workers; A is primary, R the second replica, B the target, and there is a
-fourth worker. What moves, and why, is the `Shape` of the move.
+This is the world of cluster/world.py without random faults. Three masters run the real consensus, state machine and
+controllers. There are four real workers: A is the primary, R the second replica, and B the target. The `Shape` of the
+move selects what moves and why.
 
-A step is a message about the move between two workers, or between a worker and the leader, or a commit that changes the
-move or its shard. What masters say to each other is not counted: it is the same for every command, and raft/faults.py
-cuts it everywhere.
+A step is a message about the move, between two workers or between a worker and the leader, or a commit that changes the
+move or its shard. Messages between masters do not count: they are the same for every command, and raft/faults.py
+interrupts them everywhere.
 
-A cut loses the message with its stream; a commit is applied and nobody has heard of it yet. At the same moment A, B or
-the leading master crashes, or two of them, and is back after a while. Or nothing is lost and nobody crashes, but an
-operator asks for the move to be rolled back.
+A `Cut` interrupts one step. A message is lost with its stream; a commit is applied but not yet announced. At the same
+moment one or two victims (workers or the leader) crash, and restart later. A cut without victims loses nothing:
+instead, an operator aborts the move.
 """
 
 from __future__ import annotations
@@ -42,30 +42,30 @@ PLAN = Plan(
     shards=4,
     users=6,
 )
-"""The fewest shards of which each worker has some, and writes to the one that moves all the time."""
+"""The fewest shards that give every worker some, with constant writes to the shard that moves."""
 WATCH_S = 0.001
 MOVED_S_MAX = 5.0
-"""A move that nothing happens to."""
+"""Time limit for an uninterrupted move."""
 
 
 class Shape(enum.Enum):
-    """The moves that differ in their messages, their commits, or in what follows when they are rolled back."""
+    """Kinds of moves that differ in their messages, their commits, or the effects of a rollback."""
 
     PRIMARY = "a primary's"
     """From A to B, for balance."""
     BACKUP = "a backup's"
-    """From R to B, for balance: nobody hands off."""
+    """From R to B, for balance. There is no handoff."""
     REPAIR = "a repair"
-    """R has fallen out of the shard, B takes its place: nothing is removed."""
+    """B replaces R, which was dropped from the shard. Nothing is removed."""
     TRANSFER = "a transfer"
-    """B is the second replica and becomes primary: nothing is copied or removed."""
+    """B is the second replica and becomes primary. Nothing is copied or removed."""
     DRAIN = "a drain"
-    """A primary's from A to B, as A is to be emptied: whatever becomes of the move, A ends up with nothing."""
+    """The primary moves from A to B to drain A. Whatever the outcome of the move, A ends up empty."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """Cut at the step of this number; the victims, of "A", "B", "R", "leader", are away for so long. None: an abort."""
+    """At step `number`, crash the victims ("A", "B", "R", "leader") for `away_s`. Without victims, abort the move."""
 
     number: int
     victims: tuple[str, ...]
@@ -73,7 +73,7 @@ class Cut:
 
 
 class MovingWorld(World):
-    """One life of the cluster with one move in it."""
+    """A cluster run with one move."""
 
     def __init__(self, cut: Cut | None, seed: int, shape: Shape) -> None:
         super().__init__(seed, PLAN, Protections())
@@ -83,18 +83,18 @@ class MovingWorld(World):
         """Messages and commits of the move, in order."""
         self.is_cut = False
         self.paused_s = 0.0
-        """How long nobody served the shard while it moved."""
+        """How long the shard was unavailable during the move."""
         self._shard_id = self._move_id = 0
         self._letters: dict[str, str] = {}
-        """What the workers are called here; of those that have a part in it."""
+        """The letter of each worker that takes part in the move."""
         self._mute: set[str] = set()
         self._reports: dict[str, session_pb2.ReplicaReport] = {}
 
-    # The steps
+    # Steps
 
     @property
     def move(self) -> Move | None:
-        """The move, as who knows most of it has it."""
+        """The move, as the most up-to-date master has it."""
         state = self.newest_state()
         return state.moves.get(self._move_id) or state.ended_moves.get(self._move_id)
 
@@ -103,7 +103,7 @@ class MovingWorld(World):
         return move is not None and not move.has_ended
 
     def _step(self, name: str) -> bool:
-        """Notes a step; True when it is the one that is cut, and then the victims crash."""
+        """Record a step, and interrupt it if it is the chosen one. Return True if victims crash."""
         self.steps.append(name)
         cut = self.cut
         if cut is None or self.is_cut or len(self.steps) - 1 != cut.number:
@@ -135,12 +135,12 @@ class MovingWorld(World):
         assert leader is not None
         self.after(away_s, lambda: leader.start() if leader.consensus is None else None)
         if self.running is leader:
-            # In the middle of what it does: nothing that comes after this in its turn happens.
+            # The leader's code is running now. End it before the rest of its turn.
             leader.burn("the cut")
         self.after(0.0, lambda: leader.end(is_power_cut=False, why="the cut"))
 
     def _listen(self) -> None:
-        """From now on messages pass here."""
+        """Start intercepting messages."""
         self.net.admits = self._admit
         for stream in self.net.sessions:
             self._listen_to_session(stream)
@@ -179,7 +179,7 @@ class MovingWorld(World):
         stream.send = on_send  # type: ignore[method-assign]
 
     def _session_step(self, worker: str, item: Any) -> str:
-        """What a message of a session has to do with the move; empty when nothing."""
+        """Return the step name of a session message, or an empty string if it is unrelated to the move."""
         letter = self._letters.get(worker)
         if letter is None:
             return ""
@@ -206,10 +206,10 @@ class MovingWorld(World):
         if move is not None:
             self._step(f"commit {move.phase.name.lower()}")
 
-    # One life
+    # Running
 
     def play(self) -> None:
-        """Sets up, moves, and holds what is left to everything that must hold."""
+        """Set up the cluster, run the move, and check all invariants."""
         clients = self._set_up()
         self._pause_balance()
         self.run_until(self.now_s + 0.3)
@@ -238,7 +238,7 @@ class MovingWorld(World):
         self._end(clients)
 
     def _start(self, shard: Shard, workers: dict[str, str]) -> None:
-        """Has the leader start the move, and before it what it is for."""
+        """Propose the move, preceded by the drop or drain that motivates it."""
         source, kind, epoch = "A", MoveKind.BALANCE, shard.epoch
         match self.shape:
             case Shape.PRIMARY:
@@ -268,7 +268,7 @@ class MovingWorld(World):
         self._propose(command_pb2.Command(request_id="move", start_move=start))
 
     def _end_drain(self, name: str) -> None:
-        """Waits until the worker is empty, and takes it in again."""
+        """Wait until the worker is empty, then undrain it."""
 
         def is_empty() -> bool:
             state = self.newest_state()
@@ -281,21 +281,21 @@ class MovingWorld(World):
         self._propose(command_pb2.Command(request_id="undrain", undrain_node=undrain))
 
     def _propose(self, command: command_pb2.Command) -> None:
-        """Gives the leader a command, once. It waits no longer than what the controllers decide: a step is a step."""
+        """Propose a command once. It is urgent like the controllers' commands, so it takes effect at the same step."""
         command.cause = "test"
         leader = self.leader()
         assert leader is not None
         leader.enqueue(lambda master: master.propose(command, lambda *answer: None, is_urgent=True))
 
     def _pause_balance(self) -> None:
-        """Nothing else moves but what is to be repaired."""
+        """Pause rebalancing, so that only repairs start other moves."""
         settings = settings_to_proto(self.newest_state().settings)
         settings.rebalance_paused = True
         change = command_pb2.ChangeSettings(settings=settings)
         self.commit(command_pb2.Command(request_id="pause", cause="test", change_settings=change), LIVE_S_MAX)
 
     def _is_written(self, shard: Shard) -> bool:
-        """True for a shard whose users have something by now."""
+        """Return whether more than one user has written to the shard."""
         return len(self.reader_of(shard).users("", 2)) > 1
 
     def _has_ended_whole(self) -> bool:
@@ -303,7 +303,7 @@ class MovingWorld(World):
         return move is not None and move.has_ended and self._is_whole()
 
     def _watch(self) -> None:
-        """Adds up how long nobody serves."""
+        """Accumulate the time during which no worker serves the shard."""
         hosted = [worker.shard(self._shard_id) for worker in self.workers.workers.values()]
         if not any(each is not None and each.is_serving for each in hosted):
             self.paused_s += WATCH_S
@@ -311,7 +311,7 @@ class MovingWorld(World):
             self.after(WATCH_S, self._watch)
 
     def _hold_to_direction(self) -> None:
-        """After the cutover only the loss of B takes a move back: while A is in sync its copy is the better one."""
+        """Check that only the loss of B undoes a cutover. In that case A, while still in sync, has the better copy."""
         move = self.move
         assert move is not None
         is_b_lost = self.cut is not None and "B" in self.cut.victims
@@ -320,7 +320,7 @@ class MovingWorld(World):
 
 
 def play(seed: int, cut: Cut | None = None, shape: Shape = Shape.PRIMARY) -> MovingWorld:
-    """One life with one move. Raises AssertionError with its event log."""
+    """Run one move. Raise AssertionError with the event log on failure."""
     world = MovingWorld(cut, seed, shape)
     try:
         world.run()

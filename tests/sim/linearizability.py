@@ -1,14 +1,15 @@
-"""Is a history of reads and writes of one register linearizable?
+"""Check whether a history of register reads and writes is linearizable.
 
-The search of Wing and Gong (1993) with Lowe's cache of visited configurations (2017), on registers: a history of
-several keys is linearizable when each key's is (Herlihy and Wing 1990, locality), so keys are checked one by one.
+This is the search of Wing and Gong (1993) with Lowe's cache of visited configurations (2017). Keys are checked one by
+one, because a history is linearizable if each key's history is (locality, Herlihy and Wing 1990).
 
-An operation that never answered may take effect at any time after its call, or never: its `returned` is infinite, and a
-history may end without it. A read that never answered says nothing and is left out.
+An operation without a response may take effect at any time after its call, or never. Its `returned` is infinite, and a
+linearization may omit it. A read without a response carries no information and is dropped.
 
-Two things keep the search short, and change no answer. A read that fits the present value is taken at once: it changes
-nothing, so it stands in nobody's way. And a write that never answered, but whose value was read and that nobody else
-wrote, took effect before the first of those reads returned.
+Two optimizations shorten the search without changing its result:
+
+- A read that matches the current value is taken at once. It changes nothing, so it cannot block another operation.
+- A write without a response, whose value is unique and was read, took effect before the first such read returned.
 """
 
 from __future__ import annotations
@@ -21,28 +22,28 @@ from dataclasses import dataclass, replace
 
 
 class Any(enum.Enum):
-    """Stands where no value is asked for."""
+    """Sentinel for an operation that expects no particular value."""
 
     VALUE = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One call on one register. Times are of one clock that all callers share."""
+    """One operation on one register. All callers share one clock."""
 
     key: str
     is_write: bool
     value: Hashable
-    """What was written, or what was read."""
+    """The value written or read."""
     called: float
     returned: float = math.inf
     client: str = ""
     expected: Hashable = Any.VALUE
-    """Of a compare-and-set that succeeded: the value that it found."""
+    """The value that a successful compare-and-set found."""
 
 
 def find_violation(history: Iterable[Operation], initial: Hashable = None) -> list[Operation] | None:
-    """The operations of the first key whose history cannot be explained by any order, or None when all can."""
+    """Return the operations of the first key whose history is not linearizable, or None if there is no such key."""
     by_key: dict[str, list[Operation]] = {}
     for operation in history:
         if operation.is_write or operation.returned < math.inf:
@@ -54,7 +55,7 @@ def find_violation(history: Iterable[Operation], initial: Hashable = None) -> li
 
 
 def is_linearizable(operations: list[Operation], initial: Hashable = None) -> bool:
-    """True when some order of one register's operations explains every read and respects time."""
+    """Return whether some order of one register's operations explains every read and respects real time."""
     ordered = sorted(_bounded(operations, initial), key=lambda operation: operation.called)
     must = sum(1 << number for number, operation in enumerate(ordered) if operation.returned < math.inf)
     seen: set[tuple[int, Hashable]] = set()
@@ -79,7 +80,7 @@ def is_linearizable(operations: list[Operation], initial: Hashable = None) -> bo
 
 
 def _bounded(operations: list[Operation], initial: Hashable) -> list[Operation]:
-    """The operations, with an end for each unanswered write that was read."""
+    """Return the operations, with a return time for each unanswered write whose unique value was read."""
     writes = Counter(operation.value for operation in operations if operation.is_write)
     first_read: dict[Hashable, float] = {}
     for operation in operations:
@@ -98,7 +99,7 @@ def _bounded(operations: list[Operation], initial: Hashable) -> list[Operation]:
 
 
 def _candidates(ordered: list[Operation], done: int) -> list[int]:
-    """Operations that may come next: those called before any open operation has returned."""
+    """Return the operations that may come next: those called before any remaining operation returned."""
     first_return = math.inf
     found = []
     for number, operation in enumerate(ordered):

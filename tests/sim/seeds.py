@@ -1,7 +1,7 @@
-"""The frame of the tests that play whole lives by seeds: which seeds there are, a campaign of many, one played twice.
+"""Helpers for seeded simulations: seed selection, campaigns, and the determinism check.
 
-Without variables the suite plays the seeds from 0 on. `SIM_SEED=4711` plays that one alone, `-k test_seed`. A campaign,
-`-m campaign`, plays as many as SIM_SEEDS says, from SIM_FIRST on; by default they are those behind the suite's.
+By default the suite runs the seeds from 0. `SIM_SEED=4711` with `-k test_seed` runs only that seed. A campaign
+(`-m campaign`) runs SIM_SEEDS seeds starting at SIM_FIRST, which defaults to the first seed after the suite's.
 """
 
 from __future__ import annotations
@@ -16,31 +16,31 @@ from pathlib import Path
 import pytest
 
 SEEDS = 200
-"""Of each kind, in the suite."""
+"""Seeds per simulation in the suite."""
 PROGRESS_EVERY = 100
 FAILURES_SHOWN = 20
 PLAYED_S_MAX = 600
-"""For a few seconds of work: tools/test plays seeds on what other tests leave of the CPU."""
+"""Generous for a few seconds of work, because tools/test runs seeds on the CPU time that other tests leave."""
 ROOT = Path(__file__).parents[2]
 
 
 class SeedFailed(AssertionError):
-    """A seed found something; its message is for whoever replays it."""
+    """A seed failed. The message has the details needed to replay it."""
 
 
 def replay(seed: int, path: str) -> str:
-    """The line that says how a seed of the tests in this file is played again."""
+    """Return the command that replays a seed of the tests in `path`."""
     return f"replay: SIM_SEED={seed} tools/test {path} -k test_seed"
 
 
 def of_the_suite(count: int = SEEDS) -> Sequence[int]:
-    """The seeds to play: so many, or only the one that is asked for."""
+    """Return the first `count` seeds, or only SIM_SEED if it is set."""
     one = os.environ.get("SIM_SEED")
     return [int(one)] if one else range(count)
 
 
 def play_campaign(play: Callable[[int], object], count: int, capsys: pytest.CaptureFixture[str]) -> None:
-    """Plays `count` seeds, or as many as SIM_SEEDS says; says how far it is, and in the end which failed and how."""
+    """Run `count` seeds, or SIM_SEEDS if it is set. Print progress, and report the failures at the end."""
     first, count = int(os.environ.get("SIM_FIRST", SEEDS)), int(os.environ.get("SIM_SEEDS", count))
     failures: list[str] = []
     for played, seed in enumerate(range(first, first + count), start=1):
@@ -56,14 +56,14 @@ def play_campaign(play: Callable[[int], object], count: int, capsys: pytest.Capt
 
 
 def digest(event_log: Iterable[str]) -> str:
-    """An event log in one line: other for any other event log."""
+    """Return a hash of an event log."""
     return hashlib.sha256("\n".join(event_log).encode()).hexdigest()
 
 
 def assert_decides_everything(seed: int, fingerprint: Callable[[int], str]) -> None:
-    """Has two processes with other hash seeds, so with other orders of every set, play it: the same to the last event.
+    """Assert that a seed runs identically in two processes with different hash seeds, and thus different set orders.
 
-    `fingerprint` plays a seed and gives the digest of everything that happened; a function of a module.
+    `fingerprint` must be a module-level function that runs a seed and returns a digest of everything that happened.
     """
     module, name = fingerprint.__module__, fingerprint.__name__
     code = f"import sys; from {module} import {name}; sys.stdout.write({name}({seed}))"

@@ -1,8 +1,8 @@
-"""Whole lives of a cluster whose masters' wall clocks step: safe and live as ever, and soon a good clock leads.
+"""Step the masters' wall clocks. The cluster stays safe and live, and a master with a good clock soon leads.
 
-The worlds are raft/world.py's, with clocks that stay wrong after everything else is healed. One seed with its event
-log:
-`SIM_SEED=4711 tools/test tests/sim/test_clock_seeds.py -k test_seed`.
+This is the world of raft/world.py, with clocks that stay wrong after all other faults are healed.
+
+    SIM_SEED=4711 tools/test tests/sim/test_clock_seeds.py -k test_seed    replay one seed
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from tests.sim.seeds import of_the_suite
 SEEDS = 60
 OTHERS = ("kill", "power", "pause", "cut_off", "split", "hole", "break", "slow_net", "transfer", "strand", "kill_all")
 LIVE_S_MAX = 9.0
-"""The only whole log may be that of a master which refuses for 4.8 s before it stands all the same."""
+"""The only complete log may be on a master with a bad clock, which waits 4.8 s before it campaigns anyway."""
 SETTLE_S = 2.0
 WATCH_S = 4.0
 FAR_S = 6.5
-"""Surely beyond clock_offset_max_s: clocks whose rates differ by a fifth are known a second less well after a while."""
+"""Safely above clock_offset_max_s: with clock rates 20% apart, offset estimates can be a second off."""
 
 
 def plan_of(seed: int) -> Plan:
-    """Clocks step often, among a few other faults."""
+    """Return a plan with frequent clock steps and a few other faults."""
     rng = random.Random(f"{seed} clock plan")
     kinds = tuple(kind for kind in OTHERS if rng.random() < 0.3)
     return Plan(
@@ -44,7 +44,7 @@ def plan_of(seed: int) -> Plan:
 
 
 class ClockWorld(World):
-    """A world that is watched for who leads after it was healed."""
+    """A world that also checks which master leads after the faults are healed."""
 
     played_by = "tests/sim/test_clock_seeds.py"
 
@@ -53,12 +53,12 @@ class ClockWorld(World):
         self.has_bad_clock = False
 
     def off_s(self, master: Master) -> float:
-        """How far a master's clock really is from the median."""
+        """Return the true distance of a master's wall clock from the median."""
         walls = {id: each.wall_offset_ms / 1_000 for id, each in self.masters.items()}
         return abs(walls[master.id] - median(walls.values()))
 
     def play(self) -> None:
-        """As ever, and then a while without faults, in which the leader must be one with a good clock."""
+        """Run the usual scenario, then check during a fault-free period that the leader has a good clock."""
         super().play()
         self.has_bad_clock = any(self.off_s(master) > FAR_S for master in self.masters.values())
         self._watch(SETTLE_S, is_strict=False)
@@ -88,24 +88,24 @@ class ClockWorld(World):
 
 @pytest.fixture(autouse=True)
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whole logs come before good clocks."""
+    """Allow more time for an election, because a complete log takes priority over a good clock."""
     monkeypatch.setattr(raft_world, "LIVE_S_MAX", LIVE_S_MAX)
 
 
 @cache
 def has_bad_clock(seed: int) -> bool:
-    """Plays a seed; whether its faults end with a clock that is far off. Kept, as two tests ask for the first ones."""
+    """Run a seed and return whether it ends with a clock that is far off. Cached, because two tests share seeds."""
     world = run_seed(seed, plan_of(seed), world_type=ClockWorld)
     assert isinstance(world, ClockWorld)
     return world.has_bad_clock
 
 
 def test_the_seeds_reach_what_they_are_for() -> None:
-    """Most of a few seeds end their faults with a clock that is far off."""
+    """Most of the first seeds end their faults with a clock that is far off."""
     assert sum(map(has_bad_clock, range(15))) >= 10
 
 
 @pytest.mark.parametrize("seed", of_the_suite(SEEDS))
 def test_seed(seed: int) -> None:
-    """Three or five masters through seconds of stepping clocks and other faults; then a good clock leads, and stays."""
+    """After clock steps and other faults on three or five masters, a master with a good clock keeps the leadership."""
     has_bad_clock(seed)

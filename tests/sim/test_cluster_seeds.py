@@ -41,7 +41,7 @@ def seeds(default: int, full: int) -> list[object]:
 
 @dataclass(frozen=True, slots=True)
 class Reached:
-    """What a seed is for."""
+    """What a seed exercised."""
 
     counts: Counter[str]
     terms: int
@@ -51,7 +51,7 @@ class Reached:
 
 @cache
 def reached(seed: int) -> Reached:
-    """Plays a seed. Kept, as two tests ask for the first ones."""
+    """Run a seed. Cached, because two tests share the first seeds."""
     world = run_seed(seed)
     counts = world.counts + world.workers.checks.counts
     terms, acknowledged = len(world.checks.leader_of_term), len(world.workers.ledger.acknowledged)
@@ -59,7 +59,7 @@ def reached(seed: int) -> Reached:
 
 
 def test_the_seeds_reach_what_they_are_for() -> None:
-    """Among a few seeds are moves, cuts, joins, drains, changes of leader, requests that wait and are passed on."""
+    """The first seeds cover moves, splits, merges, drains, leader changes, and held and forwarded requests."""
     each = [reached(seed) for seed in range(20)]
     counts = sum((one.counts for one in each), Counter[str]())
     asked = ("start_move", "split_shard", "merge_shards", "drain_node", "undrain_node", "abort_move")
@@ -74,14 +74,14 @@ def test_the_seeds_reach_what_they_are_for() -> None:
 
 @pytest.mark.parametrize("seed", seeds(3, 70))
 def test_seed(seed: int) -> None:
-    """A cluster with its clients through seconds of faults: right at every step, whole, equal and complete after."""
+    """Invariants hold during faults. Afterwards the cluster recovers, replicas agree, and no write is lost."""
     reached(seed)
 
 
 @pytest.mark.campaign
 @pytest.mark.timeout(0)
 def test_cluster_campaign(capsys: pytest.CaptureFixture[str]) -> None:
-    """As many seeds as SIM_SEEDS says, beyond those of the suite."""
+    """Run SIM_SEEDS seeds beyond those of the suite."""
     play_campaign(run_seed, 1_000, capsys)
 
 
@@ -139,7 +139,7 @@ def test_disk_loss_campaign(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def fingerprint(seed: int) -> str:
-    """Everything that a run did, in one line."""
+    """Run a seed and return a digest of everything that happened."""
     world = run_seed(seed)
     log = sorted(world.checks.committed.items())
     side = world.workers
@@ -149,16 +149,16 @@ def fingerprint(seed: int) -> str:
 
 
 def test_a_seed_decides_everything() -> None:
-    """Two processes with other hash seeds, so with other orders of every set, play the same seed to the last event."""
+    """A seed runs identically in two processes with different hash seeds."""
     assert_decides_everything(5, fingerprint)
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A protection less, the faults and changes that this does not stand, and how many seeds it may stand them."""
+    """A disabled protection, the faults and changes that expose its absence, and the number of seeds to try."""
 
     findings: tuple[str, ...]
-    """What a failure says, one of them."""
+    """The failure message must contain one of these."""
     worker_kinds: tuple[str, ...]
     changes: tuple[str, ...]
     fault_every_s: float = 0.5
@@ -166,12 +166,12 @@ class Row:
     replicas: int = 2
     protections: Protections = Protections()  # noqa: RUF009 - frozen
     switch_off: Callable[[pytest.MonkeyPatch], None] = lambda monkeypatch: None
-    """For what lies between the parts."""
+    """Disables a protection that `protections` does not cover."""
     seeds: int = 12
 
     @property
     def plan(self) -> Plan:
-        """Many writes to few shards, and no faults but these."""
+        """A plan with many writes to few shards, and only this row's faults."""
         seconds = 5.0
         return Plan(
             masters=faults.Plan(clients=0, drift=0.03),
@@ -264,7 +264,7 @@ WITHOUT = {
 
 @pytest.mark.parametrize("name", WITHOUT)
 def test_without_it_a_seed_fails(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each protection is needed: one of a few seeds fails without it, in the way that it is for, and passes with it."""
+    """Without each protection, one of a few seeds fails in the expected way. With it, that seed passes."""
     row = WITHOUT[name]
     for seed in range(row.seeds):
         with monkeypatch.context() as switched:

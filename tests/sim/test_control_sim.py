@@ -1,4 +1,4 @@
-"""Whole lives of a cluster under virtual time: the real controllers and the real machine, faults drawn from a seed.
+"""Run the real controllers and state machine in virtual time, with faults drawn from a seed.
 
 Replay one seed: `pytest "tests/sim/test_control_sim.py::test_faults_end_in_a_whole_cluster[17]"`.
 """
@@ -34,7 +34,7 @@ CONFIG = ClusterConfig(
 
 
 def start_cluster(seed: int, workers: int = 3, faults: Faults | None = None, replicas: int = 2) -> World:
-    """A world whose first leader leads and whose workers hold every shard."""
+    """Return a world that has a leader and whose workers hold every shard."""
     config = replace(CONFIG, placement=replace(CONFIG.placement, replicas=replicas))
     world = World(seed, config, faults or Faults())
     world.lead()
@@ -46,7 +46,7 @@ def start_cluster(seed: int, workers: int = 3, faults: Faults | None = None, rep
 
 @pytest.mark.parametrize("seed", range(5))
 def test_workers_that_start_together_share_from_the_start(seed: int) -> None:
-    """Three workers get their first replicas in one decision, without a move, and every job an owner with backups."""
+    """The first placement is balanced without any move, and every job gets an owner and backups."""
     world = start_cluster(seed)
     assert not world.state.ended_moves
     primaries = [shard.primary for shard in world.state.shards.values()]
@@ -57,7 +57,7 @@ def test_workers_that_start_together_share_from_the_start(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(10))
 def test_a_drain_never_takes_a_shard_below_two_copies(seed: int) -> None:
-    """A worker joins and one drains and leaves; every shard has two good copies after every entry of the log."""
+    """While one worker joins and another drains and leaves, every shard has two in-sync copies after every entry."""
     world = start_cluster(seed)
     world.copies_min = 2
     world.add_worker("w4").start()
@@ -73,7 +73,7 @@ def test_a_drain_never_takes_a_shard_below_two_copies(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_a_stop_hands_over_at_once(seed: int) -> None:
-    """A Goodbye without a drain gives the worker's roles away within tenths of a second."""
+    """A Goodbye without a drain reassigns the worker's roles within tenths of a second."""
     world = start_cluster(seed)
     world.workers["w2"].stop()
     world.run(0.3)
@@ -83,9 +83,9 @@ def test_a_stop_hands_over_at_once(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_a_crashed_worker_loses_its_primaries_and_gets_its_place_back(seed: int) -> None:
-    """After kill -9 the roles go within suspect_s and a little; a restart within repair_delay_s finds its place again.
+    """A killed worker loses its roles just after suspect_s, and regains its shards if back within repair_delay_s.
 
-    With three copies, that is: a shard that is down to its last copy is repaired at once.
+    This needs three replicas, because a shard with only one copy left is repaired at once.
     """
     world = start_cluster(seed, workers=5, replicas=3)
     held = {shard.id for shard in world.state.shards.values() if "w3" in shard.in_sync}
@@ -100,7 +100,7 @@ def test_a_crashed_worker_loses_its_primaries_and_gets_its_place_back(seed: int)
 
 @pytest.mark.parametrize("seed", range(10))
 def test_a_new_leader_resumes_every_move(seed: int) -> None:
-    """Leaders change in the middle of a drain; the moves go on from the state alone and no worker is suspected."""
+    """New leaders resume a drain's moves from the replicated state alone, and suspect no worker."""
     world = start_cluster(seed, workers=4)
     world.copies_min = 2
     for worker in world.workers.values():
@@ -123,7 +123,7 @@ FAULTS = (
 
 
 def harm_a_shard(world: World, fault: str) -> None:
-    """A copy is lost, a replica lags, or somebody has a shard cut or joined."""
+    """Lose a copy, make a replica lag, or request a split or merge."""
     shards = sorted(world.state.shards.values(), key=lambda shard: shard.lo)
     position = world.rng.randrange(len(shards) - 1)
     shard, upper = shards[position : position + 2]
@@ -141,8 +141,10 @@ def harm_a_shard(world: World, fault: str) -> None:
 
 @pytest.mark.parametrize("seed", range(40))
 def test_faults_end_in_a_whole_cluster(seed: int) -> None:
-    """Crashes, pauses, broken streams, drains, lost answers, lost copies, cuts, joins and new leaders, at random; then
-    quiet makes it whole."""
+    """The cluster recovers from random faults and changes.
+
+    They are crashes, pauses, broken streams, drains, lost responses, lost copies, splits, merges and leader changes.
+    """
     world = start_cluster(seed, workers=4, faults=Faults(proposal_lost=0.05, proposal_unknown=0.05))
     rng = world.rng
     for _ in range(30):
@@ -181,7 +183,7 @@ def test_faults_end_in_a_whole_cluster(seed: int) -> None:
 
 
 def calm(world: World) -> None:
-    """Ends every fault."""
+    """End every fault."""
     world.faults = Faults()
     world.run(2)
     if world.control is None:
@@ -197,14 +199,14 @@ def calm(world: World) -> None:
 
 
 def release(world: World) -> None:
-    """Ends every quarantine, as an operator would who has seen that the workers are well."""
+    """Release every quarantined shard, as an operator would after checking the workers."""
     for shard in sorted(world.state.shards.values(), key=lambda shard: shard.id):
         if shard.quarantine:
             world.command(release_shard=command_pb2.ReleaseShard(shard_id=shard.id))
 
 
 def check_cron(world: World) -> None:
-    """No attempt of a launch ran twice in one process, and the latest ones ended well."""
+    """Check that no worker ran a launch attempt twice, and that recent launches succeeded."""
     world.run(20)
     times = LAUNCH_TIMES.of(world.state).get("every_second", ())
     assert len(times) > 5

@@ -1,12 +1,12 @@
-"""A year of the fifteen loops, in slices of 43.8 hours, with a fault about every hour; each slice decided by one seed.
+"""Simulate a year of the fifteen cron loops, one 43.8-hour slice per seed, with a fault about every hour.
 
-The world is cron/world.py's; what must hold is in cron/oracle.py; what goes wrong is in cron/faults.py. The 200 seeds
-of the suite together play every hour of one year once, with the changes of clocks of three zones. One seed, with its
-event log when it fails: `SIM_SEED=4711 tools/test tests/sim/test_cron_seeds.py -k test_seed`. As many as said, from
-SIM_FIRST on: `SIM_SEEDS=2000 tools/test -m campaign -k cron`.
+cron/world.py has the world, cron/oracle.py the invariants, and cron/faults.py the faults. Together the suite's 200
+seeds cover every hour of one year once, including the daylight saving time changes of three zones.
 
-`WITHOUT` shows that the oracle sees: without each of these protections some seed of a short list fails, in the way that
-it is for, and with it the same seed passes.
+    SIM_SEED=4711 tools/test tests/sim/test_cron_seeds.py -k test_seed    replay one seed
+    SIM_SEEDS=2000 tools/test -m campaign -k cron                         run many, starting at SIM_FIRST
+
+`WITHOUT` tests the oracle: with one protection disabled, a seed must fail in the expected way, and pass with it.
 """
 
 from __future__ import annotations
@@ -36,19 +36,19 @@ from tests.sim.seeds import SeedFailed, assert_decides_everything, digest, of_th
 
 @pytest.mark.parametrize("seed", of_the_suite())
 def test_seed(seed: int) -> None:
-    """One 200th of a year: every scheduled time has one launch or one reason, every token one start."""
+    """Every scheduled time gets one launch or one recorded reason, and every token starts at most once."""
     run_seed(seed)
 
 
 @pytest.mark.campaign
 @pytest.mark.timeout(0)
 def test_cron_campaign(capsys: pytest.CaptureFixture[str]) -> None:
-    """As many seeds as SIM_SEEDS says, beyond those of the suite."""
+    """Run SIM_SEEDS seeds beyond those of the suite."""
     play_campaign(run_seed, 2_000, capsys)
 
 
 def test_the_seeds_reach_what_they_are_for() -> None:
-    """Among a few seeds are kills at every moment, every kind of fault, every way for a launch to end."""
+    """The first seeds cover kills at every stage of a launch, the kinds of faults, and every launch outcome."""
     worlds = [run_seed(seed, Plan(seconds=6 * 3_600.0, fault_every_s=120.0)) for seed in range(20)]
     counts = sum((world.counts for world in worlds), Counter[str]())
     wanted = [f"leader killed at {moment}" for moment in LEADER_MOMENTS]
@@ -81,7 +81,7 @@ def test_the_seeds_reach_what_they_are_for() -> None:
 
 @pytest.mark.parametrize("seed", range(6))
 def test_a_long_outage_of_a_frequent_job_is_accounted_for(seed: int) -> None:
-    """While all masters are gone a job misses hundreds of times: records say of each of them why, one for many."""
+    """Summary records account for the hundreds of times that a job misses while all masters are down."""
 
     def every_five_seconds(spec: CronJobSpec) -> CronJobSpec | None:
         catch_up = tuple(CatchUpPolicy)[seed % 3]
@@ -94,7 +94,7 @@ def test_a_long_outage_of_a_frequent_job_is_accounted_for(seed: int) -> None:
 
 
 def test_long_pauses_of_frequent_jobs_are_accounted_for() -> None:
-    """Jobs that are due hundreds of times in a pause, edited and deleted beside it, have few records that say all."""
+    """A few records account for the hundreds of times that a paused job skips, even amid edits and deletions."""
 
     def every_five_seconds(spec: CronJobSpec) -> CronJobSpec | None:
         often = replace(spec, schedule="*/5 * * * * *", overlap=OverlapPolicy.QUEUE, timeout_s=4.0)
@@ -109,7 +109,7 @@ def test_long_pauses_of_frequent_jobs_are_accounted_for() -> None:
 
 
 def fingerprint(seed: int) -> str:
-    """Everything that a run did, in one line."""
+    """Run a seed and return a digest of everything that happened."""
     world = run_seed(seed, Plan(seconds=8 * 3_600.0, fault_every_s=600.0))
     runs = [str((run.token, run.worker, run.started_at, run.ended_at)) for run in world.oracle.runs.values()]
     log = [str(launch) for _, launch in sorted(world.oracle.launches.items())]
@@ -118,12 +118,12 @@ def fingerprint(seed: int) -> str:
 
 
 def test_a_seed_decides_everything() -> None:
-    """Two processes with other hash seeds, so with other orders of every set, play the same seed to the last event."""
+    """A seed runs identically in two processes with different hash seeds."""
     assert_decides_everything(5, fingerprint)
 
 
 def _every_minute(spec: CronJobSpec) -> CronJobSpec:
-    """Often enough for a few hours to show something."""
+    """Schedule a job often enough to expose a bug within a few hours."""
     often = replace(spec, schedule="* * * * *", overlap=OverlapPolicy.SKIP, jitter_s=0.0, timeout_s=300.0)
     return replace(often, retry=RetryPolicy.ON_LOST, attempts_max=3, catch_up=CatchUpPolicy.LATEST)
 
@@ -134,27 +134,27 @@ def _never(spec: CronJobSpec) -> CronJobSpec:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A protection less, the faults that this does not stand, and how many seeds it may stand them."""
+    """A disabled protection, the faults that expose its absence, and the number of seeds to try."""
 
     findings: tuple[str, ...]
-    """What a failure says, one of them."""
+    """The failure message must contain one of these."""
     kinds: tuple[str, ...]
     jobs: Callable[[CronJobSpec], CronJobSpec | None] = _every_minute
     promises: Promises = Promises()  # noqa: RUF009 - frozen
     switch_off: Callable[[pytest.MonkeyPatch], None] = lambda monkeypatch: None
-    """For what is not the worker's."""
+    """Disables a protection outside the worker."""
     change: Callable[[pytest.MonkeyPatch], None] = lambda monkeypatch: None
-    """What is so with the protection and without it."""
+    """Setup that applies both with and without the protection."""
     seeds: int = 12
 
     @property
     def plan(self) -> Plan:
-        """An hour and a half with a fault every two minutes."""
+        """A plan of 90 minutes with a fault every two minutes."""
         return Plan(seconds=5_400.0, fault_every_s=120.0, quiet_s=600.0, kinds=self.kinds, jobs=self.jobs)
 
 
 def _order_before_commit(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The leader orders what it proposes, before any majority has it."""
+    """Make the leader dispatch a launch before it is committed."""
     real = Leader._propose
 
     def propose(self: Leader, action: interface.Propose) -> None:
@@ -169,12 +169,12 @@ def _order_before_commit(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _retry_never(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every lost attempt is followed by another one, whatever the policy says."""
+    """Retry every lost attempt, regardless of the retry policy."""
     monkeypatch.setattr(tracker, "should_retry_loss", lambda spec, launch: launch.attempt < spec.attempts_max)
 
 
 def _decide_twice(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Decisions do not move the watermark in the state."""
+    """Stop decisions from advancing the watermark in the state."""
 
     def put(draft: Draft, job: CronJob) -> None:
         known = JOBS.of(draft).get(job.id)
@@ -185,7 +185,7 @@ def _decide_twice(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _lose_by_suspicion(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A worker that is not heard for a moment has lost its runs, whether its lease has ended or not."""
+    """Treat the runs of a suspect worker as lost, even if its lease is still valid."""
     real = launch_watch.lost_reason
 
     def lost_reason(launch, watch, node, *others):  # type: ignore[no-untyped-def]
@@ -196,7 +196,7 @@ def _lose_by_suspicion(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _begin_all(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever waits begins, beside what runs."""
+    """Start every waiting launch, even while another one runs."""
 
     def may_begin(spec: CronJobSpec, open_launches: Sequence[Launch]) -> list[Launch]:
         return [launch for launch in open_launches if launch.state is LaunchState.WAITING]
@@ -205,13 +205,13 @@ def _begin_all(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _leave_pauses_open(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A resume and an edit close nothing: what passed looks as if nobody had come to it in time."""
+    """Make resumes and edits skip nothing, so that the elapsed times look like missed ones."""
     for module in (machine_cron, pause):
         monkeypatch.setattr(module, "skip_until_now", lambda draft, job, reason: job)
 
 
 def _forget_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A resume and an edit count all as decided, and nobody says why it was not launched."""
+    """Make resumes and edits mark the elapsed times as decided without recording a reason."""
 
     def skip_until_now(draft: Draft, job: CronJob, reason: str) -> CronJob:
         return replace(job, decided_until_ms=max(job.decided_until_ms, draft.time_ms))
@@ -221,17 +221,17 @@ def _forget_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _ignore_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The leader does not look at the launches that heartbeats name."""
+    """Make the leader ignore the launches listed in heartbeats."""
     monkeypatch.setattr(tracker.LaunchTracker, "on_heartbeat", lambda *arguments: [])
 
 
 def _feed_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The leader does not look who waits when a slot is free again."""
+    """Stop the leader from giving freed slots to waiting launches."""
     monkeypatch.setattr(tracker.LaunchTracker, "_fill_slots", lambda *arguments: [])
 
 
 def _one_slot(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every seed has workers that decline."""
+    """Give workers a single slot in every seed, so that they decline launches."""
     monkeypatch.setattr(worker, "LAUNCHES_MAX", worker.LAUNCHES_FEW)
 
 
@@ -305,7 +305,7 @@ WITHOUT = {
 
 @pytest.mark.parametrize("name", WITHOUT)
 def test_without_it_a_seed_fails(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each protection is needed: one of a few seeds fails without it, in the way that it is for, and passes with it."""
+    """Without each protection, one of a few seeds fails in the expected way. With it, that seed passes."""
     row = WITHOUT[name]
     row.change(monkeypatch)
     for seed in range(row.seeds):

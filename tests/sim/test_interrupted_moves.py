@@ -1,14 +1,14 @@
-"""A move of a shard's primary from A to B, interrupted once at every message and every commit that it consists of.
+"""Interrupt a move of a shard's primary from A to B at each of its messages and commits.
 
-interrupted_move.py has the world, with real masters and real replicas, and says what a step is. The cases are
-generated: one for each step of an undisturbed move, in order, and for each of A, B and the leader. Which kinds of steps
-there are is written down below, and held to be complete. After each case the move has ended, or was rolled back, the
-cluster is whole again, replicas and masters are equal, and what was acknowledged is there, once and in order.
+interrupted_move.py has the world, with real masters and replicas, and defines a step. There is one generated case for
+each step of an uninterrupted move and each victim: A, B or the leader. `KINDS` lists the kinds of steps, and a test
+checks that it is complete. After each case the move has finished or been rolled back, the cluster has recovered,
+replicas and masters agree, and every acknowledged write is present, once and in order.
 
-Other moves consist of some of these steps, with other commits between them. They have a table of their own: a crash at
-the first step of each kind; and of a drain, whose steps are a primary's, each crash at each commit.
+Other kinds of moves use a subset of these steps, with different commits. They get a crash at the first step of each
+kind. A drain has the same steps as a primary's move, and gets every victim at every commit.
 
-Every pair of crashes at every step, and every crash at every step of the other moves:
+To run every pair of crashes at every step, and every crash at every step of the other moves:
 `tools/test -m campaign tests/sim/test_interrupted_moves.py`.
 """
 
@@ -24,7 +24,7 @@ from coordinator.model import MovePhase
 from tests.sim.interrupted_move import Cut, Shape, play
 
 AWAY_S = (0.3, 3.0)
-"""How long who crashes is away: shorter than it takes to be suspected, and longer than it takes to be given up."""
+"""Downtime of a victim: too short to be suspected, and long enough to be declared down."""
 VICTIMS = ("A", "B", "leader")
 OTHER_VICTIMS = {
     Shape.BACKUP: ("A", "B", "R", "leader"),
@@ -71,23 +71,23 @@ COMMITS = {
     Shape.TRANSFER: ["commit handoff", "commit done"],
     Shape.DRAIN: ["commit copying", "commit handoff", "commit done"],
 }
-"""Of the other moves."""
+"""The commits of the other kinds of moves."""
 
 
 @cache
 def table_seed() -> int:
-    """The seed of the table: the first whose move has every kind of step; some come only with what others do."""
+    """Return the first seed whose move has every kind of step. Some steps occur only with concurrent activity."""
     return next(seed for seed in range(1, SEEDS_LOOKED_AT) if set(play(seed).steps) == KINDS)
 
 
 @cache
 def undisturbed(shape: Shape = Shape.PRIMARY) -> tuple[str, ...]:
-    """The steps of a move that nothing happens to."""
+    """Return the steps of an uninterrupted move."""
     return tuple(play(table_seed(), shape=shape).steps)
 
 
 def other_cuts(*, is_whole: bool) -> Iterator[tuple[Shape, Cut]]:
-    """Every crash at every step of the other moves; or those of the table, with victims and times in turn."""
+    """Yield every crash at every step of the other moves if `is_whole`, else a sample that rotates the victims."""
     for shape, victims in OTHER_VICTIMS.items():
         steps = undisturbed(shape)
         turns = cycle(product(AWAY_S, victims))
@@ -100,7 +100,7 @@ def other_cuts(*, is_whole: bool) -> Iterator[tuple[Shape, Cut]]:
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """One case for each step."""
+    """Generate one case for each step."""
     if "number" in metafunc.fixturenames:
         ids = [f"{number:02}, {name}" for number, name in enumerate(undisturbed())]
         # The default tier takes every third step.
@@ -117,7 +117,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 
 def test_the_table_has_every_step() -> None:
-    """What a move consists of is what the table says, each message and commit, and the same seed plays it again."""
+    """`KINDS` lists every message and commit of a move, and the same seed reproduces them."""
     assert set(undisturbed()) == KINDS
     world = play(table_seed())
     assert tuple(world.steps) == undisturbed()
@@ -127,16 +127,16 @@ def test_the_table_has_every_step() -> None:
 
 @pytest.mark.parametrize("victim", VICTIMS)
 def test_a_step_is_cut(number: int, victim: str) -> None:
-    """Whoever crashes when a step is cut: the move ends or is rolled back, all is whole again, and nothing is lost."""
+    """Whichever node crashes at a step, the move finishes or rolls back, the cluster recovers, and nothing is lost."""
     place = number + VICTIMS.index(victim)
     play(table_seed(), Cut(number, (victim,), AWAY_S[place % 2]))
 
 
 def test_a_move_is_aborted_at_every_step(number: int) -> None:
-    """Whenever an operator asks: before its cutover is committed the move is rolled back, later it has ended."""
+    """An abort rolls the move back before its cutover is committed, and has no effect afterwards."""
     world = play(table_seed(), Cut(number, (), 0.0))
     assert world.move is not None
-    # Once B's word is on its way the cutover may be committed first, whatever else is said at that moment.
+    # Once B's report is in flight, the cutover may commit before the abort at any step.
     is_open = "B to leader: report SERVING" in undisturbed()[:number]
     has_cut_over = "commit done" in (world.steps if is_open else undisturbed()[: number + 1])
     assert world.move.phase is MovePhase.DONE if has_cut_over else "the operator wants it" in world.move.outcome
@@ -146,31 +146,31 @@ def test_a_move_is_aborted_at_every_step(number: int) -> None:
 @pytest.mark.parametrize("away_s", AWAY_S)
 @pytest.mark.parametrize("victims", PAIRS, ids=" and ".join)
 def test_two_crash_when_a_step_is_cut(number: int, victims: tuple[str, ...], away_s: float) -> None:
-    """Any two of them at once lose nothing either."""
+    """Two simultaneous crashes lose nothing either."""
     play(table_seed(), Cut(number, victims, away_s))
 
 
 @pytest.mark.parametrize("shape", COMMITS)
 def test_other_moves_have_no_other_steps(shape: Shape) -> None:
-    """What the other moves consist of is in the table too; only a backup's removal needs a commit of its own."""
+    """The other moves use the steps in `KINDS`. Only the removal of a backup needs an extra commit."""
     steps = undisturbed(shape)
-    # R may hear B, in the next epoch, before A's last heartbeat.
+    # R may hear from B in the next epoch before it gets A's last heartbeat.
     assert set(steps) <= KINDS | {"commit removing", "R to A: refuse"}
     assert [name for name in steps if name.startswith("commit")] == COMMITS[shape]
 
 
 def test_another_move_is_cut(shape: Shape, cut: Cut) -> None:
-    """The same holds for a backup's move, a repair, a transfer and a drain, after which A is empty in any case."""
+    """A backup's move, a repair, a transfer and a drain also survive a crash. A drain always empties A."""
     play(table_seed(), cut, shape)
 
 
 @pytest.mark.campaign
 def test_another_move_is_cut_at_every_step(shape: Shape, cut: Cut) -> None:
-    """The same at every step, with every victim, away for a short and for a long time."""
+    """The other moves survive every victim at every step, with short and long downtime."""
     play(table_seed(), cut, shape)
 
 
 @pytest.mark.parametrize("seed", range(1, 9))
 def test_a_cutover_takes_no_longer_than_its_messages(seed: int) -> None:
-    """From the moment when A stops to the moment when B serves pass a few messages: no commit, and no timer."""
+    """The gap between A stopping and B serving lasts only a few messages. It waits for no commit or timer."""
     assert play(seed).paused_s < CUTOVER_S_MAX

@@ -1,4 +1,4 @@
-"""Leaders that stop or stand still, in virtual time: how soon another one leads, and what the old one still answers."""
+"""Leaders that stop or stall in virtual time: how soon another master leads, and what the old leader returns."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ HAND_OVER_S_MAX = 0.15
 
 
 def leader_of(world: World) -> Master:
-    """The master that leads."""
+    """Return the current leader."""
     leader = world.leader()
     assert leader is not None
     return leader
 
 
 def test_a_clean_stop_costs_no_election_timeout() -> None:
-    """The leader hands over before it goes, so another one leads sooner than anybody could have missed it."""
+    """A stopping leader hands off first, so its successor leads before any election timeout expires."""
     with running(3) as world:
         old = leader_of(world)
         began_s = world.now_s
@@ -32,7 +32,7 @@ def test_a_clean_stop_costs_no_election_timeout() -> None:
 
 
 def test_a_leader_that_stalled_for_a_minute_answers_no_stale_read() -> None:
-    """What it was asked meanwhile it answers with what was committed elsewhere, or not at all."""
+    """A read sent during the stall either fails or reflects what the new leader committed."""
     answers: list[State | CoordinatorError | None] = []
     with running(3) as world:
         old = leader_of(world)

@@ -1,4 +1,4 @@
-"""Connections between masters in virtual time: how soon they are there again after what interrupts them."""
+"""How quickly masters reconnect after an interruption, in virtual time."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ from tests.sim.raft.world import World
 
 STOOD_STILL_S = 60.0
 AGAIN_S_MAX = 0.5
-"""Two pauses between attempts, and a packet or two that are late."""
+"""Two delays between connection attempts, plus a late packet or two."""
 
 
 def connected(world: World, id: str) -> set[str]:
-    """The masters that this one is connected with."""
+    """Return the peers that a master is connected to."""
     node = world.masters[id].node
     assert node is not None
     return set(node.status().connected_peers)
 
 
 def test_a_master_that_stalled_is_connected_at_once_when_it_resumes() -> None:
-    """Its machine took the others' attempts while it said nothing; that is no refusal, after which they would wait."""
+    """A stalled master's kernel still accepts connections. Peers do not treat its silence as a refusal and back off."""
     with running(3) as world:
         world.masters["m1"].pause()
         world.run_until(world.now_s + STOOD_STILL_S)

@@ -1,31 +1,32 @@
-"""What each protection is for: without it some seed of a short list fails, with it all of them pass.
+"""Show that each Raft protection is needed: without it one of a few seeds fails, and with it that seed passes.
 
 Each hazard or protection, and the test that covers it:
 
-    a journal that is never synced, no checksums        WITHOUT["sync_of_the_log"], raft/test_bare_pysyncobj.py
-    term and vote durable before they are shown         WITHOUT["sync_of_the_vote"]
-    names synced too                                    WITHOUT["sync_of_the_names"]
-    acknowledged only when durable                      WITHOUT["sync_before_answering"]
-    also after a sync that failed                       WITHOUT["second_write_after_a_failed_sync"]
-    the log is cut on conflict only                     test_a_log_is_cut_on_conflict_only, raft/test_bare_pysyncobj.py
-    what follows from that for the commit index         WITHOUT["clamp_of_the_commit_index"]
-    answers carry the term                              test_answers_of_another_term_count_for_nothing
-    a refusal names the place to resume                 test_a_refusal_names_the_place_to_resume
+    the journal is never synced and has no checksums    WITHOUT["sync_of_the_log"], raft/test_bare_pysyncobj.py
+    term and vote are durable before they are sent      WITHOUT["sync_of_the_vote"]
+    directory entries are synced too                    WITHOUT["sync_of_the_names"]
+    entries are acknowledged only when durable          WITHOUT["sync_before_answering"]
+    the same holds after a failed sync                  WITHOUT["second_write_after_a_failed_sync"]
+    the log is truncated only on conflict               test_a_log_is_truncated_on_conflict_only,
+                                                        raft/test_bare_pysyncobj.py
+    the commit index must therefore be clamped          WITHOUT["clamp_of_the_commit_index"]
+    responses carry the term                            test_answers_of_another_term_are_ignored
+    a rejection names the index to resume from          test_a_refusal_names_the_place_to_resume
     voters that hear a leader ignore candidates         WITHOUT["steady_voters"]
-    the lease counts from the sending                   WITHOUT["lease_from_sending"]
-    also while the machine sleeps                       WITHOUT["clock_that_counts_sleep"], test_clock.py
-    a replicated method that raises                     raft/test_bare_pysyncobj.py, raft/test_consensus.py
-    a snapshot that does not load                       raft/test_bare_pysyncobj.py, raft/test_snapshot.py
-    snapshots fork                                      raft/test_bare_pysyncobj.py
-    pickle from anybody                                 raft/test_bare_pysyncobj.py, raft/test_engine.py
-    LEADER_CHANGED means "not committed"                WITHOUT["doubt_about_leader_changed"]
-    attributes that are left out of snapshots           raft/test_bare_pysyncobj.py
-    an election that comes due within a tick            WITHOUT["one_look_at_the_clock"]
-    a disk that was lost does not vote                  WITHOUT["silence_of_empty_disks"]
-    a read shares no barrier that is on its way         WITHOUT["barrier_of_its_own"]
-    a journal that is cut without a durable snapshot    WITHOUT["sync_of_the_snapshot"], raft/test_bare_pysyncobj.py
+    the lease counts from the send time                 WITHOUT["lease_from_sending"]
+    the lease also elapses while the machine sleeps     WITHOUT["clock_that_counts_sleep"], test_clock.py
+    a replicated method raises                          raft/test_bare_pysyncobj.py, raft/test_consensus.py
+    a snapshot fails to load                            raft/test_bare_pysyncobj.py, raft/test_snapshot.py
+    snapshots fork the process                          raft/test_bare_pysyncobj.py
+    pickles are accepted from any peer                  raft/test_bare_pysyncobj.py, raft/test_engine.py
+    LEADER_CHANGED is taken to mean "not committed"     WITHOUT["doubt_about_leader_changed"]
+    snapshots omit some attributes                      raft/test_bare_pysyncobj.py
+    an election becomes due within a tick               WITHOUT["one_look_at_the_clock"]
+    a master that lost its disk does not vote           WITHOUT["silence_of_empty_disks"]
+    a read does not share a barrier already in flight   WITHOUT["barrier_of_its_own"]
+    the journal is compacted without a durable snapshot WITHOUT["sync_of_the_snapshot"], raft/test_bare_pysyncobj.py
 
-Each row has a plan of its own, with the faults that matter to it and no others, so that few seeds are needed.
+Each row has its own plan with only the relevant faults, so that few seeds are needed.
 """
 
 from __future__ import annotations
@@ -54,21 +55,21 @@ from tests.support.raft_network import network
 
 
 class CutOnOverlap(WatchedJournal):
-    """Does what PySyncObj asks on every append that overlaps the log."""
+    """Truncates the log on every overlapping append, as PySyncObj requests."""
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:
         self._truncate(self._entries[entryFrom][1])
 
 
 class TrustsTheCache(WatchedJournal):
-    """Takes what the system shows at the start for what a sync makes durable."""
+    """Assumes that a sync makes everything in the page cache at startup durable."""
 
     def _rewrite_unmarked(self, segment: Segment) -> None:
         pass
 
 
 class Unclamped(Consensus):
-    """Takes the leader's commit index as it comes."""
+    """Accepts the leader's commit index without clamping it."""
 
     def _adjust_append(self, node: Node, message: Message) -> None:
         told = message["commit_index"]
@@ -77,7 +78,7 @@ class Unclamped(Consensus):
 
 
 class StandsWhenDue(Consensus):
-    """Lets PySyncObj decide by the clock, which may have gone on since this master looked at it."""
+    """Lets PySyncObj start an election by its own clock reading, which may be later than the master's."""
 
     def __init__(self, **parts: Any) -> None:
         super().__init__(**parts)
@@ -86,7 +87,7 @@ class StandsWhenDue(Consensus):
 
 
 async def share_any_barrier(self: Proposals, timeout_s: float | None = None) -> None:
-    """In the place of Proposals.barrier: whoever comes while a barrier is on its way is content with that one."""
+    """Replace Proposals.barrier with a version in which callers share a barrier that is already in flight."""
     if self._barrier_runner is None:
         barrier = command_pb2.Command(cause="barrier", barrier=command_pb2.Barrier())
         runner: Any = asyncio.ensure_future(self.propose(barrier))
@@ -97,13 +98,13 @@ async def share_any_barrier(self: Proposals, timeout_s: float | None = None) -> 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A mutation, the faults that it does not stand, and how many seeds it may stand them."""
+    """A mutation, the faults that expose it, and the number of seeds to try."""
 
     mutation: Mutation
     plan: Plan
     seeds: int
     finding: str
-    """What a failure says."""
+    """The failure message must contain this."""
 
 
 POWER = Plan(seconds=2.0, fault_every_s=0.2, kinds=("power", "power_all", "power_in_disk"))
@@ -174,7 +175,7 @@ WITHOUT = {
 
 @pytest.mark.parametrize("name", WITHOUT)
 def test_without_it_a_seed_fails(name: str) -> None:
-    """Each protection is needed: one of a few seeds fails without it, in the way that it is for, and passes with it."""
+    """Without each protection, one of a few seeds fails in the expected way. With it, that seed passes."""
     row = WITHOUT[name]
     for seed in range(row.seeds):
         try:
@@ -189,10 +190,10 @@ def test_without_it_a_seed_fails(name: str) -> None:
 
 @pytest.mark.parametrize("is_protected", [True, False])
 def test_a_log_is_truncated_on_conflict_only(is_protected: bool) -> None:
-    """What was acknowledged is there after a power cut in the middle of an append that comes again.
+    """Acknowledged entries survive a power cut during a repeated append.
 
-    A random run finds the place once in a hundred: between the cut and the sync of one step. Of 600 seeds of a plan
-    with congested links and power cuts 5 failed with CutOnOverlap: "durable and committed" entries were lost.
+    The window lies between the truncation and the sync of one step, and about one random run in a hundred hits it. With
+    CutOnOverlap, 5 of 600 seeds with congested links and power cuts lost "durable and committed" entries.
     """
     disk = Disk(random.Random(1))
     with installed():
@@ -201,7 +202,7 @@ def test_a_log_is_truncated_on_conflict_only(is_protected: bool) -> None:
         for entry in entries:
             journal.add(*entry)
         journal.sync()
-        # As PySyncObj does it for an append of the entries 3 and 4.
+        # PySyncObj does this for an append of entries 3 and 4.
         journal.deleteEntriesFrom(2)
         for entry in entries[2:4]:
             journal.add(*entry)
@@ -212,9 +213,9 @@ def test_a_log_is_truncated_on_conflict_only(is_protected: bool) -> None:
 
 @pytest.mark.parametrize("is_protected", [True, False])
 def test_answers_of_another_term_are_ignored(tmp_path: Path, is_protected: bool) -> None:
-    """An answer that outlived a change of leader commits only where the term is not looked at.
+    """A response from an earlier term commits an entry only if the term check is disabled.
 
-    In a simulated run it would have to outlive two elections on a connection that nobody gives up meanwhile.
+    A random run is unlikely to find this: the response would have to outlive two elections on one connection.
     """
     protections = Protections(check_response_term=is_protected)
     with network(tmp_path, protections=protections) as net:
@@ -234,9 +235,9 @@ def test_answers_of_another_term_are_ignored(tmp_path: Path, is_protected: bool)
 
 @pytest.mark.parametrize("is_protected", [True, False])
 def test_a_refusal_names_the_place_to_resume(tmp_path: Path, is_protected: bool) -> None:
-    """A follower with 80 entries too many is led back in a few exchanges; the bare library takes one for each.
+    """A follower with 80 conflicting entries is repaired in a few round trips. Plain PySyncObj needs one per entry.
 
-    A simulated run would only be slower, and its links are fast.
+    A random run would not notice: it would only be slower, and its links are fast.
     """
     with network(tmp_path, protections=Protections(resume_at_commit=is_protected)) as net:
         old = net.elect()
@@ -250,7 +251,7 @@ def test_a_refusal_names_the_place_to_resume(tmp_path: Path, is_protected: bool)
         assert new is not None
         for number in range(80):
             net.commit(new, f"kept-{number}")
-        # The next leader begins behind its own last entry, where the follower has another one.
+        # The next leader starts probing at the end of its log, where the follower has a different entry.
         third = next(id for id in others if id != new)
         net.run(lambda: net.masters[new].transfer(third) == 0)
         net.run(lambda: net.leader() == third)

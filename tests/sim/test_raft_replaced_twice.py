@@ -1,4 +1,4 @@
-"""Who may say that a disk was replaced: not who knows of an earlier one only, nor who has it in the log alone."""
+"""A master must not treat a disk as replaced based on an outdated or uncommitted admission."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from tests.sim.raft.world import World
 
 
 def replace_disk(world: World, master: Master) -> None:
-    """It loses its disk, and votes with an empty one in the end."""
+    """Replace a master's disk with an empty one, and wait until it votes."""
     assert world.operator.lose_disk(master)
     master.start()
     run(world, lambda: world.operator.replacing is None, "it is replaced")
 
 
 def lead(world: World, id: str) -> None:
-    """Has this master lead."""
+    """Make the given master the leader."""
 
     def leads() -> bool:
         leader = world.leader()
@@ -28,7 +28,7 @@ def lead(world: World, id: str) -> None:
 
 
 def cut_log(world: World) -> None:
-    """Has the leader write a snapshot and drop what it includes."""
+    """Make the leader write a snapshot and compact its log."""
     leader = world.leader()
     assert leader is not None
     leader.enqueue(lambda leader: leader.node.write_snapshot())
@@ -36,7 +36,7 @@ def cut_log(world: World) -> None:
 
 
 def test_it_starts_from_a_snapshot_that_names_the_previous_disk() -> None:
-    """The third disk took in a snapshot with the second one's admission; its own is in the log behind it."""
+    """The third disk restarts from a snapshot that admits the second disk. Its own admission follows in the log."""
     with running(3) as world:
         lead(world, "m1")
         third = world.masters["m3"]
@@ -51,7 +51,7 @@ def test_it_starts_from_a_snapshot_that_names_the_previous_disk() -> None:
 
 
 def test_a_master_that_was_away_follows_it() -> None:
-    """One that missed the second replacement takes the new disk's appends, also where nobody else would tell it."""
+    """A master that missed the second replacement accepts appends from the new disk without being told of it first."""
     with running(5) as world:
         lead(world, "m1")
         away, replaced = world.masters["m2"], world.masters["m3"]
@@ -66,7 +66,7 @@ def test_a_master_that_was_away_follows_it() -> None:
 
 
 def test_the_previous_disk_is_refused_all_the_same() -> None:
-    """The second disk comes back after the third was admitted: it is cut off, and ends once it hears why."""
+    """If the second disk returns after the third was admitted, it is rejected, and its master exits on learning why."""
     with running(3) as world:
         lead(world, "m1")
         replaced = world.masters["m3"]
@@ -81,8 +81,7 @@ def test_the_previous_disk_is_refused_all_the_same() -> None:
 
 
 def test_an_admission_that_was_not_committed_keeps_nobody_out() -> None:
-    """A leader that was cut off admitted a disk to itself alone; the disk before leads meanwhile, and repairs its
-    log."""
+    """An isolated leader appends an admission that never commits. The original disk leads and repairs that log."""
     with running(3) as world:
         lead(world, "m3")
         found_again, cut_off = world.masters["m1"], world.masters["m3"]

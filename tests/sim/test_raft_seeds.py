@@ -1,8 +1,9 @@
-"""Whole lives of a cluster of masters, each decided by one seed: faults of every kind, then everything must be right.
+"""Run a cluster of masters through random faults, with one seed deciding everything.
 
-The worlds are raft/world.py's, what is checked is raft/checks.py's. One seed, with its event log when it fails:
-`SIM_SEED=4711 tools/test tests/sim/test_raft_seeds.py -k test_seed`. As many as said, from SIM_FIRST on:
-`SIM_SEEDS=5000 tools/test -m campaign -k raft`.
+raft/world.py has the world, and raft/checks.py the invariants.
+
+    SIM_SEED=4711 tools/test tests/sim/test_raft_seeds.py -k test_seed    replay one seed
+    SIM_SEEDS=5000 tools/test -m campaign -k raft                         run many, starting at SIM_FIRST
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ WATCHED: tuple[tuple[type, str], ...] = (
 
 @dataclass(frozen=True, slots=True)
 class Reached:
-    """What a seed is for."""
+    """What a seed exercised."""
 
     calls: Counter[str]
     masters: int
@@ -52,7 +53,7 @@ class Reached:
 
 @cache
 def reached(seed: int) -> Reached:
-    """Plays a seed. Kept, as two tests ask for the first ones."""
+    """Run a seed. Cached, because two tests share the first seeds."""
     calls: Counter[str] = Counter()
     with pytest.MonkeyPatch.context() as monkeypatch:
         for owner, name in WATCHED:
@@ -73,7 +74,7 @@ def _count(monkeypatch: pytest.MonkeyPatch, seen: Counter[str], owner: type, nam
 
 
 def test_the_seeds_reach_what_they_are_for() -> None:
-    """A few seeds install snapshots, cut logs and power, lose disks, hand over, stop cleanly, give connections up."""
+    """The first seeds cover snapshot installs, truncation, power cuts, lost disks, handoffs, stops and disconnects."""
     each = [reached(seed) for seed in range(30)]
     calls = sum((one.calls for one in each), Counter[str]())
     assert all(calls[name] >= 3 for _, name in WATCHED), calls
@@ -85,19 +86,19 @@ def test_the_seeds_reach_what_they_are_for() -> None:
 
 @pytest.mark.parametrize("seed", of_the_suite())
 def test_seed(seed: int) -> None:
-    """Three or five masters with their clients through seconds of faults: safe at every step, whole and live after."""
+    """Three or five masters stay safe during faults, and recover afterwards."""
     reached(seed)
 
 
 @pytest.mark.campaign
 @pytest.mark.timeout(0)
 def test_raft_campaign(capsys: pytest.CaptureFixture[str]) -> None:
-    """As many seeds as SIM_SEEDS says, beyond those of the suite."""
+    """Run SIM_SEEDS seeds beyond those of the suite."""
     play_campaign(run_seed, 5_000, capsys)
 
 
 def fingerprint(seed: int) -> str:
-    """Everything that a run did, in one line."""
+    """Run a seed and return a digest of everything that happened."""
     world = run_seed(seed)
     log = sorted(world.checks.committed.items())
     event_log = [*world.trace, *map(str, world.ledger.history), str(world.events), str(log)]
@@ -105,5 +106,5 @@ def fingerprint(seed: int) -> str:
 
 
 def test_a_seed_decides_everything() -> None:
-    """Two processes with other hash seeds, so with other orders of every set, play the same seed to the last event."""
+    """A seed runs identically in two processes with different hash seeds."""
     assert_decides_everything(7, fingerprint)

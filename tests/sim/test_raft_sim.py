@@ -1,7 +1,7 @@
-"""Random faults on real PySyncObj, journals and snapshots in virtual time: nothing acknowledged is lost.
+"""Random faults on real PySyncObj, journals and snapshots in virtual time lose nothing that was acknowledged.
 
-A plain first campaign: kills without loss of what was written, cuts, pauses between turns. A failing seed is
-shown by the name of its test, and that test alone replays it.
+The faults are simple: kills that keep all written data, partitions, and pauses between turns. The test id contains the
+seed, so rerunning a failed test replays it.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ DEFINITE = {
 
 
 def one_fault(net: Network, rng: random.Random, cut: set[tuple[str, str]]) -> None:
-    """Kills, starts, cuts or repairs something; at most one master is down at a time, or all of them are restarted."""
+    """Kill or start a master, or cut or repair a link. At most one master is down, or all restart at once."""
     stopped = [id for id in IDS if id not in net.masters]
     choice = rng.random()
     if stopped:
@@ -54,7 +54,7 @@ def one_fault(net: Network, rng: random.Random, cut: set[tuple[str, str]]) -> No
 
 
 def lose_some(net: Network, rng: random.Random) -> None:
-    """A connection breaks with what is on it, and is there again."""
+    """Break a connection, losing its messages in flight, and reconnect it."""
     one, other = rng.choice(list(combinations(sorted(net.masters), 2)))
     if net.is_linked(one, other):
         net.cut(one, other)
@@ -62,7 +62,7 @@ def lose_some(net: Network, rng: random.Random) -> None:
 
 
 def settle(net: Network) -> None:
-    """Commits one more command; what the faults left behind may still cost an election."""
+    """Commit one more command, retrying because earlier faults may still cause an election."""
     for attempt in range(10):
         outcome = net.propose(net.elect(), f"last-{attempt}")
         net.run(lambda: outcome)  # noqa: B023 - called before the next round
@@ -73,7 +73,7 @@ def settle(net: Network) -> None:
 
 @pytest.mark.parametrize("seed", range(25))
 def test_faults_lose_nothing(tmp_path: Path, seed: int) -> None:
-    """Whatever is killed and cut, acknowledged commands stay, denied ones never appear, none twice, and all agree."""
+    """Under kills and partitions, acknowledged commands apply once, denied ones never do, and all masters agree."""
     rng = random.Random(seed)
     outcomes: dict[str, list[tuple[object, int]]] = {}
     cut: set[tuple[str, str]] = set()

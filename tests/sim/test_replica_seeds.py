@@ -1,11 +1,12 @@
-"""Whole lives of replicated shards, each decided by one seed: faults of every kind, then everything must be right.
+"""Run replicated shards through random faults, with one seed deciding everything.
 
-The worlds, and what is checked in them, are replica/world.py's. One seed, with its event log when it fails:
-`SIM_SEED=4711 tools/test tests/sim/test_replica_seeds.py -k test_seed`. As many as said, from SIM_FIRST on:
-`SIM_SEEDS=5000 tools/test -m campaign -k replica`.
+replica/world.py has the world and its invariants.
 
-`WITHOUT` shows what each protection is for: without it some seed of a short list fails, with it all of them pass. Each
-has a plan of its own, with the faults that matter to it and no others, so that few seeds are needed.
+    SIM_SEED=4711 tools/test tests/sim/test_replica_seeds.py -k test_seed    replay one seed
+    SIM_SEEDS=5000 tools/test -m campaign -k replica                         run many, starting at SIM_FIRST
+
+`WITHOUT` shows that each protection is needed: without it one of a few seeds fails, and with it that seed passes. Each
+row has its own plan with only the relevant faults, so that few seeds are needed.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from worker_agent.replication.core import Protections
 
 @dataclass(frozen=True, slots=True)
 class Reached:
-    """What a seed is for."""
+    """What a seed exercised."""
 
     counts: Counter[str]
     shards: int
@@ -34,13 +35,13 @@ class Reached:
 
 @cache
 def reached(seed: int) -> Reached:
-    """Plays a seed. Kept, as two tests ask for the first ones."""
+    """Run a seed. Cached, because two tests share the first seeds."""
     world = run_seed(seed)
     return Reached(world.checks.counts, world.plan.shards, len(world.ledger.acknowledged), world.master.changes)
 
 
 def test_the_seeds_reach_what_they_are_for() -> None:
-    """Among a few seeds are cutovers, transfers, seals, replicas that lag, and many writes through all of them."""
+    """The first seeds cover cutovers, transfers, seals and lagging replicas, with many writes throughout."""
     each = [reached(seed) for seed in range(30)]
     counts = sum((one.counts for one in each), Counter[str]())
     assert all(counts[name] >= 5 for name in ("handed over", "handed off transfer", "handed off seal", "lagging")), (
@@ -48,7 +49,7 @@ def test_the_seeds_reach_what_they_are_for() -> None:
     )
     assert counts[
         "handed off move"
-    ]  # Where the old primary's last word does not reach the new one, the masters cut over.
+    ]  # If the old primary's last message does not reach the new one, the masters cut over.
     assert {one.shards for one in each} == {1, 2, 3}
     assert sum(one.acknowledged for one in each) > 2_000
     assert sum(one.changes for one in each) > 300
@@ -56,12 +57,12 @@ def test_the_seeds_reach_what_they_are_for() -> None:
 
 @pytest.mark.parametrize("seed", of_the_suite())
 def test_seed(seed: int) -> None:
-    """Shards with their clients through seconds of faults: right at every step, whole, equal and complete after."""
+    """Invariants hold during faults. Afterwards the shards recover, replicas agree, and no write is lost."""
     reached(seed)
 
 
 def run_idle_seed(seed: int) -> int:
-    """Play a seed whose shards are mostly idle, and return the number of leases renewed per pair of workers."""
+    """Run a seed whose shards are mostly idle, and return the number of leases renewed per pair of workers."""
     return run_seed(seed, replace(Plan.of_seed(seed), think_s=2.0)).checks.counts["leases renewed"]
 
 
@@ -73,19 +74,19 @@ def test_idle_shards_stay_safe_under_faults() -> None:
 @pytest.mark.campaign
 @pytest.mark.timeout(0)
 def test_idle_replica_campaign(capsys: pytest.CaptureFixture[str]) -> None:
-    """Play as many idle seeds as SIM_SEEDS says."""
+    """Run as many idle seeds as SIM_SEEDS says."""
     play_campaign(run_idle_seed, 5_000, capsys)
 
 
 @pytest.mark.campaign
 @pytest.mark.timeout(0)
 def test_replica_campaign(capsys: pytest.CaptureFixture[str]) -> None:
-    """As many seeds as SIM_SEEDS says, beyond those of the suite."""
+    """Run SIM_SEEDS seeds beyond those of the suite."""
     play_campaign(run_seed, 5_000, capsys)
 
 
 def fingerprint(seed: int) -> str:
-    """Everything that a run did, in one line."""
+    """Run a seed and return a digest of everything that happened."""
     world = run_seed(seed)
     event_log = [
         *world.trace,
@@ -97,19 +98,19 @@ def fingerprint(seed: int) -> str:
 
 
 def test_a_seed_decides_everything() -> None:
-    """Two processes with other hash seeds, so with other orders of every set, play the same seed to the last event."""
+    """A seed runs identically in two processes with different hash seeds."""
     assert_decides_everything(7, fingerprint)
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A protection less, the faults that this does not stand, and how many seeds it may stand them."""
+    """A disabled protection, the faults that expose its absence, and the number of seeds to try."""
 
     protections: Protections
     plan: Plan
     seeds: int
     findings: tuple[str, ...]
-    """What a failure says, one of them."""
+    """The failure message must contain one of these."""
 
 
 STALE = ("may both answer", "not linearizable", "s old there and has applied")
@@ -150,7 +151,7 @@ WITHOUT = {
 
 @pytest.mark.parametrize("name", WITHOUT)
 def test_without_it_a_seed_fails(name: str) -> None:
-    """Each protection is needed: one of a few seeds fails without it, in the way that it is for, and passes with it."""
+    """Without each protection, one of a few seeds fails in the expected way. With it, that seed passes."""
     row = WITHOUT[name]
     for seed in range(row.seeds):
         try:

@@ -1,11 +1,11 @@
-"""Clients that read and write registers of a real cluster while faults happen to it, and the history they leave.
+"""Clients that read and write registers on a real cluster during faults, and the history that they record.
 
-A register is a worker's weight (SetNodeWeight, read at the leader by ListNodes) or a cron job's description (ApplyJobs,
-read by ListJobs from whichever master was asked, behind its barrier). Every value is written once, so a read names the
-one write that it saw. Registers change from time to time (`WINDOW_S`): histories of one key stay short enough to check.
+A register is a worker's weight (written by SetNodeWeight, read on the leader by ListNodes) or a cron job's description
+(written by ApplyJobs, read by ListJobs on any master behind its read barrier). Each value is written once, so a read
+identifies the write it saw. New registers are used every `WINDOW_S`, which keeps each history short enough to check.
 
-What is recorded: writes that were acknowledged; writes whose outcome is unknown; values that a definite error says were
-never written, which then nobody may read, stale or not; reads that answered. Times are of this process' own clock.
+The history records acknowledged writes, writes with an unknown outcome, successful reads, and values rejected with a
+definite error. No read may return a rejected value, not even a stale read. Times come from this process's clock.
 """
 
 from __future__ import annotations
@@ -34,19 +34,19 @@ WINDOW_S = 15.0
 NODES_PER_WINDOW = 2
 JOBS_PER_WINDOW = 3
 PAUSE_S_MAX = 0.03
-"""A client waits up to so long between two calls: the checker's work grows with the square of a key's history."""
+"""Maximum pause between a client's calls. The checker's work is quadratic in the length of a key's history."""
 CALL_S = 3.0
 HASTY_CALL_S = 0.15
-"""Shorter than an election: retries of the others find out what became of a write, this leaves outcomes unknown."""
+"""Shorter than an election, so that some outcomes stay unknown. Other clients learn theirs by retrying."""
 PINNED_CALL_S = 12.0
-"""Longer than any pause, so that what waited at a paused master is answered when it goes on."""
+"""Longer than any pause, so that calls waiting on a paused master are answered when it resumes."""
 
 Value = float | str | None
 
 
 @dataclass
 class History:
-    """What the clients saw."""
+    """The operations that the clients observed."""
 
     operations: list[Operation] = field(default_factory=list)
     denied: dict[Value, str] = field(default_factory=dict)
@@ -56,7 +56,7 @@ class History:
     failed_reads: int = 0
 
     def problem(self) -> str:
-        """What is wrong with it, for people; empty when nothing is."""
+        """Describe the first violation, or return "" if there is none."""
         written = {operation.value for operation in self.operations if operation.is_write}
         reads = [(one.key, one.value, one.client) for one in self.operations if not one.is_write]
         for key, value, client in [*reads, *self.stale]:
@@ -68,10 +68,10 @@ class History:
         return "" if violation is None else "not linearizable:\n" + "\n".join(str(one) for one in violation)
 
     def _narrowed(self) -> list[Operation]:
-        """The same history with no write that is open for ever, so that the checker has less to try.
+        """Return an equivalent history without open-ended writes, to reduce the checker's search.
 
-        A write of unknown outcome that nobody read may as well not have happened; one that was read happened before the
-        first such read returned.
+        A write with an unknown outcome can be dropped if no read saw it. Otherwise it took effect before the first such
+        read returned.
         """
         read_at: dict[object, float] = {}
         for one in self.operations:
@@ -84,13 +84,13 @@ class History:
                     continue
                 one = replace(one, returned=max(one.called, read_at[one.value]))
             narrowed.append(one)
-        # A worker's weight is 1 when it is registered; a job has no description before it is made.
+        # A worker is registered with weight 1. A job has no description until it is created.
         firsts = {one.key for one in narrowed if one.key.startswith("node")}
         first = min((one.called for one in narrowed), default=0.0) - 1.0
         return [*(Operation(key, True, 1.0, first, first) for key in firsts), *narrowed]
 
     def stats(self) -> str:
-        """How much was done."""
+        """Summarize the operation counts."""
         writes = [one for one in self.operations if one.is_write]
         unknown = sum(one.returned == math.inf for one in writes)
         return (
@@ -101,7 +101,7 @@ class History:
 
 
 class Clients:
-    """Clients of one cluster: some go to any master, one for each master goes to that one only."""
+    """The clients of one cluster. Some may call any master, and one is pinned to each master."""
 
     def __init__(self, cluster: LocalCluster, seconds: float, seed: int, roaming: int = 4) -> None:
         self.history = History()
@@ -117,14 +117,14 @@ class Clients:
         self._pinned = {address: self.client([address], PINNED_CALL_S) for address in self.addresses}
 
     def client(self, addresses: list[str] | None = None, timeout_s: float = CALL_S) -> AsyncClusterClient:
-        """A new client of these masters, or of all, which the caller closes."""
+        """Create a client for these masters (default: all). The caller must close it."""
         return AsyncClusterClient(addresses or self.addresses, timeout_s=timeout_s, credentials=self._credentials)
 
     def _roaming(self, timeout_s: float) -> AsyncClusterClient:
         return self.client(self._rng.sample(self.addresses, len(self.addresses)), timeout_s)
 
     async def register_nodes(self) -> None:
-        """Makes the workers whose weights are registers: each opens a session once and is never heard again."""
+        """Register the workers whose weights serve as registers. Each opens one session and then goes silent."""
         for window in range(self._windows):
             for number in range(NODES_PER_WINDOW):
                 await self._register(f"node-{window}-{number}")
@@ -151,18 +151,18 @@ class Clients:
                 await asyncio.sleep(0.05)
 
     async def close(self) -> None:
-        """Ends all connections."""
+        """Close all clients."""
         for client in [*self._clients.values(), *self._pinned.values()]:
             await client.close()
 
     def keys(self) -> list[str]:
-        """The registers of this moment."""
+        """Return the registers of the current window."""
         window = min(self._windows - 1, int((time.monotonic() - self._began_s) / WINDOW_S))
         nodes = [f"node-{window}-{number}" for number in range(NODES_PER_WINDOW)]
         return [*nodes, *(f"job-{window}-{number}" for number in range(JOBS_PER_WINDOW))]
 
     async def run(self, until: asyncio.Event) -> None:
-        """All clients work until the event; calls in progress are waited for."""
+        """Run all clients until the event is set, then wait for the calls in flight."""
         self._began_s = time.monotonic()
         named = [*self._clients.items(), *((f"at {address}", client) for address, client in self._pinned.items())]
         async with asyncio.TaskGroup() as group:
@@ -182,14 +182,14 @@ class Clients:
             await asyncio.sleep(rng.uniform(0.0, PAUSE_S_MAX))
 
     async def read_at(self, address: str) -> None:
-        """Reads every register of this moment at one master, all at once."""
+        """Read all current registers concurrently from one master."""
         client = self._pinned[address]
         await asyncio.gather(*(self.read(client, key, f"probe of {address}") for key in self.keys()))
 
     async def write(self, client: AsyncClusterClient, key: str, name: str) -> bool:
-        """Writes a value that was never used; True when it was acknowledged."""
+        """Write a unique value and return whether it was acknowledged."""
         self._last_number += 1
-        # Exact in binary, and never a weight that a worker is registered with.
+        # Exactly representable as a float, and never a worker's initial weight.
         value: Value = 2.0 + self._last_number / 1024
         call: Awaitable[object]
         if key.startswith("node"):
@@ -212,7 +212,7 @@ class Clients:
         return returned < math.inf
 
     async def read(self, client: AsyncClusterClient, key: str, name: str) -> None:
-        """A linearizable read."""
+        """Perform and record a linearizable read."""
         called = time.monotonic()
         try:
             value = await _value(client, key, LINEARIZABLE)
@@ -222,7 +222,7 @@ class Clients:
         self.history.operations.append(Operation(key, False, value, called, time.monotonic(), name))
 
     async def read_stale(self, client: AsyncClusterClient, key: str, name: str) -> None:
-        """A stale read: any earlier value is right, one that was denied is not."""
+        """Perform and record a stale read. It may return any earlier value, but never a rejected one."""
         try:
             self.history.stale.append((key, await _value(client, key, STALE), name))
         except CoordinatorError:
@@ -230,7 +230,7 @@ class Clients:
 
 
 def job(job_id: str, description: str) -> types_pb2.CronJobSpec:
-    """A job that is due at New Year only."""
+    """Build a job that is due only on January 1."""
     return types_pb2.CronJobSpec(
         id=job_id, schedule="0 0 1 1 *", time_zone="UTC", command=["true"], timeout_s=1.0, description=description
     )
@@ -248,7 +248,7 @@ async def _value(client: AsyncClusterClient, key: str, consistency: Consistency)
 
 
 async def shown_by(address: str, credentials: Credentials | None) -> bytes:
-    """All that one master shows of the replicated state, from itself alone, as bytes that can be compared."""
+    """Serialize one master's local view of the replicated state, for comparison with other masters."""
     async with AsyncClusterClient([address], timeout_s=5.0, credentials=credentials) as client:
         nodes = await client.nodes.list(consistency=STALE)
         parts = [view.node.SerializeToString(deterministic=True) for view in nodes.nodes]

@@ -1,4 +1,4 @@
-"""The rows of a chunk of a copy as a list, for the model of the store and for tests that look into a chunk."""
+"""Convert between a copy chunk and a list of rows, for the model store and for tests that inspect chunks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Row = tuple[int, bytes, bytes, int, bytes | int | None]
 
 
 def pack_rows(rows: Iterable[Row]) -> bytes:
-    """What the store makes of these rows, in its order."""
+    """Pack rows, given in store order, into a chunk as the store would."""
     with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection, attached(connection) as make_image:
         for statement in (*TABLES, "BEGIN"):
             connection.execute(statement)
@@ -34,7 +34,7 @@ def pack_rows(rows: Iterable[Row]) -> bytes:
 
 
 def unpack_rows(packed: bytes) -> list[Row]:
-    """The rows, in the order of the store."""
+    """Return a chunk's rows in store order."""
     with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection, attached(connection, packed):
         return [
             (table, *row)

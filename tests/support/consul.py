@@ -1,4 +1,4 @@
-"""What the tests with a real Consul share: agents, health servers, and waiting."""
+"""Helpers for tests with a real Consul: agents, health servers and polling."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ server.serve_forever()
 async def eventually(
     what: str, condition: Callable[[], bool | Awaitable[bool]], deadline_s: float = DEADLINE_S
 ) -> float:
-    """Waits until the condition holds, for news that no event announces. The seconds that it took."""
+    """Poll until the condition holds and return the elapsed seconds. Use this when no event signals the change."""
     begun_s = time.monotonic()
     while True:
         held = condition()
@@ -51,7 +51,7 @@ async def eventually(
 
 @contextlib.asynccontextmanager
 async def health_server() -> AsyncIterator[str]:
-    """A server that answers 200 at /health, in this process; its host:port."""
+    """Run an in-process server that returns 200 at /health. Yield its host:port."""
 
     async def answer(request: web.Request) -> web.Response:
         return web.json_response({"status": "healthy"})
@@ -69,7 +69,7 @@ async def health_server() -> AsyncIterator[str]:
 
 @contextlib.asynccontextmanager
 async def health_process() -> AsyncIterator[tuple[asyncio.subprocess.Process, str]]:
-    """The same as a process of its own, which can be killed; the process and its host:port."""
+    """Run a health server in a separate process that can be killed. Yield the process and its host:port."""
     process = await asyncio.create_subprocess_exec(
         sys.executable,
         "-c",
@@ -89,7 +89,7 @@ async def health_process() -> AsyncIterator[tuple[asyncio.subprocess.Process, st
 
 @contextlib.asynccontextmanager
 async def discovery_at(agent: ConsulAgent, cluster_name: str = "test") -> AsyncIterator[ConsulDiscovery]:
-    """A started backend that asks this agent; stopped at the end."""
+    """Run a discovery backend that uses this agent."""
     settings = ConsulSettings(address=agent.address, check_interval_s=1.0, check_timeout_s=0.5, poll_wait_s=10.0)
     discovery = ConsulDiscovery(settings, MASTERS, cluster_name)
     await discovery.start()
@@ -100,7 +100,7 @@ async def discovery_at(agent: ConsulAgent, cluster_name: str = "test") -> AsyncI
 
 
 def worker(http_address: str, worker_id: str = "w1") -> Registration:
-    """A worker as it wants to be seen."""
+    """Build a worker's registration."""
     return Registration(
         service="worker-agent",
         id=worker_id,
@@ -112,10 +112,10 @@ def worker(http_address: str, worker_id: str = "w1") -> Registration:
 
 
 def master(master_id: str, http_address: str, role: str) -> Registration:
-    """A master as it wants to be seen; the ports are others than those of the configuration."""
+    """Build a master's registration, with ports that differ from the configured ones."""
     return Registration("coordinator", master_id, f"127.0.0.1:81{master_id[1:]:0>2}", http_address, tags=(role,))
 
 
 async def asked(agent: ConsulAgent, path: str) -> Any:
-    """What the agent's API answers, without holding up the event loop."""
+    """Query the agent's API without blocking the event loop."""
     return await asyncio.to_thread(agent.get, path)

@@ -1,4 +1,4 @@
-"""Drives one controller in tests: a virtual clock, and the real machine for the commands that it proposes."""
+"""Drive one controller with a virtual clock, applying its proposals to the real state machine."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ActionType = TypeVar("ActionType")
 
 
 class ControlDriver:
-    """Hands events to a controller; `do` also commits what it proposes, and so on until it wants nothing more."""
+    """Feeds events to a controller. `settle` commits its proposals until it makes no more."""
 
     def __init__(self, machine: MachineDriver) -> None:
         self.machine = machine
@@ -27,17 +27,17 @@ class ControlDriver:
 
     @property
     def wall(self) -> WallMs:
-        """The wall clock, which goes along with the machine's."""
+        """The wall clock, which follows the state machine's time."""
         return self.machine.time_ms
 
     def tell(self, event: interface.Event) -> list[interface.Action]:
-        """What the controller wants after one event; nothing is carried out."""
+        """Deliver one event and return the controller's actions without executing them."""
         assert self.controller is not None
         self.reports.take(event)
         return self._keep(self.controller.on_event(self.now, self.wall, event))
 
     def advance(self, seconds: float = 0.0) -> list[interface.Action]:
-        """What the controller wants after some time."""
+        """Advance the clock and return the controller's actions."""
         assert self.controller is not None
         self.now = Monotonic(self.now + seconds)
         return self._keep(self.controller.on_advance(self.now, self.wall))
@@ -47,7 +47,7 @@ class ControlDriver:
         return list(step.actions)
 
     def commit(self, command: command_pb2.Command) -> tuple[command_pb2.CommandResult, list[interface.Action]]:
-        """Applies a command and tells the controller of it."""
+        """Apply a command and notify the controller."""
         operation = command.WhichOneof("operation")
         assert operation is not None
         fields: dict[str, object] = {operation: getattr(command, operation)}
@@ -55,12 +55,12 @@ class ControlDriver:
         return transition.result, self.tell(interface.Applied(transition.state, transition.changes))
 
     def run(self, **operation: object) -> list[interface.Action]:
-        """An operator's command, applied; what the controller wants then."""
+        """Apply an operator's command and return the controller's actions."""
         transition = self.machine.accept(**operation)
         return self.tell(interface.Applied(transition.state, transition.changes))
 
     def settle(self, actions: list[interface.Action]) -> list[interface.Action]:
-        """Commits every proposal among the actions and those that follow; all actions, in order."""
+        """Commit the proposals among `actions` and any that follow from them. Return all actions in order."""
         done: list[interface.Action] = []
         waiting = list(actions)
         while waiting:
@@ -73,29 +73,29 @@ class ControlDriver:
         return done
 
     def fail(self, proposal: interface.Action, error: CoordinatorError) -> list[interface.Action]:
-        """Ends a proposal without applying it."""
+        """Fail a proposal without applying it."""
         assert isinstance(proposal, interface.Propose)
         return self.tell(interface.ProposalEnded(proposal.token, None, error))
 
 
 def only(actions: list[interface.Action], kind: type[ActionType]) -> list[ActionType]:
-    """The actions of one kind."""
+    """Return the actions of one type."""
     return [action for action in actions if isinstance(action, kind)]
 
 
 def operations(actions: list[interface.Action]) -> list[str]:
-    """Names of the operations that are proposed."""
+    """Return the names of the proposed operations."""
     return [action.command.WhichOneof("operation") or "" for action in only(actions, interface.Propose)]
 
 
 def hello(name: str, incarnation: str = "1", address: str = "", weight: float = 1.0) -> session_pb2.Hello:
-    """What a worker says first."""
+    """Build a worker's Hello."""
     node = types_pb2.Node(id=name, incarnation=incarnation, weight=weight, grpc_address=address or f"{name}:1")
     return session_pb2.Hello(node=node, cluster_name="cluster", protocol_version=1)
 
 
 def heartbeat(session: int, name: str, sequence: int = 1) -> interface.HeartbeatReceived:
-    """A heartbeat of a worker."""
+    """Build a worker's heartbeat event."""
     return interface.HeartbeatReceived(session, name, session_pb2.Heartbeat(sequence=sequence, applied_generation=7))
 
 
@@ -112,7 +112,7 @@ def report(
     reason: str = "",
     is_unconfirmed: bool = False,
 ) -> interface.ReplicasReported:
-    """A worker's report on one shard."""
+    """Build a worker's report on one shard."""
     said = session_pb2.ReplicaReport(
         shard_id=shard_id,
         epoch=epoch,
@@ -127,7 +127,7 @@ def report(
 
 
 def grants(actions: list[interface.Action]) -> list[tuple[int, int]]:
-    """Session and heartbeat of each lease grant."""
+    """Return the session and heartbeat sequence of each lease grant."""
     return [
         (action.session, action.message.lease_grant.heartbeat_sequence)
         for action in only(actions, interface.SendToNode)
@@ -136,5 +136,5 @@ def grants(actions: list[interface.Action]) -> list[tuple[int, int]]:
 
 
 def welcomes(actions: list[interface.Action]) -> list[int]:
-    """Sessions that are welcomed."""
+    """Return the sessions that are sent a Welcome."""
     return [action.session for action in only(actions, interface.SendToNode) if action.message.HasField("welcome")]

@@ -1,8 +1,8 @@
-"""What runs of cron jobs did while faults happened, and whether the history accounts for every second of it.
+"""Record what cron runs did during faults, and check that the launch history accounts for every scheduled time.
 
-A run appends lines to one file, the sink: `begin TOKEN WORKER`, and after its work `effect TOKEN WORKER`. Short appends
-are atomic, so the file is one order of all of them, and it is evaluated as a store that checks fencing tokens would: an
-effect of an attempt counts unless a later attempt of its scheduled time has begun, or the time has had its effect.
+Each run appends to a shared sink file: `begin TOKEN WORKER` first, and `effect TOKEN WORKER` after its work. Short
+appends are atomic, so the file is a total order. It is evaluated like a store that checks fencing tokens: an attempt's
+effect counts unless a later attempt for that scheduled time has begun, or the time already has an effect.
 """
 
 from __future__ import annotations
@@ -27,32 +27,32 @@ NEVER_RAN = (types_pb2.LAUNCH_STATE_MISSED, types_pb2.LAUNCH_STATE_SKIPPED)
 
 
 def command(sink: str, work: str = "") -> list[str]:
-    """A job's command: begin, `work` in shell, effect."""
+    """Build a job command that writes `begin`, runs the shell code `work`, and writes `effect`."""
     line = '"$LAUNCH_TOKEN $LAUNCH_WORKER"'
     say = f"echo begin {line} >> {sink}", work, f"echo effect {line} >> {sink}"
     return ["/bin/sh", "-c", "; ".join(part for part in say if part)]
 
 
 def time_text(time: Time) -> str:
-    """For people."""
+    """Format a job and scheduled time for messages."""
     return f"{time[0]} at {time[1] / 1_000:.3f}"
 
 
 @dataclass
 class Sink:
-    """What a store that checks tokens makes of the lines."""
+    """The sink's lines, evaluated as by a store that checks fencing tokens."""
 
     begun: dict[Time, list[tuple[int, str]]] = field(default_factory=dict)
     """Attempts with their workers, in the order in which they began."""
     effects: dict[Time, int] = field(default_factory=dict)
     """The attempt whose effect counted."""
     fenced: list[str] = field(default_factory=list)
-    """Effects that were refused: of an attempt that was given up, or of a time that had its effect."""
+    """Rejected effects: from a superseded attempt, or for a time that already had an effect."""
     problems: list[str] = field(default_factory=list)
-    """What must never be."""
+    """Invariant violations."""
 
     def take(self, line: str) -> None:
-        """Takes the next line in."""
+        """Process the next line."""
         parts = line.split()
         if len(parts) != 3 or parts[0] not in ("begin", "effect"):
             self.problems.append(f"a line that no run writes: {line!r}")
@@ -75,7 +75,7 @@ class Sink:
 
 
 def read_sink(text: str) -> Sink:
-    """All lines of the file."""
+    """Evaluate the contents of a sink file."""
     sink = Sink()
     for line in text.splitlines():
         sink.take(line)
@@ -84,20 +84,20 @@ def read_sink(text: str) -> Sink:
 
 @dataclass(frozen=True, slots=True)
 class Expected:
-    """What is asked of one job."""
+    """The guarantees expected of one job."""
 
     job_id: str
     never: bool
     """Its retry policy is `never`."""
     every_s: int = 1
     is_whole: bool = False
-    """It catches up and retries until each of its times has had its effect."""
+    """The job catches up and retries until every scheduled time has an effect."""
 
 
 def check(
     jobs: Iterable[Expected], launches: Sequence[types_pb2.Launch], sink: Sink, from_s: int, until_s: int
 ) -> list[str]:
-    """Everything that is wrong; the times from `from_s` up to, not including, `until_s` are accounted for."""
+    """Return all violations. Every scheduled time in [`from_s`, `until_s`) must be accounted for."""
     problems = list(sink.problems)
     entries = Counter((launch.job_id, launch.scheduled_at_unix_ms) for launch in launches)
     problems += [f"{time_text(time)} has {count} entries" for time, count in entries.items() if count > 1]
@@ -141,7 +141,7 @@ def _check_time(time: Time, job: Expected, launch: types_pb2.Launch | None, sink
 
 
 def stats(launches: Iterable[types_pb2.Launch], sink: Sink) -> str:
-    """How much happened."""
+    """Summarize the launch states and effects."""
     states = Counter(types_pb2.LaunchState.Name(launch.state).removeprefix("LAUNCH_STATE_") for launch in launches)
     text = ", ".join(f"{count} {name.lower()}" for name, count in sorted(states.items()))
     again = sum(len(begun) > 1 for begun in sink.begun.values())

@@ -1,4 +1,4 @@
-"""Drives CronControl over the real state machine, with clocks that the test moves."""
+"""Drive CronControl over the real state machine with a manual clock."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ START_MS = 1_767_268_800_000
 
 
 def every_second(**fields: Any) -> CronJobSpec:
-    """A job that is due every second."""
+    """Build a job that is due every second."""
     return CronJobSpec(**{"id": "tick", "schedule": "* * * * * *", "command": ("true",), **fields})
 
 
 class CronHarness:
-    """One cluster: a log, and the controller of whoever leads.
+    """A simulated cluster: a log and the current leader's controller.
 
-    With `hold` set, proposals wait in `held`; otherwise they are applied at once, in order.
+    While `hold` is set, proposals wait in `held`. Otherwise they are applied immediately, in order.
     """
 
     def __init__(self, *specs: CronJobSpec, workers: tuple[str, ...] = ("w1", "w2", "w3")) -> None:
@@ -62,7 +62,7 @@ class CronHarness:
         self.wake: Monotonic | None = None
         self.on_changes: Callable[[tuple[Change, ...]], None] = lambda changes: None
         self.report_gather_s = 0.0
-        """Reports do not wait for each other, unless a test is about that."""
+        """Reports are not batched unless a test sets this."""
         self.accept(bootstrap_cluster=command_pb2.BootstrapCluster(cluster_id="c1", shards=1))
         for worker in workers:
             self.add_worker(worker)
@@ -73,12 +73,12 @@ class CronHarness:
     # The log
 
     def accept(self, **operation: Any) -> None:
-        """Applies a command of somebody else; it must not be refused."""
+        """Apply a command from outside the controller and assert that it is accepted."""
         result = self.apply(command_pb2.Command(cause="test", **operation))
         assert result.HasField("applied"), result
 
     def apply(self, command: command_pb2.Command) -> command_pb2.CommandResult:
-        """Appends a command to the log; the leader's controller sees what it did."""
+        """Append a command to the log and notify the leader's controller of the changes."""
         transition = apply(self.state, command, self.state.index + 1, self.clock.wall_ms())
         validate(transition.state)
         validate_step(self.state, transition.state)
@@ -88,21 +88,21 @@ class CronHarness:
         return transition.result
 
     def add_worker(self, name: str, incarnation: str = "1") -> None:
-        """Registers a worker and admits it."""
+        """Register and activate a worker."""
         node = types_pb2.Node(id=name, incarnation=incarnation, weight=1.0, grpc_address=f"{name}:1")
         self.accept(register_node=command_pb2.RegisterNode(node=node))
         self.accept(activate_node=command_pb2.ActivateNode(node_id=name, incarnation=incarnation))
 
     def suspect(self, name: str, incarnation: str = "1") -> None:
-        """The masters do not hear a worker."""
+        """Mark a worker as suspect."""
         self.accept(suspect_node=command_pb2.SuspectNode(node_id=name, incarnation=incarnation, reason="test"))
 
     def expire(self, name: str, incarnation: str = "1") -> None:
-        """A worker's lease ended."""
+        """Expire a worker's lease."""
         self.accept(expire_node=command_pb2.ExpireNode(node_id=name, incarnation=incarnation, reason="test"))
 
     def assign(self, job_id: str, *workers: str) -> None:
-        """Gives a job its owner and backups."""
+        """Assign a job's owner and backups."""
         assignment = command_pb2.AssignJobs.Assignment(
             job_id=job_id, owner=workers[0] if workers else "", backups=workers[1:]
         )
@@ -111,9 +111,9 @@ class CronHarness:
     # The leader
 
     def lead(self, dispatch_timeout_s: float = 5.0, catch_up_per_s: float = 10.0, commit_ahead_s: float = 0.0) -> None:
-        """A new leader begins; what the old one had not decided is forgotten.
+        """Start a new leader, discarding the old leader's pending proposals.
 
-        Launches are committed when they are due, unless a test is about that.
+        Launches are committed at their due time unless `commit_ahead_s` is set.
         """
         self.held.clear()
         settings = CronSettings(
@@ -125,12 +125,12 @@ class CronHarness:
         self.advance(0)
 
     def feed(self, event: Event) -> None:
-        """Gives the controller an event and does what it wants."""
+        """Deliver an event to the controller and execute its actions."""
         if self.control is not None:
             self._do(self.control.on_event(self.clock.monotonic(), self.clock.wall_ms(), event))
 
     def advance(self, seconds: float) -> None:
-        """Lets time pass; the controller is called when it asked to be."""
+        """Advance the clock, waking the controller at the times it requested."""
         end = self.clock.monotonic() + seconds
         while self.control is not None and self.wake is not None and self.wake < end:
             self.clock.advance(max(0.0, self.wake - self.clock.monotonic()))
@@ -141,12 +141,12 @@ class CronHarness:
         self.tick()
 
     def tick(self) -> None:
-        """Calls the controller now."""
+        """Wake the controller now."""
         if self.control is not None:
             self._do(self.control.on_advance(self.clock.monotonic(), self.clock.wall_ms()))
 
     def release(self, *, lose: bool = False, result_first: bool = False) -> None:
-        """Ends the oldest held proposal: applied, or lost with an unknown outcome."""
+        """Finish the oldest held proposal: apply it, or with `lose` report an unknown outcome."""
         propose = self.held.popleft()
         if lose:
             self.feed(ProposalEnded(propose.token, None, OutcomeUnknown("the leader changed")))
@@ -183,7 +183,7 @@ class CronHarness:
     # The workers
 
     def open_session(self, node_id: str, *launches: session_pb2.LaunchReport, session: int = 1) -> None:
-        """A worker says Hello."""
+        """Open a worker's session with a Hello."""
         hello = session_pb2.Hello(node=types_pb2.Node(id=node_id), launches=launches)
         self.feed(SessionOpened(session, hello))
 
@@ -192,11 +192,11 @@ class CronHarness:
         self.feed(SessionClosed(session, node_id))
 
     def report(self, node_id: str, report: session_pb2.LaunchReport, session: int = 1) -> None:
-        """A worker reports."""
+        """Deliver a worker's launch report."""
         self.feed(LaunchReported(session, node_id, report))
 
     def heartbeat(self, node_id: str, *launches: Launch, session: int = 1, slots_free: int | None = None) -> None:
-        """A worker's heartbeat names what it has, and tells how many more it would start where that is given."""
+        """Deliver a heartbeat with the worker's launches and, optionally, its free slots."""
         tokens = [
             session_pb2.LaunchToken(
                 job_id=launch.job_id, scheduled_at_unix_ms=launch.scheduled_at_ms, attempt=launch.attempt
@@ -207,16 +207,16 @@ class CronHarness:
         self.feed(HeartbeatReceived(session, node_id, heartbeat))
 
     def start(self, order: SendLaunch) -> None:
-        """The worker of an order starts it."""
+        """Report a dispatched launch as running."""
         self.report(order.node_id, report_of(order.launch, LaunchState.RUNNING))
 
     def finish(self, order: SendLaunch, state: LaunchState = LaunchState.SUCCEEDED) -> None:
-        """The worker of an order runs it to its end."""
+        """Report a dispatched launch as running and then finished."""
         self.start(order)
         self.report(order.node_id, report_of(order.launch, state))
 
     def decline(self, order: SendLaunch, *, unfit: bool = False, session: int = 1) -> None:
-        """The worker of an order declines it."""
+        """Report a dispatched launch as declined."""
         report = session_pb2.LaunchReport(
             job_id=order.launch.job_id,
             scheduled_at_unix_ms=order.launch.scheduled_at_ms,
@@ -227,28 +227,28 @@ class CronHarness:
         self.report(order.node_id, report, session)
 
     def cancel(self, second: int, job_id: str = "tick", reason: str = "enough") -> None:
-        """Somebody wants a launch to stop."""
+        """Request the cancellation of a launch."""
         at_ms = START_MS + second * 1_000
         cancel = command_pb2.CancelLaunch(job_id=job_id, scheduled_at_unix_ms=at_ms, reason=reason)
         self.accept(cancel_launch=cancel)
 
-    # What is seen
+    # Inspection
 
     def history(self, job_id: str = "tick") -> list[Launch]:
-        """The launches of a job that are kept, by scheduled time."""
+        """Return a job's retained launches, ordered by scheduled time."""
         return [LAUNCHES.of(self.state)[(job_id, at)] for at in LAUNCH_TIMES.of(self.state).get(job_id, ())]
 
     def event_log(self, job_id: str = "tick") -> list[tuple[int, str]]:
-        """The launches as (seconds since the start, state)."""
+        """Return the launches as (seconds since the start, state)."""
         return [((launch.scheduled_at_ms - START_MS) // 1_000, launch.state.name) for launch in self.history(job_id)]
 
     def launch(self, second: int, job_id: str = "tick") -> Launch:
-        """One launch, by its scheduled second since the start."""
+        """Return the launch scheduled `second` seconds after the start."""
         return LAUNCHES.of(self.state)[(job_id, WallMs(START_MS + second * 1_000))]
 
 
 def report_of(launch: Launch, state: LaunchState) -> session_pb2.LaunchReport:
-    """What a worker says of a launch."""
+    """Build a worker's report for a launch."""
     return session_pb2.LaunchReport(
         job_id=launch.job_id,
         scheduled_at_unix_ms=launch.scheduled_at_ms,

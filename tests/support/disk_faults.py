@@ -1,8 +1,8 @@
-"""What happens to the disks of real masters in tests: bits flip, ends are cut off, a disk is full or empty.
+"""Disk faults for real masters: flipped bits, truncated files, and full or wiped disks.
 
-A master whose log was corrupted either says so and ends, or it starts because the corruption looks like a torn write
-behind
-its latest mark (journal.py, rule 6). So it is corrupted only once the others have all that it acknowledged.
+A master with a corrupted log either reports it and exits, or starts because the corruption looks like a torn write
+after its latest mark (journal.py, rule 6). Tests therefore corrupt a log only after the other masters have everything
+that it acknowledged.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from coordinator.raft.storage.files import ADVICE
 from tests.support.small_disk import fill
 
 DISK_S_MAX = 30.0
-"""For a process to start or to end, on a machine that may be busy."""
+"""Time allowed for a process to start or exit on a busy machine."""
 
 
 def wait_end(cluster: LocalCluster, master_id: str) -> str:
-    """Waits until a master has ended by itself with status 1, and returns the one line that says why."""
+    """Wait until a master exits with status 1, and return its one-line error message."""
     process = cluster.process(master_id)
     wait_until(lambda: process.process_id is None, 20.0, f"{master_id} ends")
     assert process.exit_status == 1
@@ -33,21 +33,21 @@ def wait_end(cluster: LocalCluster, master_id: str) -> str:
 
 
 def start(cluster: LocalCluster, master_id: str) -> None:
-    """Starts a master, with a line in its log where this run begins."""
+    """Start a master, marking the start of this run in its log file."""
     with cluster.process(master_id).log.open("a") as log:
         log.write("begins to run\n")
     cluster.start([master_id])
 
 
 def flip(path: Path, place: int) -> None:
-    """Flips a bit."""
+    """Flip one bit of the byte at offset `place`."""
     content = bytearray(path.read_bytes())
     content[place] ^= 1
     path.write_bytes(bytes(content))
 
 
 def corrupt_a_log(directory: Path, rng: random.Random) -> str:
-    """Flips a bit of some segment of a log, or cuts the last one, at a random offset; what was done."""
+    """Flip a random bit in any log segment, or truncate the last one at a random offset. Return a description."""
     segments = sorted(directory.glob("journal-*.log"))
     is_cut = rng.random() < 0.5
     path = segments[-1] if is_cut else rng.choice(segments)
@@ -60,16 +60,16 @@ def corrupt_a_log(directory: Path, rng: random.Random) -> str:
 
 
 def follows(client: ClusterClient, master_id: str) -> bool:
-    """True when a master votes and has applied nearly all that any other one knows to be committed."""
+    """Return whether a master is a voter and has applied nearly everything known to be committed."""
     masters = client.masters.list().masters
     one = next(master for master in masters if master.id == master_id)
     committed = max(master.commit_index for master in masters)
-    # Clients write all the time, and the masters are asked one after the other.
+    # Allow some lag: clients keep writing, and the masters are queried one at a time.
     return one.role in ("follower", "leader") and committed - one.applied_index < 50
 
 
 def start_corrupted(cluster: LocalCluster, master_id: str) -> str:
-    """Starts a master on what is left of its log; follows the advice where it refuses. What it said, if anything."""
+    """Start a master on a corrupted log. If it refuses, follow the error's advice. Return the error, or ""."""
     process, client = cluster.process(master_id), cluster.client()
     start(cluster, master_id)
     said = ""
@@ -87,13 +87,13 @@ def start_corrupted(cluster: LocalCluster, master_id: str) -> str:
 
 
 def empty(directory: Path) -> None:
-    """Removes everything in a directory, which may be a disk."""
+    """Remove a directory's contents but not the directory, which may be a mount point."""
     for path in directory.iterdir():
         shutil.rmtree(path) if path.is_dir() else path.unlink()
 
 
 def fill_until_it_ends(cluster: LocalCluster, master_id: str) -> str:
-    """Fills a master's disk, waits until it has ended because of that, makes room and starts it. What it said."""
+    """Fill a master's disk until it exits, then free the space and restart it. Return its error message."""
     directory = cluster.directory / "data" / master_id
     with cluster.process(master_id).log.open("a") as log:
         log.write("begins to run\n")

@@ -10,39 +10,39 @@ from worker_agent.cron.run_python import LaunchContext
 
 
 def with_context(context: LaunchContext) -> None:
-    """Shows what a launch is told."""
+    """Print the launch context."""
     sys.stdout.write(f"{context.job} {context.scheduled_at} {context.attempt} {context.token} {context.worker}\n")
 
 
 def without_context() -> None:
-    """Takes nothing."""
+    """Print the launch token without taking a context."""
     sys.stdout.write(f"plain {os.environ['LAUNCH_TOKEN']}\n")
 
 
 async def asynchronous(context: LaunchContext) -> None:
-    """Runs on an event loop of its own."""
+    """Print the job name from a coroutine."""
     await asyncio.sleep(0)
     sys.stdout.write(f"async {context.job}\n")
 
 
 def with_default(argv: list[str] | None = None) -> int:
-    """Parses its arguments, as many programs do, and returns its exit status."""
+    """Print the arguments and return an exit status, like a typical `main`."""
     sys.stdout.write(f"arguments {sys.argv[1:] if argv is None else argv}\n")
     return 3
 
 
 def counting() -> int:
-    """Returns what the system would take for 0."""
+    """Return 256, which the operating system would truncate to exit status 0."""
     return 256
 
 
 def affirming() -> bool:
-    """Returns something else than a status."""
+    """Return a value that is not an exit status."""
     return True
 
 
 def failing() -> None:
-    """Raises."""
+    """Raise an exception."""
     raise RuntimeError("the loop broke")
 
 
@@ -50,8 +50,7 @@ NOT_CALLABLE = 1
 
 
 def tell_sink() -> None:
-    """Begins and has its effect, as tests/support/cron_chaos.py has it; the file is the one that its environment
-    names."""
+    """Append `begin` and `effect` lines to the file named by $SINK; see tests/support/cron_chaos.py."""
     with open(os.environ["SINK"], "ab", buffering=0) as sink:
         for verb in ("begin", "effect"):
             sink.write(f"{verb} {os.environ['LAUNCH_TOKEN']} {os.environ['LAUNCH_WORKER']}\n".encode())

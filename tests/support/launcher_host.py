@@ -1,7 +1,7 @@
-"""A process with a launcher in it, to be killed: `python -m tests.support.launcher_host DIRECTORY LEASE_S GRACE_S`.
+"""A launcher process for tests to kill: `python -m tests.support.launcher_host DIRECTORY LEASE_S GRACE_S`.
 
-It takes one order, whose run leaves a child, then says on one line `RUN CHILD WATCHDOG LEASE_END`: three process
-numbers, and when its lease ends. A line on standard input has it stop cleanly.
+It starts one run that spawns a child, then prints `RUN CHILD WATCHDOG LEASE_END`: three process IDs and the time its
+lease ends. A line on standard input stops it cleanly.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ os.write(1, b'%d %d\n' % (os.getpid(), child.pid))
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
 while True: time.sleep(1)
 """
-"""The child is in a session of its own, and the first process does not end when it is asked."""
+"""A program that ignores SIGTERM and starts its child in a separate session."""
 
 
 def order() -> session_pb2.LaunchDispatch:
-    """The order for it."""
+    """Build the dispatch that runs TREE."""
     return session_pb2.LaunchDispatch(
         launch=types_pb2.Launch(job_id=KEY.job_id, scheduled_at_unix_ms=KEY.scheduled_at_ms, attempt=KEY.attempt),
         spec=types_pb2.CronJobSpec(id=KEY.job_id, command=[sys.executable, "-S", "-c", TREE], timeout_s=600.0),
@@ -36,12 +36,12 @@ def order() -> session_pb2.LaunchDispatch:
 
 
 async def main(directory: Path, lease_s: float, grace_s: float) -> None:
-    """Runs until a line comes."""
+    """Run until a line arrives on standard input."""
     clock = SystemClock()
     launcher = Launcher(directory, WorkerSettings(id="w1"), "w1", clock, lambda report: None, lease_grace_s=grace_s)
     await launcher.start()
     lease_end = Monotonic(clock.monotonic() + lease_s)
-    # As the agent does it: again and again, and the latest counts.
+    # Set the lease repeatedly, as the agent does. The latest value applies.
     launcher.set_lease_end(clock.monotonic())
     launcher.set_lease_end(lease_end)
     await launcher.launch(order())

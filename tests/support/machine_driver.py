@@ -1,4 +1,4 @@
-"""Drives the replicated state machine in tests: numbers the entries, checks every invariant after each one."""
+"""Drive the replicated state machine, numbering the entries and checking every invariant after each one."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ START_MS = WallMs(1_700_000_000_000)
 
 
 def late_enough(command: command_pb2.Command, time_ms: WallMs) -> WallMs:
-    """The time, or the first at which the scheduled time that the command decides may be decided."""
+    """Return `time_ms`, advanced if necessary until the command may decide its scheduled time."""
     decided_ms = command.commit_launch.scheduled_at_unix_ms or command.record_no_launch.scheduled_at_unix_ms
     if command.commit_launch.trigger == types_pb2.LAUNCH_TRIGGER_MANUAL:
         return time_ms
@@ -21,9 +21,9 @@ def late_enough(command: command_pb2.Command, time_ms: WallMs) -> WallMs:
 
 
 class MachineDriver:
-    """One master's machine. `run` takes the fields of Command.
+    """One master's state machine. `run` takes the fields of Command.
 
-    Time goes on by a second with each entry, and to a scheduled time that is decided when that is far ahead.
+    Each entry advances time by a second, or further if it decides a scheduled time that is far ahead.
     """
 
     def __init__(self) -> None:
@@ -31,7 +31,7 @@ class MachineDriver:
         self.time_ms = START_MS
 
     def run(self, request_id: str = "", cause: str = "test", **operation: object) -> Transition:
-        """Applies one command and checks what must hold."""
+        """Apply one command and check the invariants."""
         command = command_pb2.Command(request_id=request_id, cause=cause, **operation)  # type: ignore[arg-type]
         self.time_ms = late_enough(command, WallMs(self.time_ms + 1_000))
         transition = apply(self.state, command, self.state.index + 1, self.time_ms)
@@ -41,13 +41,13 @@ class MachineDriver:
         return transition
 
     def accept(self, **operation: object) -> Transition:
-        """Applies one command that must not be refused."""
+        """Apply one command and assert that it is accepted."""
         transition = self.run(**operation)  # type: ignore[arg-type]
         assert transition.result.WhichOneof("outcome") == "applied", transition.result
         return transition
 
     def refuse(self, **operation: object) -> command_pb2.Refusal:
-        """Applies one command that must be refused, and must change nothing but index and time."""
+        """Apply one command and assert that it is refused, changing only the index and time."""
         before = self.state
         transition = self.run(**operation)  # type: ignore[arg-type]
         assert transition.result.WhichOneof("outcome") == "refusal", transition.result
@@ -61,25 +61,25 @@ class MachineDriver:
         return transition.result.refusal
 
     def bootstrap(self, shards: int = 4, replicas: int = 2) -> None:
-        """Makes the cluster."""
+        """Bootstrap the cluster."""
         settings = types_pb2.Settings(replicas=replicas)
         self.accept(bootstrap_cluster=command_pb2.BootstrapCluster(cluster_id="c1", shards=shards, settings=settings))
 
     def add_worker(self, name: str, incarnation: str = "1", zone: str = "", weight: float = 1.0) -> None:
-        """Registers a worker and admits it."""
+        """Register and activate a worker."""
         node = types_pb2.Node(id=name, incarnation=incarnation, zone=zone, weight=weight, grpc_address=f"{name}:1")
         self.accept(register_node=command_pb2.RegisterNode(node=node))
         self.accept(activate_node=command_pb2.ActivateNode(node_id=name, incarnation=incarnation))
 
     def assign(self, shard_id: int, *replicas: str, is_initialized: bool = True) -> None:
-        """Gives a shard its first replicas, which make their stores at once; the first one is the primary."""
+        """Assign a shard's initial replicas, primary first, and by default mark the shard initialized."""
         assignment = command_pb2.AssignShards.Assignment(shard_id=shard_id, replicas=replicas)
         self.accept(assign_shards=command_pb2.AssignShards(assignments=[assignment]))
         if is_initialized:
             self.form(shard_id)
 
     def form(self, *shard_ids: int) -> None:
-        """Every replica of these shards has made its store."""
+        """Mark shards as initialized, meaning that every replica has created its store."""
         initialized = [
             command_pb2.InitializeShards.Initialized(shard_id=shard_id, epoch=self.shard(shard_id).epoch)
             for shard_id in shard_ids
@@ -87,13 +87,13 @@ class MachineDriver:
         self.accept(initialize_shards=command_pb2.InitializeShards(shards=initialized))
 
     def finish_split_merge(self, move_id: int) -> tuple[int, ...]:
-        """The shards of a split or a merge are sealed; what it makes."""
+        """Finish a split or merge as if its shards were sealed. Return the IDs of the new shards."""
         epochs = [self.shard(shard_id).epoch for shard_id in self.state.moves[move_id].shard_ids]
         self.accept(finish_split_merge=command_pb2.FinishSplitMerge(move_id=move_id, expected_epochs=epochs))
         return self.state.ended_moves[move_id].created_shard_ids
 
     def start_move(self, shard_id: int, source: str, target: str, kind: types_pb2.MoveKind.ValueType) -> int:
-        """Starts a move at the shard's current epoch; its id."""
+        """Start a move at the shard's current epoch and return its ID."""
         command = command_pb2.StartMove(
             shard_id=shard_id,
             source=source,
@@ -105,5 +105,5 @@ class MachineDriver:
         return self.accept(start_move=command).result.applied.created_ids[0]
 
     def shard(self, shard_id: int) -> Shard:
-        """The shard as it is now."""
+        """Return the shard's current record."""
         return self.state.shards[shard_id]

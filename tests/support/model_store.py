@@ -1,8 +1,8 @@
-"""A shard's store in memory: the same behaviour as worker_agent/storage/store.py, and a power that can be lost.
+"""An in-memory shard store for simulations. It behaves like worker_agent/storage/store.py and can lose power.
 
-For simulations. tests/property/test_store.py shows that both agree. It is written the simple way on purpose: one effect
-after the other, nothing kept that can be counted but the digest. Its whole state is one immutable value; `lose_power`
-goes back to the last one that was synced.
+tests/property/test_store.py checks that the two agree. The model is deliberately simple: it applies one effect at a
+time and caches no derived values except the digest. Its state is one immutable value, and `lose_power` reverts to the
+last synced one.
 """
 
 from __future__ import annotations
@@ -45,14 +45,14 @@ from worker_agent.storage.rows import TOMBSTONES_DROPPED_MAX
 from worker_agent.storage.store import DEFAULT_SETTINGS, REQUESTS_EXPIRED_MAX, StoreSettings
 
 User = tuple[int, bytes]
-"""Stored hash and name: the order of the store."""
+"""A user's stored hash and name, which define the store's order."""
 Place = tuple[int, bytes, bytes]
-"""The same and a key or a request id."""
+"""A `User` followed by a key or request ID."""
 
 
 @dataclass(frozen=True, slots=True)
 class ModelState:
-    """All that a store keeps."""
+    """The complete state of a store."""
 
     shard_id: int
     lo: int
@@ -81,13 +81,13 @@ class ModelState:
         return self.log[self.last].epoch if self.last > self.applied else self.applied_epoch
 
     def rows(self) -> Iterator[tuple[Place, int, bytes | None]]:
-        """Place, version and value of everything, in order."""
+        """Yield the place, version and value of every row, in order."""
         for user in sorted(self.entries):
             for key, (version, value) in sorted(self.entries[user].items()):
                 yield (*user, key), version, value
 
     def with_row(self, place: Place, row: tuple[int, bytes | None] | None) -> ModelState:
-        """With this row there; None for without."""
+        """Return the state with the row at `place` set, or deleted if `row` is None."""
         user, key = place[:2], place[2]
         keys = self.entries.get(user, immutables.Map())
         digest = self.digest
@@ -100,24 +100,24 @@ class ModelState:
 
 
 class ModelStore:
-    """`Store` in memory. While `is_full`, writes raise StoreFull; once `corruption` is set, everything raises it."""
+    """An in-memory `Store`. Writes raise StoreFull while `is_full`; operations raise `corruption` once it is set."""
 
     def __init__(
         self, shard_id: int, lo: int, hi: int, settings: StoreSettings = DEFAULT_SETTINGS,
         state: ModelState | None = None,
     ) -> None:  # fmt: skip
-        """Empty, or with the state of another one's disk."""
+        """Create an empty store, or reopen the `state` returned by another store's `disk`."""
         self._settings = settings
         self._state = self._durable = state or ModelState(shard_id, lo, hi)
         self.is_full = False
         self.corruption: CorruptData | None = None
 
     def disk(self, *, has_power: bool = True) -> ModelState:
-        """What another store that opens the files now would find; without power only what was synced."""
+        """Return the state that reopening the files would find. After a power loss, only synced data remains."""
         return self._state if has_power else self._durable
 
     def lose_power(self) -> None:
-        """Forgets what was not synced, as the store does that is opened after a power cut."""
+        """Discard unsynced changes, as reopening the real store after a power loss does."""
         self._state = self._durable
 
     def _write(self, state: ModelState, *, sync: bool = True) -> None:
@@ -289,13 +289,13 @@ class ModelStore:
         return ModelReader(self)
 
     def close(self) -> None:
-        """What was applied is then on disk too."""
+        """Sync everything that was applied."""
         self._durable = self._state
 
 
 @dataclass(frozen=True, slots=True)
 class ModelReader:
-    """`Reader` of a model."""
+    """A `Reader` for a ModelStore."""
 
     store: ModelStore
 
@@ -379,7 +379,7 @@ def _remember(state: ModelState, user: bytes, request_id: bytes, version: int, t
 
 
 def _drop_tombstones(state: ModelState, before: ModelState) -> ModelState:
-    """New ones at once, then the first of the old ones."""
+    """Drop all new tombstones and the first TOMBSTONES_DROPPED_MAX old ones."""
     known = {(place, version) for place, version, _ in before.rows()}
     tombstones = [(place, version) for place, version, value in state.rows() if value is None]
     old = [place for place, version in tombstones if (place, version) in known]
@@ -390,12 +390,12 @@ def _drop_tombstones(state: ModelState, before: ModelState) -> ModelState:
 
 
 def split_model(parent: ModelStore, children: Sequence[tuple[int, int, int]]) -> list[ModelStore]:
-    """Children with shard id, lo and hi, of a sealed parent, as worker_agent/storage/split_merge.py makes them."""
+    """Split a sealed parent into (shard ID, lo, hi) children, like worker_agent/storage/split_merge.py."""
     return [merge_models([parent], child) for child in children]
 
 
 def merge_models(parents: Sequence[ModelStore], child: tuple[int, int, int]) -> ModelStore:
-    """One child of sealed parents."""
+    """Build one child from sealed parents."""
     shard_id, lo, hi = child
     for parent in parents:
         parent.apply(parent.position().last, keeps_tombstones=False)

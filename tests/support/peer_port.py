@@ -1,4 +1,4 @@
-"""What tests say to the peer port of a real master."""
+"""Frames that tests send to a real master's peer port."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from coordinator.raft.transport.frames import PROTOCOL_VERSION, pack
 
 
 def hello(from_id: str, to_id: str, cluster_name: str) -> bytes:
-    """What a master says first."""
+    """Build the hello frame that opens a peer connection."""
     said = peer_pb2.PeerHello(
         protocol_version=PROTOCOL_VERSION, from_id=from_id, to_id=to_id, cluster_name=cluster_name, incarnation="test"
     )

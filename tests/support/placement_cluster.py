@@ -1,4 +1,4 @@
-"""A cluster on paper for tests of the planner: states made by hand, and plans carried out at once, move by move."""
+"""A model cluster for planner tests, with hand-built states and moves that complete instantly."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ NOW_MS = WallMs(1_700_000_000_000)
 
 
 def worker(name: str, zone: str = "", weight: float = 1.0, state: NodeState = NodeState.ACTIVE) -> Node:
-    """A worker that has stood as it does for a day."""
+    """Build a worker that has been in `state` for a day."""
     since_ms = WallMs(NOW_MS - 86_400_000)
     drained = state is NodeState.DRAINING
     return Node(id=name, zone=zone, weight=weight, state=state, state_since_ms=since_ms, drain_requested=drained)
 
 
 def cluster(workers: Iterable[Node], shards: int = 16, replicas: int = 2, paused: bool = False) -> State:
-    """Workers, and shards of equal range that nobody holds yet."""
+    """Build a state with these workers and unassigned shards of equal size."""
     ranges = [(number * HASH_SPACE // shards, (number + 1) * HASH_SPACE // shards) for number in range(shards)]
     return State(
         time_ms=NOW_MS,
@@ -39,12 +39,12 @@ def cluster(workers: Iterable[Node], shards: int = 16, replicas: int = 2, paused
 
 
 def named(count: int, zones: int = 0) -> list[Node]:
-    """Workers w1, w2, ..., in turn in `zones` zones."""
+    """Build workers w1, w2, ..., spread round-robin over `zones` zones."""
     return [worker(f"w{number}", f"z{number % zones}" if zones else "") for number in range(1, count + 1)]
 
 
 def assigned(state: State, planner: Planner) -> State:
-    """The state once the first workers are assigned."""
+    """Return the state after the initial assignment."""
     shards = dict(state.shards)
     for shard_id, names in planner.assign_initial(state):
         in_sync = tuple(sorted(names))
@@ -53,7 +53,7 @@ def assigned(state: State, planner: Planner) -> State:
 
 
 def with_shard(state: State, shard_id: int, *in_sync: str, absent: tuple[str, ...] = (), moved_ms: int = 0) -> State:
-    """The state with one shard held by the workers that are named, the first one its primary."""
+    """Return the state with one shard placed on the named workers, primary first."""
     shard = replace(
         state.shards[shard_id],
         epoch=5,
@@ -67,18 +67,18 @@ def with_shard(state: State, shard_id: int, *in_sync: str, absent: tuple[str, ..
 
 
 def with_node(state: State, node: Node) -> State:
-    """The state with one worker's record put or replaced."""
+    """Return the state with one worker's record added or replaced."""
     return replace(state, nodes=state.nodes.set(node.id, node))
 
 
 def with_jobs(state: State, *jobs: CronJob | str) -> State:
-    """The state with these jobs; a name stands for a new job."""
+    """Return the state with these jobs added. A string creates a job with that ID."""
     made = [CronJob(CronJobSpec(job, "* * * * *")) if isinstance(job, str) else job for job in jobs]
     return JOBS.with_rows(state, JOBS.of(state).update({job.id: job for job in made}))
 
 
 def with_job_decisions(state: State, planner: Planner) -> State:
-    """The state once the planner's decisions about jobs are carried out."""
+    """Return the state after applying the planner's job assignments."""
     jobs = dict(JOBS.of(state))
     for job_id, owner, backups in place_jobs(planner, state):
         jobs[job_id] = replace(jobs[job_id], owner=owner, backups=backups)
@@ -86,7 +86,7 @@ def with_job_decisions(state: State, planner: Planner) -> State:
 
 
 def lose(state: State, name: str, node: Node) -> State:
-    """The state once a worker has fallen out: as the machine does it, its record becomes `node`."""
+    """Return the state after losing a worker, as the state machine would. Its record becomes `node`."""
     shards = dict(state.shards)
     for shard in state.shards.values():
         others = tuple(other for other in shard.in_sync if other != name)
@@ -98,7 +98,7 @@ def lose(state: State, name: str, node: Node) -> State:
 
 
 def running(state: State, move: PlannedMove) -> State:
-    """The state once a planned move has been started."""
+    """Return the state after a planned move starts."""
     started = Move(state.next_move_id, move.shard_id, move.source, move.target, move.kind, MovePhase.COPYING)
     return replace(
         state,
@@ -109,7 +109,7 @@ def running(state: State, move: PlannedMove) -> State:
 
 
 def done(state: State, move: PlannedMove, now_ms: WallMs) -> State:
-    """The state once a planned move has ended: its final effect, as the machine's phases add up to it."""
+    """Return the state after a planned move completes, with the net effect of all its phases."""
     shard = state.shards[move.shard_id]
     assert shard.epoch == move.expected_epoch, f"{move} was decided on another epoch than {shard}"
     in_sync = set(shard.in_sync)
@@ -136,17 +136,17 @@ def done(state: State, move: PlannedMove, now_ms: WallMs) -> State:
 
 
 def loads(state: State) -> Counter[str]:
-    """Copies by worker."""
+    """Count the replicas per worker."""
     return Counter(name for shard in state.shards.values() for name in shard.in_sync)
 
 
 def primaries(state: State) -> Counter[str]:
-    """Primaries by worker."""
+    """Count the primaries per worker."""
     return Counter(shard.primary for shard in state.shards.values())
 
 
 def check_plan(state: State, plan: Plan, settings: PlacementSettings) -> None:
-    """Asserts what every plan must keep: one move per shard, targets that may receive, budgets, no copy lost."""
+    """Assert the plan invariants: one move per shard, eligible targets, budgets respected, and no replica lost."""
     shard_ids = [move.shard_id for move in plan.moves]
     assert len(shard_ids) == len(set(shard_ids)), "two moves for one shard"
     assert not set(shard_ids) & set(state.move_of_shard), "a shard that moves already is moved again"
@@ -168,7 +168,7 @@ def _check_copies(moves: list[PlannedMove], settings: PlacementSettings) -> None
 
 
 def check_move(state: State, move: PlannedMove) -> None:
-    """Asserts that the machine would accept the move, and that it leaves enough copies."""
+    """Assert that the state machine would accept the move and that enough replicas remain."""
     shard = state.shards[move.shard_id]
     assert move.reason
     assert move.expected_epoch == shard.epoch
@@ -191,7 +191,7 @@ def check_move(state: State, move: PlannedMove) -> None:
 def settle(
     state: State, planner: Planner, settings: PlacementSettings, rounds_max: int = 400
 ) -> tuple[State, list[PlannedMove]]:
-    """Carries out what the budgets let start, in rounds half a dwell time apart, until nothing is planned or waits."""
+    """Execute the startable moves in rounds half a cooldown apart, until none are planned or deferred."""
     now_ms = NOW_MS
     all_moves: list[PlannedMove] = []
     for _ in range(rounds_max):

@@ -1,4 +1,4 @@
-"""A cluster that a test plays: masters that say where the shards are, workers that serve them, and a client."""
+"""A fake cluster: masters that serve the shard map, workers that serve the shards, and a real client."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.scripted_masters import ScriptedMaster, masters
 
 @dataclass(slots=True)
 class World:
-    """What the played masters say."""
+    """The cluster state that the fake masters report."""
 
     addresses: dict[str, str]
     shards: list[types_pb2.Shard]
@@ -39,7 +39,7 @@ class World:
         return cluster_pb2.ListShardsResponse(shards=self.shards, generation=self.generation)
 
     def move(self, primary: str, shard: int = 0) -> None:
-        """Another primary, decided by the masters."""
+        """Change a shard's primary in the masters' shard map."""
         self.generation += 1
         self.shards[shard].primary = primary
         self.shards[shard].epoch += 1
@@ -47,7 +47,7 @@ class World:
 
 @dataclass(slots=True)
 class Cluster:
-    """Workers, what masters say of them, and a client."""
+    """The fake workers, the masters' view of them, and a client."""
 
     world: World
     master: ScriptedMaster
@@ -65,7 +65,7 @@ class Cluster:
 
 @asynccontextmanager
 async def cluster(*hosts: PlayedHost, settings: StateSettings | None = None) -> AsyncIterator[Cluster]:
-    """A client of a cluster whose masters say what the workers' shards say of themselves."""
+    """Run a fake cluster whose shard map is derived from the hosts' shards."""
     async with played_workers(*hosts, settings=settings) as workers:
         shards: dict[int, types_pb2.Shard] = {}
         for worker in workers:
@@ -87,7 +87,7 @@ def one_shard() -> PlayedHost:
 
 
 def two_replicas() -> tuple[PlayedHost, PlayedHost]:
-    """One shard on two workers with the same rows, the first one primary."""
+    """Build two hosts that share one shard's rows. The first is the primary."""
     rows = Rows()
     second = PlayedShard(rows, node_id="w2")
     second.is_primary = second.is_serving = False
@@ -95,7 +95,7 @@ def two_replicas() -> tuple[PlayedHost, PlayedHost]:
 
 
 def promote(cluster_: Cluster, to: int, *, told: bool = True) -> None:
-    """The other worker becomes primary; the masters say so when `told`."""
+    """Make worker number `to` the primary. Update the masters' shard map only if `told`."""
     for index, worker in enumerate(cluster_.workers):
         [shard] = worker.host.shards
         shard.is_primary = shard.is_serving = index == to

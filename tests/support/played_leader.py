@@ -1,4 +1,4 @@
-"""A master for tests of the worker: a real gRPC server whose answers the test decides."""
+"""A fake master for worker tests: a real gRPC server whose responses the test controls."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from grpc import aio
 from coordinator.api.v1 import session_pb2, session_pb2_grpc
 
 WAIT_S = 10.0
-"""How long a test waits for something that should happen within a fraction of it."""
+"""A generous timeout for events that should happen quickly."""
 
 
 class PlayedSession:
@@ -20,7 +20,7 @@ class PlayedSession:
     def __init__(self, hello: session_pb2.Hello, context: Any) -> None:
         self.hello = hello
         self.grants = True
-        """False for a leader that has gone silent."""
+        """Set to False to simulate a leader that has gone silent."""
         self.answers_goodbye = True
         self.ended = asyncio.Event()
         self._context = context
@@ -29,13 +29,13 @@ class PlayedSession:
         self._writing = asyncio.Lock()
 
     async def say(self, **message: Any) -> None:
-        """Sends one message to the worker."""
-        # A stream takes one write at a time; the test and the grants are two writers.
+        """Send one message to the worker."""
+        # A stream allows one write at a time, and both the test and the lease grants write to it.
         async with self._writing:
             await self._context.write(session_pb2.OpenResponse(**message))
 
     async def next(self, kind: str) -> Any:
-        """The next message of that kind from the worker; others before it are dropped."""
+        """Return the worker's next message of this kind, discarding any others before it."""
         async with asyncio.timeout(WAIT_S):
             while True:
                 message = await self._messages.get()
@@ -43,17 +43,17 @@ class PlayedSession:
                     return getattr(message, kind)
 
     def finish(self) -> None:
-        """Ends the stream from the leader's side."""
+        """End the stream from the leader's side."""
         self._finish.set()
 
     async def run(self, requests: AsyncIterator[session_pb2.OpenRequest]) -> None:
-        """Takes messages in until the worker or the test ends the stream."""
+        """Read messages until the worker or the test ends the stream."""
         reader = asyncio.create_task(self._read(requests))
         finish = asyncio.create_task(self._finish.wait())
         try:
             await asyncio.wait({reader, finish}, return_when=asyncio.FIRST_COMPLETED)
             if reader.done():
-                # A fault of the test's own side must not look like a leader that hung up.
+                # Raise errors in the fake itself, so that they do not look like a leader disconnecting.
                 reader.result()
         finally:
             self.ended.set()
@@ -72,15 +72,15 @@ class PlayedSession:
 
 
 class PlayedMaster(session_pb2_grpc.SessionServiceServicer):
-    """A master at a free port; it leads unless `redirect_to` is set."""
+    """A fake master on a free port. It acts as the leader unless `redirect_to` is set."""
 
     def __init__(self, master_id: str = "m1") -> None:
         self.master_id = master_id
         self.address = ""
         self.redirect_to: str | None = None
-        """host:port of the leader, empty for "nobody leads"; None when this master leads."""
+        """The leader's host:port, "" if there is no leader, or None if this master leads."""
         self.refusal = ""
-        """Why every Hello is answered with a final Farewell; empty when none is."""
+        """If set, every Hello is answered with a final Farewell that gives this reason."""
         self.cluster_id = "c-1"
         self.lease_s = 10.0
         self.heartbeat_s = 0.1
@@ -88,7 +88,7 @@ class PlayedMaster(session_pb2_grpc.SessionServiceServicer):
         self._server: aio.Server | None = None
 
     async def start(self, address: str = "127.0.0.1:0") -> str:
-        """Listens; returns its address."""
+        """Start listening and return the address."""
         server = aio.server(options=(("grpc.so_reuseport", 0),))
         session_pb2_grpc.add_SessionServiceServicer_to_server(self, server)
         port = server.add_insecure_port(address)
@@ -98,13 +98,13 @@ class PlayedMaster(session_pb2_grpc.SessionServiceServicer):
         return self.address
 
     async def stop(self) -> None:
-        """Ends every stream at once, as a kill does."""
+        """Abort all streams, as if the process were killed."""
         if self._server is not None:
             server, self._server = self._server, None
             await server.stop(None)
 
     async def session(self) -> PlayedSession:
-        """The next session that a worker opens, after its Welcome."""
+        """Wait for the next session that has been sent its Welcome."""
         async with asyncio.timeout(WAIT_S):
             return await self._sessions.get()
 

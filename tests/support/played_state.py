@@ -1,4 +1,4 @@
-"""Workers that a test plays: shards in memory, whose log and leases the test commands, behind the real StateService."""
+"""Fake workers: the real StateService over in-memory shards whose logs and leases the test controls."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from worker_agent.storage.interface import Reader, StateItem, UserSize
 
 
 class Rows:
-    """What a shard has applied: the Reader of a dict."""
+    """A shard's applied rows, as a dict-backed Reader."""
 
     def __init__(self) -> None:
         self.users_of: dict[str, dict[str, StateItem]] = {}
@@ -32,7 +32,7 @@ class Rows:
         self.sequence = 0
 
     def apply(self, payload: bytes) -> int:
-        """Applies the next record; its version."""
+        """Apply the next record and return its version."""
         effects = replication_pb2.Effects.FromString(payload)
         self.sequence += 1
         rows = self.users_of.setdefault(effects.user, {})
@@ -85,7 +85,7 @@ class Rows:
 
 
 class PlayedShard:
-    """A shard in memory. Writes are applied in the next turn of the event loop, or by the test when `is_held`."""
+    """An in-memory shard. Writes are applied on the next event loop iteration, or by the test if `is_held`."""
 
     def __init__(
         self, rows: Rows, shard_id: int = 1, *, lo: int = 0, hi: int = HASH_SPACE, node_id: str = "w1"
@@ -131,7 +131,7 @@ class PlayedShard:
         return self.is_serving and self.has_lease
 
     async def has_barriers(self, count: int) -> None:
-        """Returns once so many reads stand behind a barrier."""
+        """Wait until `count` reads have reached a barrier."""
         while self.barriers < count:
             self._has_barrier.clear()
             await self._has_barrier.wait()
@@ -156,14 +156,14 @@ class PlayedShard:
         return future
 
     def apply_next(self) -> None:
-        """Commits and applies the oldest record."""
+        """Commit and apply the oldest record."""
         payload, future = self.submitted.popleft()
         version = self.rows.apply(payload)
         if not future.done():
             future.set_result(version)
 
     def stop_serving(self, error: CoordinatorError, *, is_primary: bool = True) -> None:
-        """Ends what is in flight with this error."""
+        """Stop serving and fail the writes in flight with `error`."""
         self.is_serving, self.is_primary = False, is_primary
         while self.submitted:
             self.submitted.popleft()[1].set_exception(error)
@@ -173,14 +173,14 @@ class PlayedShard:
 
 
 class PlayedHost:
-    """The shards of a played worker."""
+    """The shards of a fake worker."""
 
     def __init__(self, *shards: PlayedShard) -> None:
         self.shards = list(shards)
         self.elsewhere = Elsewhere()
         self._waiting: list[asyncio.Future[None]] = []
         self.waits = asyncio.Event()
-        """Set once somebody waits for a change."""
+        """Set while a caller is waiting for a change."""
 
     def locate(self, key_hash: int) -> HostedShard | Elsewhere:
         return next((shard for shard in self.shards if shard.lo <= key_hash < shard.hi), self.elsewhere)
@@ -192,7 +192,7 @@ class PlayedHost:
         await future
 
     def tell(self) -> None:
-        """Something has changed."""
+        """Wake the callers that are waiting for a change."""
         waiting, self._waiting = self._waiting, []
         self.waits.clear()
         for future in waiting:
@@ -207,11 +207,11 @@ class PlayedWorker:
         self.node_id = node_id
         self.host = host
         self.calls: list[tuple[str, str]] = []
-        """Method and status of each call that ended."""
+        """The method and status of each finished call."""
         self.service = StateService(host, settings or StateSettings(), node_id, None)
         self.core = self.service.core
         self.asked: list[str] = []
-        """Kinds of the operations that clients and other workers asked for, one by one or many at once."""
+        """The kind of each operation requested by clients or other workers, whether single or batched."""
         start = self.service._operations.start
 
         def started(operation: state_pb2.Operation, deadline_s: float, hint: ShardHint = NO_HINT) -> Started:
@@ -229,7 +229,7 @@ class PlayedWorker:
         return Endpoint(self.node_id, self.address)
 
     async def stop(self) -> None:
-        """Cuts all connections at once, as a kill does."""
+        """Drop all connections, as if the process were killed."""
         await self.server.stop(None)
         await self.service.close()
 
@@ -238,7 +238,7 @@ class PlayedWorker:
 async def played_workers(
     *hosts: PlayedHost, settings: StateSettings | None = None
 ) -> AsyncIterator[list[PlayedWorker]]:
-    """Workers w1, w2 and so on, one for each host, that answer."""
+    """Run one fake worker per host, named w1, w2 and so on."""
     workers = [PlayedWorker(f"w{number}", host, settings) for number, host in enumerate(hosts, 1)]
     for worker in workers:
         await worker.server.start()

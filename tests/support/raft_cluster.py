@@ -18,14 +18,14 @@ CLUSTER_NAME = "test"
 
 
 async def until(condition: Callable[[], object], seconds: float = 10.0) -> None:
-    """Returns once the condition holds; fails after the deadline."""
+    """Wait until the condition holds, or raise TimeoutError."""
     async with asyncio.timeout(seconds):
         while not condition():  # noqa: ASYNC110 - conditions of several masters, without one event
             await asyncio.sleep(0.002)
 
 
 class Cluster:
-    """Masters that can be stopped and started again on their directories."""
+    """Masters that can be stopped and restarted from their directories."""
 
     def __init__(self, directory: Path, settings: RaftSettings, machine: Machine) -> None:
         self.directory = directory
@@ -40,7 +40,7 @@ class Cluster:
         self.nodes: dict[str, RaftNode] = {}
 
     def make(self, id: str, cluster_name: str = CLUSTER_NAME) -> RaftNode:
-        """A node that is not started."""
+        """Create a node without starting it."""
         return RaftNode(
             self_id=id,
             masters=self.masters,
@@ -52,18 +52,18 @@ class Cluster:
         )
 
     async def start(self, *ids: str) -> None:
-        """Starts masters; all of them without an argument."""
+        """Start the given masters (default: all)."""
         for id in ids or IDS:
             self.nodes[id] = self.make(id)
             await self.nodes[id].start()
 
     async def stop(self, *ids: str) -> None:
-        """Stops masters, which say no goodbye to each other; all of them without an argument."""
+        """Stop the given masters (default: all) without notifying their peers."""
         for id in ids or tuple(self.nodes):
             await self.nodes.pop(id).stop()
 
     async def leader(self) -> RaftNode:
-        """The leader, once all that run agree on it and are ready."""
+        """Wait until all running masters are ready and agree on a leader, and return it."""
         await until(
             lambda: (
                 any(node.is_leader for node in self.nodes.values())
@@ -74,12 +74,12 @@ class Cluster:
         return next(node for node in self.nodes.values() if node.is_leader)
 
     async def followers(self) -> list[RaftNode]:
-        """All but the leader."""
+        """Return all running masters except the leader."""
         leader = await self.leader()
         return [node for node in self.nodes.values() if node is not leader]
 
     async def agree(self) -> None:
-        """Waits until all that run have applied the same."""
+        """Wait until all running masters have the same applied index, and assert that their states match."""
         await until(lambda: len({node.status().applied_index for node in self.nodes.values()}) == 1)
         assert len({node.state for node in self.nodes.values()}) == 1
 
@@ -88,7 +88,7 @@ class Cluster:
 async def cluster(
     directory: Path, settings: RaftSettings | None = None, machine: Machine = MACHINE
 ) -> AsyncIterator[Cluster]:
-    """A cluster of three; it is started, and stopped at the end."""
+    """Run a three-master cluster for the duration of the block."""
     made = Cluster(directory, settings or RaftSettings(), machine)
     try:
         await made.start()

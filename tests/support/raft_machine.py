@@ -1,6 +1,6 @@
-"""A tiny state machine for tests of the consensus: it remembers every payload with index and time.
+"""A minimal state machine for consensus tests. It records every payload with its index and time.
 
-The payloads live in `State.cluster_id`, one line each, so that State needs no field for tests.
+Payloads are stored in `State.cluster_id`, one per line, so that State needs no test-only field.
 """
 
 from __future__ import annotations
@@ -14,21 +14,21 @@ from coordinator.model.errors import CorruptData
 from coordinator.raft import Machine
 
 POISON = "raise"
-"""A command with this cause makes `apply` raise, which no machine may."""
+"""A command with this cause makes `apply` raise, which a real state machine must never do."""
 
 
 def command(cause: str) -> command_pb2.Command:
-    """A command that is known by its cause."""
+    """Build a command identified by its cause."""
     return command_pb2.Command(cause=cause, barrier=command_pb2.Barrier())
 
 
 def applied(state: State) -> list[str]:
-    """Causes of the commands in the order of their application; barriers are left out."""
+    """Return the causes of the applied commands in order, excluding barriers."""
     return [line.split(" ")[2] for line in state.cluster_id.splitlines() if not line.endswith(" barrier")]
 
 
 def times(state: State) -> list[int]:
-    """Times of the commands."""
+    """Return the times of the applied commands."""
     return [int(line.split(" ")[1]) for line in state.cluster_id.splitlines()]
 
 

@@ -1,6 +1,6 @@
-"""Masters without sockets or waiting: real Consensus, PySyncObj, journal and snapshots, in virtual time.
+"""Masters in virtual time without sockets, using the real Consensus, PySyncObj, journal and snapshots.
 
-Messages travel as real frames, in order per link, when the test says so; a cut link loses what is on it.
+Messages are real frames, delivered in order per link when the test asks. Cutting a link drops its frames in flight.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ STEP_S = 0.01
 
 
 class InlineExecutor(Executor):
-    """Runs at once."""
+    """An executor that runs each call synchronously."""
 
     def submit(self, fn: Any, /, *args: Any, **kwargs: Any) -> Future[Any]:
         future: Future[Any] = Future()
@@ -62,7 +62,7 @@ class MemoryLinks(Transport):  # type: ignore[misc]
         return not self._network.is_linked(self.self_id, node.id)
 
     def receive(self, from_id: str, frame: bytes) -> None:
-        """Hands over one frame."""
+        """Deliver one frame."""
         message = to_message(parse(frame[4:]))
         assert message is not None
         self._onMessageReceived(self.nodes[from_id], message)
@@ -74,16 +74,16 @@ class MemoryLinks(Transport):  # type: ignore[misc]
         return self._network.election_timeouts_s.get(id, math.inf)
 
     def connected(self, id: str) -> None:
-        """The link to a peer is up."""
+        """Report that the link to a peer is up."""
         self._onNodeConnected(self.nodes[id])
 
     def disconnected(self, id: str) -> None:
-        """The link to a peer is down."""
+        """Report that the link to a peer is down."""
         self._onNodeDisconnected(self.nodes[id])
 
 
 class Network:
-    """Some masters, their links and their time. Use through `network`."""
+    """A set of masters with their links and clocks. Create one with `network`."""
 
     def __init__(
         self, directory: Path, ids: tuple[str, ...], settings: RaftSettings, seed: int, protections: Protections
@@ -96,9 +96,9 @@ class Network:
         self.masters: dict[str, Consensus] = {}
         self.links: dict[str, MemoryLinks] = {}
         self.election_timeouts_s: dict[str, float] = {}
-        """The setting of each master, as peers are told it."""
+        """Each master's minimum election timeout, as advertised to its peers."""
         self.disks: dict[str, str] = {}
-        """Names of the masters' disks, where a test gives them any."""
+        """The masters' disk IDs, if the test sets any."""
         self.now_s = 1_000.0
         self._seed = seed
         self._lives: Counter[str] = Counter()
@@ -108,7 +108,7 @@ class Network:
             self.start(id)
 
     def start(self, id: str, membership: Membership | None = None) -> Consensus:
-        """Starts a master on what its directory holds."""
+        """Start a master from the contents of its directory."""
         directory = self.directory / id
         directory.mkdir(exist_ok=True)
         self._lives[id] += 1
@@ -134,7 +134,7 @@ class Network:
         return self.masters[id]
 
     def stop(self, id: str) -> None:
-        """Ends a master as a kill does: no goodbye, and what is on its links is lost."""
+        """Stop a master as if it were killed: peers get no goodbye, and frames in flight are lost."""
         self.masters.pop(id).close()
         for other in self.masters:
             self._drop(id, other)
@@ -142,14 +142,14 @@ class Network:
                 self.links[other].disconnected(id)
 
     def cut(self, one: str, other: str) -> None:
-        """Cuts a link."""
+        """Cut a link."""
         self._cut.add(frozenset((one, other)))
         self._drop(one, other)
         self.links[one].disconnected(other)
         self.links[other].disconnected(one)
 
     def repair(self, one: str, other: str) -> None:
-        """Repairs a link."""
+        """Restore a link."""
         self._cut.discard(frozenset((one, other)))
         self.links[one].connected(other)
         self.links[other].connected(one)
@@ -159,22 +159,22 @@ class Network:
         self.queue(other, one).clear()
 
     def is_linked(self, one: str, other: str) -> bool:
-        """True while both run and the link is up."""
+        """Return whether both masters are running and their link is up."""
         return {one, other} <= self.masters.keys() and frozenset((one, other)) not in self._cut
 
     def queue(self, from_id: str, to_id: str) -> deque[bytes]:
-        """What is on its way; a test may look at it, and take from it."""
+        """Return a link's frames in flight, which a test may inspect or remove."""
         return self._queues.setdefault((from_id, to_id), deque())
 
     def deliver(self) -> None:
-        """Delivers what is on its way now, and what that causes."""
+        """Deliver frames, including the responses they cause, until none are in flight."""
         while any(self._queues.values()):
             for (from_id, to_id), queue in list(self._queues.items()):
                 if queue:
                     self.links[to_id].receive(from_id, queue.popleft())
 
     def turn(self, seconds: float = STEP_S) -> None:
-        """Lets time pass, steps every master and delivers everything."""
+        """Advance time, step every master and deliver all frames."""
         self.now_s += seconds
         for id in sorted(self.masters):
             self.clocks[id].advance(seconds)
@@ -182,14 +182,14 @@ class Network:
         self.deliver()
 
     def run(self, condition: Callable[[], object], seconds: float = 5.0) -> None:
-        """Turns until the condition holds; fails after so much virtual time."""
+        """Step until the condition holds. Fail after `seconds` of virtual time."""
         end_s = self.now_s + seconds
         while not condition():
             assert self.now_s < end_s, f"not within {seconds:g} s of virtual time"
             self.turn()
 
     def elect(self) -> str:
-        """Turns until somebody leads and all that run know it."""
+        """Step until all running masters agree on a leader, and return its ID."""
         self.run(self._agrees_on_leader)
         found = self.leader()
         assert found is not None
@@ -200,19 +200,19 @@ class Network:
         return found is not None and all(master.leader_id == found for master in self.masters.values())
 
     def leader(self) -> str | None:
-        """The master that leads whole in the highest term."""
+        """Return the ready leader with the highest term, if any."""
         leading = [(master.term, id) for id, master in self.masters.items() if master.is_ready_leader]
         return max(leading)[1] if leading else None
 
     def propose(self, id: str, cause: str) -> list[tuple[command_pb2.CommandResult | None, int]]:
-        """Proposes at a master; the outcome appears in the list."""
+        """Propose a command on a master. Return a list that will receive the outcome."""
         outcome: list[tuple[command_pb2.CommandResult | None, int]] = []
         payload = command(cause).SerializeToString()
         self.masters[id].propose(payload, lambda result, reason: outcome.append((result, reason)))
         return outcome
 
     def commit(self, id: str, cause: str) -> int:
-        """Proposes and waits for the commit; the index."""
+        """Propose a command, wait for its commit and return its index."""
         outcome = self.propose(id, cause)
         self.run(lambda: outcome)
         result, reason = outcome[0]
@@ -229,7 +229,7 @@ def network(
     seed: int = 1,
     protections: Protections | None = None,
 ) -> Iterator[Network]:
-    """A network whose time is PySyncObj's time while the block runs."""
+    """Create a network and make PySyncObj use its virtual clock for the duration of the block."""
     real = pysyncobj.syncobj.monotonicTime
     made: list[Network] = []
     pysyncobj.syncobj.monotonicTime = lambda: made[0].now_s if made else 1_000.0

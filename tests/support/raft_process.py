@@ -1,8 +1,10 @@
-"""One master's consensus as a process of its own, for tests that kill it: `python -m tests.support.raft_process SPEC`.
+"""One RaftNode in its own process, for tests that kill it: `python -m tests.support.raft_process SPEC`.
 
-SPEC is JSON: id, directory, ports by id. Commands come as lines on standard input and are answered by lines:
-`propose CAUSE` with `ok CAUSE`, `failed CAUSE` (definite) or `unknown CAUSE`; `status` with `status LEADER APPLIED`;
-`applied` with `applied CAUSE...`.
+SPEC is a JSON object with `id`, `directory` and `ports` (by master ID). Each line on standard input gets a reply:
+
+- `propose CAUSE`: `ok CAUSE`, `failed CAUSE` (definite) or `unknown CAUSE`
+- `status`: `status LEADER APPLIED`
+- `applied`: `applied CAUSE...`
 """
 
 from __future__ import annotations
@@ -20,13 +22,13 @@ from tests.support.raft_machine import MACHINE, applied, command
 
 
 def answer(line: str) -> None:
-    """Writes one line at once."""
+    """Write and flush one line."""
     sys.stdout.write(line + "\n")
     sys.stdout.flush()
 
 
 async def propose(node: RaftNode, cause: str) -> None:
-    """Proposes and tells the outcome."""
+    """Propose a command and print the outcome."""
     try:
         await node.propose(command(cause), 3.0)
         answer(f"ok {cause}")
@@ -35,7 +37,7 @@ async def propose(node: RaftNode, cause: str) -> None:
 
 
 async def main() -> None:
-    """Runs until standard input ends."""
+    """Run until standard input is closed."""
     spec = json.loads(sys.argv[1])
     masters = tuple(
         MasterSettings(id, "127.0.0.1:1", f"127.0.0.1:{port}", "127.0.0.1:2") for id, port in spec["ports"].items()

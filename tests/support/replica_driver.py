@@ -1,7 +1,7 @@
-"""A few replica machines of one shard with stores in memory, moved by hand; for unit tests that look at every step.
+"""Step one shard's replica machines by hand, with in-memory stores, for unit tests that inspect every step.
 
-Store operations are done when the test says so (`work`), messages travel when it says so (`deliver`); `settle` does
-both until nothing is left to do, `pass_time` lets the clocks of all run and the machines wake when they asked for it.
+`work` performs store operations and `deliver` delivers messages. `settle` does both until nothing is left. `pass_time`
+advances all clocks and wakes each machine at the time it requested.
 """
 
 from __future__ import annotations
@@ -48,11 +48,11 @@ from worker_agent.storage.interface import Digest
 SHARD = 7
 TIMES = ReplicaSettings()
 PROMISE_S = TIMES.replica_lease_s * TIMES.lease_margin
-"""So long who gave a lease holds off after it."""
+"""How long a replica that granted a lease waits before treating it as expired."""
 
 
 def perform(store: SimStore | ModelStore, operation: StoreOperation) -> StoreDone:
-    """Does one operation of the store."""
+    """Perform one store operation."""
     digest: Digest | None = None
     match operation:
         case SeeEpoch(epoch):
@@ -87,35 +87,35 @@ class Node:
         self.name = name
         self.store = store
         self.rate = rate
-        """Seconds that its clock counts in one."""
+        """Clock speed, in local seconds per real second."""
         self.has_session = True
         self.is_stuck = False
-        """Its disk hangs: nothing that it is asked for ends."""
+        """The disk hangs, so no store operation completes."""
         self.holds_chunks = False
-        """Chunks of a copy are not read yet, as by the throttle."""
+        """Defer reads of copy chunks, as the throttle would."""
         self.queue: deque[StoreOperation] = deque()
         self.actions: list[ReplicaAction] = []
-        """Everything but store operations and messages, in order."""
+        """All actions except store operations and messages, in order."""
         self.replica = self._make()
         self.next_wake: Monotonic | None = None
 
     @property
     def now(self) -> Monotonic:
-        """By its own clock."""
+        """The time on this node's clock."""
         return Monotonic(self.rate * self.cluster.now)
 
     def _make(self) -> Replica:
         return Replica(self.name, SHARD, TIMES, lambda now: self.has_session, self.now, self.cluster.protections)
 
     def restart(self, view: ShardView) -> None:
-        """A new process with what is on disk."""
+        """Restart the replica from its store, as a new process would."""
         self.queue.clear()
         self.cluster.drop(self.name)
         self.replica = self._make()
         self.assign(view)
 
     def assign(self, view: ShardView) -> None:
-        """A view of the shard arrives; the first one of a machine with the position of its store."""
+        """Deliver a shard view. A machine's first view also carries its store position."""
         is_first = self.replica.epoch == 0 and self.replica.state == "new"
         self.feed(Assigned(view, self.store.position() if is_first else None))
         if is_first:
@@ -124,12 +124,12 @@ class Node:
                     self.feed(PeerConnected(other))
 
     def feed(self, event: ReplicaEvent) -> list[ReplicaAction]:
-        """An event; returns what came of it."""
+        """Deliver an event and return the resulting actions."""
         step = self.replica.on_event(self.now, event)
         return self._take(step.actions, step.next_wake)
 
     def advance(self) -> list[ReplicaAction]:
-        """Time has passed."""
+        """Wake the replica at the current time and return its actions."""
         step = self.replica.on_advance(self.now)
         return self._take(step.actions, step.next_wake)
 
@@ -147,7 +147,7 @@ class Node:
         return list(actions)
 
     def work(self, count: int = 1_000_000) -> int:
-        """Does store operations that were asked for; returns how many."""
+        """Perform up to `count` queued store operations and return how many ran."""
         done = 0
         held: list[StoreOperation] = []
         while self.queue and done < count and not self.is_stuck:
@@ -167,12 +167,12 @@ class Node:
         return done
 
     def submit(self, token: int, register: str = "a", value: str | None = None) -> list[ReplicaAction]:
-        """A write of a client."""
+        """Submit a client write."""
         return self.feed(Submit(token, payload_of(register, value or f"v{token}", f"r{token}")))
 
     @property
     def settled(self) -> dict[int, Settle]:
-        """What became of submits and barriers."""
+        """The outcomes of submits and barriers, by token."""
         return {action.token: action for action in self.actions if isinstance(action, Settle)}
 
     @property
@@ -182,20 +182,20 @@ class Node:
 
 
 class Cluster:
-    """Some nodes and what is on its way between them."""
+    """A set of nodes and the messages in flight between them."""
 
     def __init__(self, *names: str, protections: Protections | None = None) -> None:
         self.now = Monotonic(100.0)
         self.protections = protections or Protections()
         self.cuts: set[tuple[str, str]] = set()
-        """(opener, other) of streams that are not open."""
+        """The broken streams, as (opener, other)."""
         self.mail: deque[tuple[str, SendToPeer]] = deque()
         self.nodes: dict[str, Node] = {}
         for name in names:
             self.add(name)
 
     def add(self, name: str, store: SimStore | None = None, rate: float = 1.0) -> Node:
-        """Another worker."""
+        """Add a worker."""
         node = self.nodes[name] = Node(self, name, store or SimStore(), rate)
         for other in self.nodes.values():
             if other is not node and other.replica.state != "new":
@@ -203,12 +203,12 @@ class Cluster:
         return node
 
     def view(self, epoch: int, primary: str, *in_sync: str, joining: tuple[str, ...] = (), **more: object) -> ShardView:
-        """The shard as the primary has it; `of` makes it another's."""
+        """Build the primary's view of the shard. `assign` adapts it for the other replicas."""
         everybody = tuple(sorted({primary, *in_sync}))
         return ShardView(SHARD, 0, 1 << 64, epoch, ReplicaRole.PRIMARY, primary, everybody, joining, **more)  # type: ignore[arg-type]
 
     def assign(self, view: ShardView, *names: str) -> None:
-        """Tells workers what the shard is now; all of its replicas when none is named."""
+        """Send a shard view to the named workers (default: all of its replicas)."""
         for name in names or (*view.in_sync, *view.joining):
             role = ReplicaRole.JOINING if name in view.joining else ReplicaRole.IN_SYNC
             role = ReplicaRole.PRIMARY if name == view.primary else role
@@ -230,7 +230,7 @@ class Cluster:
             self.nodes[name].assign(own)
 
     def form(self, primary: str, *others: str) -> Node:
-        """A new shard that serves."""
+        """Initialize a new shard and return its primary once it is serving."""
         self.assign(self.view(1, primary, *others, is_initialized=False))
         self.settle()
         self.assign(self.view(1, primary, *others))
@@ -239,24 +239,24 @@ class Cluster:
         return self.nodes[primary]
 
     def post(self, sender: str, action: SendToPeer) -> None:
-        """A message sets out; its bytes are taken at once, as they are sent."""
+        """Queue a message, unless its stream is broken."""
         opener = (action.node_id, sender) if action.is_response else (sender, action.node_id)
         if opener not in self.cuts:
             self.mail.append((sender, action))
 
     def cut(self, opener: str, other: str) -> None:
-        """A stream breaks, with all that is on its way."""
+        """Break a stream and drop its messages in flight."""
         self.cuts.add((opener, other))
         self._lose(lambda up, down: (up, down) == (opener, other))
         self.nodes[opener].feed(PeerLost(other))
 
     def repair(self, opener: str, other: str) -> None:
-        """A stream is open again."""
+        """Reopen a stream."""
         self.cuts.discard((opener, other))
         self.nodes[opener].feed(PeerConnected(other))
 
     def drop(self, name: str) -> None:
-        """A process ended: its streams end, and open again."""
+        """Simulate a process exit by breaking its streams and reopening them."""
         self._lose(lambda up, down: name in (up, down))
         for other, node in self.nodes.items():
             if other != name and (other, name) not in self.cuts and node.replica.state != "new":
@@ -270,7 +270,7 @@ class Cluster:
         self.mail = deque((sender, action) for sender, action in self.mail if not is_lost(*of(sender, action)))
 
     def deliver(self, count: int = 1_000_000) -> list[tuple[str, str, replication_pb2.ShardMessage]]:
-        """Messages on their way arrive; returns (from, to, message) of them."""
+        """Deliver up to `count` messages and return them as (from, to, message)."""
         arrived: list[tuple[str, str, replication_pb2.ShardMessage]] = []
         while self.mail and len(arrived) < count:
             sender, action = self.mail.popleft()
@@ -279,7 +279,7 @@ class Cluster:
         return arrived
 
     def settle(self) -> None:
-        """Messages and store operations until there are none."""
+        """Deliver messages and perform store operations until none remain."""
         for _ in range(10_000):
             moved = len(self.deliver())
             moved += sum(node.work() for node in self.nodes.values())
@@ -288,7 +288,7 @@ class Cluster:
         raise AssertionError("it never comes to rest")
 
     def pass_time(self, seconds: float) -> None:
-        """Lets time pass, with everything that happens in it."""
+        """Advance time, processing every wake-up, message and store operation on the way."""
         end = self.now + seconds
         self.settle()
         while self.now < end:

@@ -1,9 +1,8 @@
-"""When a cron expression is due, found by looking at every second or minute of real time: slow, simple, and without
-anything of coordinator/control/.
+"""A brute-force oracle for cron due times that checks every second or minute of real time.
 
-It has its own reading of the fields and its own form of the rules where clocks change. Set times: a job is due at the
-first real moment at which the clock shows, or has just gone past, a matching local time that it has never shown or gone
-past before. Intervals: at each real moment whose local time matches.
+It is independent of coordinator/control/, with its own field parser and its own statement of the rules for clock
+changes. A fixed-time job is due at the first real instant when the clock reaches or skips a matching local time that it
+has not reached or skipped before. An interval job is due at every real instant whose local time matches.
 """
 
 from __future__ import annotations
@@ -29,11 +28,11 @@ class Fields:
     months: frozenset[int]
     weekdays: frozenset[int]
     both_days: bool
-    """True when day and weekday must both match, which is so when one of them begins with a star."""
+    """True if both day and weekday must match, which is the case when either field starts with a star."""
     is_interval: bool
 
     def match(self, local: datetime) -> bool:
-        """True when the local time is one of the expression's."""
+        """Return whether a local time matches the expression."""
         if local.second not in self.seconds or local.minute not in self.minutes or local.hour not in self.hours:
             return False
         if local.month not in self.months:
@@ -43,7 +42,7 @@ class Fields:
 
 
 def read(expression: str) -> Fields:
-    """The fields of an expression of stars, numbers, names, ranges, lists and steps."""
+    """Parse an expression made of stars, numbers, names, ranges, lists and steps."""
     texts = expression.upper().split()
     texts = ["0", *texts] if len(texts) == 5 else texts
     second, minute, hour, day, month, weekday = (
@@ -80,13 +79,15 @@ def _number(text: str) -> int:
 
 
 class Walk:
-    """Real time from one second to another in equal steps, with what clocks show. The first step is only the beginning:
-    there must be no change of clocks less than a repeated stretch before it."""
+    """A range of real time in equal steps, with the local time at each step.
+
+    The first step only sets the starting point. It must not fall within a repeated interval after a clock change.
+    """
 
     def __init__(self, zone: ZoneInfo, start_s: int, end_s: int, step_s: int) -> None:
         step = timedelta(seconds=step_s)
         self.moments: list[tuple[int, datetime, list[datetime]]] = []
-        """Each step after the first: its second, what clocks show, and what they go past or show for the first time."""
+        """For each later step: its Unix time, its local time, and the local times first reached or skipped there."""
         newest = datetime.fromtimestamp(start_s, zone).replace(tzinfo=None)
         for second in range(start_s + step_s, end_s + 1, step_s):
             local = datetime.fromtimestamp(second, zone).replace(tzinfo=None)
@@ -97,7 +98,7 @@ class Walk:
             self.moments.append((second, local, new))
 
     def due(self, fields: Fields) -> list[int]:
-        """The due seconds."""
+        """Return the due times in Unix seconds."""
         match = fields.match
         if fields.is_interval:
             return [second for second, local, _ in self.moments if match(local)]
@@ -105,8 +106,10 @@ class Walk:
 
 
 def changes_of(zone: ZoneInfo, from_year: int, to_year: int) -> list[int]:
-    """The first seconds of new offsets, from the beginning of one year to the end of another. No offset of these years
-    lasts less than a month (Ramadan in Morocco), so one look a week is enough."""
+    """Return the first second of each new UTC offset in the given years, inclusive.
+
+    Weekly sampling is enough, because the shortest offset in these years lasts a month (Ramadan in Morocco).
+    """
     found = []
     moment = round(datetime(from_year, 1, 1, tzinfo=UTC).timestamp())
     end = round(datetime(to_year + 1, 1, 1, tzinfo=UTC).timestamp())

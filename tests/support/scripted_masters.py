@@ -1,4 +1,4 @@
-"""Real gRPC servers that answer as a test's script says, to see what the client makes of it."""
+"""Real gRPC servers with scripted responses, for testing the client."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from coordinator.runtime.grpc_errors import ErrorInterceptor
 
 Answer = Any
 Script = Callable[[Any], Answer]
-"""From a request to a message, to a list of messages for a stream, to an exception to raise, or None to hang."""
+"""Maps a request to a response, a list of responses for a stream, an exception to raise, or None to hang."""
 
 
 class ScriptedMaster(grpc.GenericRpcHandler):
-    """One master that notes the requests and answers by script."""
+    """A master that records requests and responds from a script."""
 
     def __init__(self, script: Script) -> None:
         self.script = script
@@ -65,7 +65,7 @@ class ScriptedMaster(grpc.GenericRpcHandler):
 
 @asynccontextmanager
 async def masters(*scripts: Script) -> AsyncIterator[list[ScriptedMaster]]:
-    """Servers, one for each script."""
+    """Run one server per script."""
     running: list[tuple[ScriptedMaster, aio.Server]] = []
     try:
         for script in scripts:
@@ -82,11 +82,11 @@ async def masters(*scripts: Script) -> AsyncIterator[list[ScriptedMaster]]:
 
 
 def always(answer: Answer) -> Script:
-    """A script with one answer for everything."""
+    """Build a script that always gives the same response."""
     return lambda request: answer
 
 
 def in_turn(*answers: Answer) -> Script:
-    """A script that gives its answers one after the other, the last one for ever."""
+    """Build a script that gives the responses in order and then repeats the last."""
     left = list(answers)
     return lambda request: left.pop(0) if len(left) > 1 else left[0]

@@ -1,4 +1,4 @@
-"""Small disks for tests of what happens when one is full."""
+"""Small tmpfs mounts for disk-full tests."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ DISK_BYTES = 8 << 20
 
 @contextmanager
 def small_disk(directory: Path, size_bytes: int = DISK_BYTES) -> Iterator[None]:
-    """A disk of this size at this place; skips the test where the system does not allow that."""
+    """Mount a small disk at `directory`, or skip the test if mounting is not allowed."""
     with small_disk_or_none(directory, size_bytes) as problem:
         if problem:
             pytest.skip(problem)
@@ -26,7 +26,7 @@ def small_disk(directory: Path, size_bytes: int = DISK_BYTES) -> Iterator[None]:
 
 @contextmanager
 def small_disk_or_none(directory: Path, size_bytes: int = DISK_BYTES) -> Iterator[str]:
-    """The same; where the system does not allow that there is a mere directory, and why."""
+    """Mount a small disk and yield "". If mounting is not allowed, leave a plain directory and yield the reason."""
     directory.mkdir(parents=True)
     problem = _mount(directory, size_bytes)
     try:
@@ -37,7 +37,7 @@ def small_disk_or_none(directory: Path, size_bytes: int = DISK_BYTES) -> Iterato
 
 
 def _mount(directory: Path, size_bytes: int) -> str:
-    """Why not; empty when it is mounted."""
+    """Mount a tmpfs. Return the reason for a failure, or "" on success."""
     if sys.platform == "win32" or shutil.which("mount") is None:
         return "needs a system with `mount`"
     options = ["-t", "tmpfs", "-o", f"size={size_bytes}", "tmpfs", str(directory)]
@@ -46,7 +46,7 @@ def _mount(directory: Path, size_bytes: int) -> str:
 
 
 def fill(directory: Path) -> Path:
-    """Takes all room but a few pages, or all of it where others write meanwhile; the file that does."""
+    """Fill the disk to within a few pages, or completely if others write concurrently. Return the ballast file."""
     ballast = directory / "ballast"
     with ballast.open("wb", buffering=0) as file:
         while shutil.disk_usage(directory).free > 16 << 10:

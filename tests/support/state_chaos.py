@@ -1,10 +1,11 @@
-"""Clients that write and read users' state of a real cluster while faults happen to it, and the history they leave.
+"""Clients that read and write user state on a real cluster during faults, and the history that they record.
 
-A register is two keys of one user, which are written and read together, so that half of a write would show. Each value
-is written once, so a read names the write that it saw. The keys change every WINDOW_S, which keeps the histories short
-enough to check; in the end all of them are read once more. Recorded are acknowledged writes, writes whose outcome is
-unknown, what was definitely denied, and reads that answered; stale reads may show anything that was ever written, but
-nothing that was denied.
+A register is two keys of one user that are written and read together, which exposes partial writes. Each value is
+written once, so a read identifies the write it saw. New keys are used every WINDOW_S, which keeps each history short
+enough to check. All registers are read again at the end.
+
+The history records acknowledged writes, writes with an unknown outcome, definitely rejected values, and successful
+reads. A stale read may return any value that was ever written, but never a rejected one.
 """
 
 from __future__ import annotations
@@ -26,25 +27,25 @@ USERS = 12
 PAUSE_S_MAX = 0.02
 CALL_S = 4.0
 HASTY_CALL_S = 0.3
-"""Shorter than a failover: what became of such a write the client does not know."""
+"""Shorter than a failover, so that some writes have an unknown outcome."""
 
 
 @dataclass
 class StateHistory:
-    """What the clients saw."""
+    """The operations that the clients observed."""
 
     operations: list[Operation] = field(default_factory=list)
     denied: dict[bytes, str] = field(default_factory=dict)
     stale: list[tuple[str, bytes | None]] = field(default_factory=list)
     torn: list[str] = field(default_factory=list)
-    """Reads that found another value, or none, in the second key."""
+    """Reads in which the register's two keys disagreed."""
     errors: list[str] = field(default_factory=list)
-    """What patient clients were told, with the time of it."""
+    """The errors that patient clients received, with timestamps."""
     longest_s: float = 0.0
-    """Longest call of a patient client that was answered."""
+    """Duration of the longest successful call by a patient client."""
 
     def problem(self) -> str:
-        """What is wrong with it, for people; empty when nothing is."""
+        """Describe the first violation, or return "" if there is none."""
         if self.torn:
             return f"half of a write was read: {self.torn}"
         for key, value in [*((one.key, one.value) for one in self.operations if not one.is_write), *self.stale]:
@@ -54,7 +55,7 @@ class StateHistory:
         return "" if violation is None else "not linearizable:\n" + "\n".join(str(one) for one in violation)
 
     def stats(self) -> str:
-        """How much was done."""
+        """Summarize the operation counts."""
         writes = [one for one in self.operations if one.is_write]
         unknown = sum(one.returned == float("inf") for one in writes)
         return (
@@ -65,7 +66,7 @@ class StateHistory:
 
 
 class StateClients:
-    """Clients of one cluster, at work until they are stopped; `hasty` of them give up early."""
+    """The clients of one cluster, which run until stopped. The `hasty` ones use a short timeout."""
 
     def __init__(
         self, addresses: list[str], credentials: Credentials | None, seed: int, *, patient: int = 4, hasty: int = 2
@@ -83,17 +84,17 @@ class StateClients:
         self._seed = seed
 
     async def run(self, until: asyncio.Event) -> None:
-        """All of them until the event is set."""
+        """Run all clients until the event is set."""
         await asyncio.gather(*(self._work(number, until) for number in range(len(self._clients))))
 
     async def read_all(self) -> None:
-        """Reads every register that was ever written: what is lost by now shows."""
+        """Read every register that was ever written, to expose lost writes."""
         registers = sorted({one.key for one in self.history.operations if one.is_write})
         for register in registers:
             await self._read(self._clients[0], register, stale=False)
 
     async def close(self) -> None:
-        """Ends their connections."""
+        """Close all clients."""
         await asyncio.gather(*(client.close() for client in self._clients))
 
     def _key(self, rng: random.Random) -> str:

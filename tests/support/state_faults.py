@@ -1,4 +1,4 @@
-"""What happens to the daemons of a real cluster while clients are at work: faults, and what operators do by plan."""
+"""Faults and planned operations to apply to a real cluster while clients are running."""
 
 from __future__ import annotations
 
@@ -20,22 +20,22 @@ from coordinator.dev.local_cluster import LocalCluster, WaitTimeout, wait_until
 from coordinator.model.errors import CoordinatorError
 
 WHOLE_S_MAX = 45.0
-"""From the end of the last fault until every shard has its replicas again."""
+"""Time allowed after the last fault for every shard to be fully replicated again."""
 GUEST = "w9"
-"""A worker beyond those of the configuration, which comes and goes."""
+"""An extra worker, not in the configuration, that joins and leaves."""
 
 log = logging.getLogger(__name__)
 
 
 def small(config: ClusterConfig) -> ClusterConfig:
-    """Sixteen shards that are repaired and balanced soon, so that a minute sees much of it."""
+    """Configure 16 shards with fast repair and rebalancing, so that a one-minute test exercises both."""
     placement = replace(config.placement, shards=16, repair_delay_s=3.0, move_cooldown_s=2.0)
-    # Among so many workers killed at random a shard may be blamed by chance; here that would end the test.
+    # With this many random kills, a shard could be quarantined by chance, which would end the test.
     return replace(config, placement=placement, moves=replace(config.moves, quarantine_workers=0))
 
 
 class Faults:
-    """Does things to the daemons of a cluster; after each all of them run again."""
+    """Injects faults into a cluster's daemons. All daemons are running again after each fault."""
 
     def __init__(self, cluster: LocalCluster, seed: int) -> None:
         self.done: Counter[str] = Counter()
@@ -44,7 +44,7 @@ class Faults:
         self._kinds: list[Callable[[], Awaitable[None]]] = []
 
     async def run(self, seconds: float) -> None:
-        """Every kind in turn, in a random order, until the time is over and each has happened."""
+        """Cycle through the faults in random order until the time is up and each has run at least once."""
         end_s = time.monotonic() + seconds
         while time.monotonic() < end_s or len(self.done) < len(self._every_kind()):
             if not self._kinds:
@@ -79,17 +79,17 @@ class Faults:
         return daemon_id in self._cluster.worker_ids and self._cluster.process(daemon_id).process_id is not None
 
     async def kill_worker(self) -> None:
-        """kill -9, and it comes back after a while."""
+        """Kill -9 a worker and restart it after a delay."""
         await self._kill(self._worker())
 
     async def kill_worker_briefly(self) -> None:
-        """It is back before anybody gives it up."""
+        """Kill a worker and restart it before it is declared dead."""
         worker = self._worker()
         self._cluster.kill(worker)
         self._cluster.start([worker])
 
     async def pause_worker(self) -> None:
-        """It stands still, longer or shorter than its leases."""
+        """Suspend a worker for a time that may be shorter or longer than its leases."""
         process_id = self._cluster.process(self._worker()).process_id
         assert process_id is not None
         os.kill(process_id, signal.SIGSTOP)
@@ -99,13 +99,13 @@ class Faults:
             os.kill(process_id, signal.SIGCONT)
 
     async def restart_worker(self) -> None:
-        """A clean stop and a start."""
+        """Stop a worker cleanly and restart it."""
         worker = self._worker()
         await asyncio.to_thread(self._cluster.stop, [worker])
         self._cluster.start([worker])
 
     async def drain_worker(self) -> None:
-        """An operator empties a worker, and changes their mind after a while."""
+        """Drain a worker, then undrain it after a delay."""
         worker = self._worker()
         async with self.client() as client:
             await retried(lambda: client.nodes.drain(worker))
@@ -113,7 +113,7 @@ class Faults:
             await retried(lambda: client.nodes.undrain(worker))
 
     async def join_or_leave(self) -> None:
-        """A further worker joins, and its share is on its way to it; the next time it is emptied, and leaves."""
+        """Add the guest worker, which starts a rebalance. If it is already running, drain and remove it."""
         if not self._runs(GUEST):
             await asyncio.to_thread(self._cluster.add_worker, GUEST)
             return
@@ -122,7 +122,7 @@ class Faults:
         await asyncio.to_thread(leave, self._cluster, GUEST)
 
     async def change_weight(self) -> None:
-        """A worker is to have half of its share, and then the whole again: shards move to and fro."""
+        """Halve a worker's weight and then restore it, so that shards move away and back."""
         worker = self._worker()
         async with self.client() as client:
             await retried(lambda: client.nodes.set_weight(worker, 0.5))
@@ -130,31 +130,31 @@ class Faults:
             await retried(lambda: client.nodes.set_weight(worker, 1.0))
 
     async def kill_leader(self) -> None:
-        """kill -9 of the leading master."""
+        """Kill -9 the leader and restart it after a delay."""
         await self._kill(await asyncio.to_thread(self._cluster.wait_leader))
 
     async def stop_leader(self) -> None:
-        """A clean stop of the leading master, as in a rolling restart: it is back before the next one is stopped."""
+        """Stop the leader cleanly, restart it and wait until it rejoins, as in a rolling restart."""
         leader = await asyncio.to_thread(self._cluster.wait_leader)
         await asyncio.to_thread(self._cluster.stop, [leader])
         self._cluster.start([leader])
         await asyncio.to_thread(self._cluster.wait_rejoined, leader)
 
     async def kill_worker_and_leader(self) -> None:
-        """Both at once."""
+        """Kill a worker and the leader at the same time."""
         worker = self._worker()
         self._cluster.kill(worker)
         await self._kill(await asyncio.to_thread(self._cluster.wait_leader))
         self._cluster.start([worker])
 
     async def cut_shard(self) -> None:
-        """A shard is cut in two; refused where it moves, or lacks a replica."""
+        """Split a random shard. The masters refuse if it is moving or lacks a replica."""
         async with self.client() as client:
             shards = (await client.shards.list()).shards
             await retried(lambda: client.shards.split(self._rng.choice(shards).id), attempts=2)
 
     async def join_shards(self) -> None:
-        """Two neighbours that the same workers hold become one, where there are such."""
+        """Merge two adjacent shards that are on the same workers, if there are any."""
         async with self.client() as client:
             shards = sorted((await client.shards.list()).shards, key=lambda shard: shard.lo)
             pairs = [pair for pair in itertools.pairwise(shards) if pair[0].in_sync == pair[1].in_sync]
@@ -163,7 +163,7 @@ class Faults:
                 await retried(lambda: client.shards.merge(lower.id, upper.id), attempts=2)
 
     def client(self) -> AsyncClusterClient:
-        """An operator's."""
+        """Create an operator's client."""
         addresses = [master.grpc_address for master in self._cluster.config.masters]
         return AsyncClusterClient(addresses, credentials=self._cluster.credentials())
 
@@ -174,7 +174,7 @@ class Faults:
 
 
 class Operator:
-    """Changes a cluster by plan, one thing at a time; each method returns once that is done and the cluster whole."""
+    """Makes planned changes one at a time. Each method returns once it is done and all shards are replicated."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
@@ -187,13 +187,13 @@ class Operator:
         return sum(worker_id in shard.in_sync for shard in self._shards())
 
     def has_a_worker_join(self) -> None:
-        """A further worker gets its share."""
+        """Add the guest worker and wait until it has its share."""
         self._cluster.add_worker(GUEST)
         wait_until(lambda: self._holds(GUEST), WHOLE_S_MAX, "the new worker has its first shard")
         wait_whole(self._cluster)
 
     def changes_a_weight(self) -> None:
-        """A worker gives half of its shards up."""
+        """Halve a worker's weight, wait for shards to move, and restore it."""
         name = self._cluster.worker_ids[0]
         before = self._holds(name)
         self._client.nodes.set_weight(name, 0.5)
@@ -202,7 +202,7 @@ class Operator:
         self._client.nodes.set_weight(name, 1.0)
 
     def drains_a_worker(self) -> None:
-        """A worker is emptied, and filled again."""
+        """Drain a worker and refill it."""
         name = self._cluster.worker_ids[1]
         self._client.nodes.drain(name)
         wait_until(lambda: not self._holds(name), WHOLE_S_MAX, f"{name} is empty")
@@ -212,7 +212,7 @@ class Operator:
         wait_whole(self._cluster)
 
     def cuts_and_joins(self) -> None:
-        """Every fourth shard is cut in two, and the halves are joined again before balance parts them."""
+        """Split every fourth shard and merge the halves again, with rebalancing paused to keep them together."""
         self._client.change_settings(rebalance_paused=True)
         wait_whole(self._cluster)
         for shard in self._shards()[::4]:
@@ -227,7 +227,7 @@ class Operator:
         self._client.change_settings(rebalance_paused=False)
 
     def restarts_every_worker(self) -> None:
-        """One after the other, the next one once the one before carries its shards again."""
+        """Restart the workers one at a time, waiting until each holds its shards again."""
         for name in self._cluster.worker_ids:
             self._cluster.stop([name])
             self._cluster.start([name])
@@ -235,20 +235,20 @@ class Operator:
             wait_whole(self._cluster)
 
     def restarts_every_master(self) -> None:
-        """One after the other, the leader among them, the next one once the one before takes part again."""
+        """Restart the masters one at a time, including the leader, waiting until each has rejoined."""
         for name in self._cluster.master_ids:
             self._cluster.stop([name])
             self._cluster.start([name])
             self._cluster.wait_rejoined(name)
 
     def has_a_worker_leave(self) -> None:
-        """The further worker is emptied, stopped and let go."""
+        """Drain, stop and remove the guest worker."""
         self._client.nodes.drain(GUEST)
         leave(self._cluster, GUEST)
 
 
 async def retried(call: Callable[[], Awaitable[object]], attempts: int = 5) -> None:
-    """An operator who tries again: leaders change here."""
+    """Retry an operator's call, which may fail during a leader change. Log failures instead of raising."""
     for attempt in range(attempts):
         try:
             await call()
@@ -259,7 +259,7 @@ async def retried(call: Callable[[], Awaitable[object]], attempts: int = 5) -> N
 
 
 def leave(cluster: LocalCluster, worker_id: str) -> None:
-    """Waits until a worker that is to be drained is empty, stops it, and returns once the masters have let it go."""
+    """Wait until a draining worker is empty, stop it, and wait until the masters record that it has left."""
     client = cluster.client()
 
     def is_empty() -> bool:
@@ -275,7 +275,7 @@ def leave(cluster: LocalCluster, worker_id: str) -> None:
 
 
 def unfinished(cluster: LocalCluster) -> list[str]:
-    """Shards that lack a replica, and moves that go on, for people."""
+    """Describe the under-replicated shards and the moves in progress."""
     client = cluster.client()
     replicas = cluster.config.placement.replicas
     shards = [
@@ -288,7 +288,7 @@ def unfinished(cluster: LocalCluster) -> list[str]:
 
 
 def wait_whole(cluster: LocalCluster) -> None:
-    """Returns once every shard has its replicas and nothing moves."""
+    """Wait until every shard is fully replicated and no moves are in progress."""
     left: list[str] = ["not asked yet"]
 
     def look() -> bool:

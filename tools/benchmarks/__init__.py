@@ -1,1 +1,1 @@
-"""Benchmarks: each module NAME.py has `run(emit)`; see `result.py` for what it emits."""
+"""Benchmarks. Each module NAME.py provides `run(emit)`; `result.py` defines the results."""

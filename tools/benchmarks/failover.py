@@ -1,13 +1,13 @@
-"""kill -9 of a worker that takes writes: how long its keys take none, and whether an acknowledged write is lost.
+"""Write unavailability and lost writes after kill -9 of a worker.
 
-Ours at default settings and at the fast ones of cluster.toml, with three workers; Redis Cluster with three masters,
-their replicas, and `cluster-node-timeout` 5000. All the while writes to all keys are sent on a timetable.
+Our cluster has three workers and runs with the default settings and with the fast ones from cluster.toml. Redis Cluster
+has three masters with replicas and `cluster-node-timeout` 5000. Writes to all keys run at a fixed rate throughout.
 
-- `worker_failover_s`: from the kill to the first acknowledged write of a key that the killed process had, and to the
-  time when every watched key (each of another part of the data) has had one. Writes of ours are those of the client
-  that everybody uses; to Redis they are sent straight to the survivors, so it is not charged for its client.
-- `lost_writes`: acknowledged ones that are not there at the end; `failed_requests`: of the timetable, which are not
-  repeated by hand.
+- `worker_failover_s`: time from the kill to the first acknowledged write of a key that the victim held, and until every
+  watched key (each in a different partition) has been written. Our writes use the regular client. Redis writes go
+  directly to the survivors, so that its client's recovery time is not counted.
+- `lost_writes`: acknowledged writes that are missing at the end.
+- `failed_requests`: fixed-rate writes that failed. The benchmark does not retry them.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ FIRST_WRITE_S_MAX = 60.0
 
 @dataclass(frozen=True, slots=True)
 class Size:
-    """How much is measured."""
+    """Workload size."""
 
     numbers: int = 20_000
     writes_per_s: float = 100.0
@@ -48,7 +48,7 @@ QUICK = Size(numbers=2_000, writes_per_s=50.0, faults=2)
 
 
 def fast(config: ClusterConfig) -> ClusterConfig:
-    """The fast setting that cluster.toml documents."""
+    """Apply the fast failover settings documented in cluster.toml."""
     return replace(
         config,
         session=replace(config.session, heartbeat_s=0.2, suspect_s=0.6),
@@ -57,7 +57,7 @@ def fast(config: ClusterConfig) -> ClusterConfig:
 
 
 def run(emit: Emit, size: Size | None = None) -> None:
-    """Measures everything; about eight minutes."""
+    """Run the full benchmark (about eight minutes)."""
     cases: list[tuple[Callable[[Path], FailingSystem], Params]] = [
         (OurSystem, {"setting": "default"}),
         (partial(OurSystem, change=fast), {"setting": "fast"}),
@@ -78,7 +78,7 @@ def run(emit: Emit, size: Size | None = None) -> None:
 
 
 def run_quick(emit: Emit) -> None:
-    """Measures everything with two faults each, in about two minutes."""
+    """Run with two faults per case (about two minutes)."""
     run(emit, QUICK)
 
 
@@ -106,9 +106,9 @@ async def _measure(emit: Emit, system: FailingSystem, params: Params, size: Size
 
 
 async def _recover(system: FailingSystem, size: Size) -> list[float]:
-    """Kills one, and brings it back: seconds until each watched key had a write."""
+    """Kill and restart one process. Return the seconds until each watched key accepted a write."""
     victim = await asyncio.to_thread(system.victim)
-    # Numbers beyond those that the ledger knows.
+    # Use numbers that the ledger does not track.
     beyond = range(size.numbers, size.numbers + 10 * 400, 10)
     held = await asyncio.to_thread(system.held_by, victim, beyond)
     if not held:
@@ -130,7 +130,7 @@ async def _recover(system: FailingSystem, size: Size) -> list[float]:
 
 
 async def _warm(store: Store, number: int) -> None:
-    """Lets a client know its way."""
+    """Write once, so that the client has its routes and connections before the kill."""
     try:
         await store.put(number, value_of(0))
     except NotAcknowledged as error:

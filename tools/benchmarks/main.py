@@ -28,7 +28,7 @@ def benchmarks() -> dict[str, str]:
 
 
 def main(arguments: list[str]) -> int:
-    """The exit status: 0 done, 2 usage."""
+    """Run a benchmark and return the exit status: 0 on success, 2 on a usage error."""
     modules = benchmarks()
     parser = argparse.ArgumentParser(prog="tools/bench", description=__doc__)
     parser.add_argument("name", nargs="?", metavar="NAME", help=f"one of: {', '.join(modules)}")
@@ -50,7 +50,7 @@ def main(arguments: list[str]) -> int:
         if options.json:
             print(json.dumps(result.as_json()), flush=True)
 
-    # As at Ctrl-C, whoever started daemons ends them on the way out.
+    # Unwind the stack on SIGTERM as on Ctrl-C, so that benchmarks stop the daemons they started.
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
     begun_s = time.perf_counter()
     module = importlib.import_module(modules[options.name])
@@ -67,7 +67,7 @@ def main(arguments: list[str]) -> int:
 
 
 def table(results: Sequence[Result]) -> list[str]:
-    """One block per metric, one row per case; a column per system, and how many times ours each peer's result is."""
+    """Format one block per metric, one row per case and one column per system, with each peer's ratio to ours."""
     systems = sorted({result.system for result in results}, key=lambda system: (system != OURS, system))
     rows: dict[tuple[str, str], dict[str, Result]] = {}
     for result in results:
@@ -96,7 +96,7 @@ def _width(column: str) -> int:
 
 
 def _cells(systems: Sequence[str], by_system: dict[str, Result]) -> list[str]:
-    """One row's results, and for every peer how many times ours its result is."""
+    """Format one row's values, following each peer's value with its ratio to ours."""
     ours = by_system.get(OURS)
     cells = []
     for system in systems:
@@ -108,7 +108,7 @@ def _cells(systems: Sequence[str], by_system: dict[str, Result]) -> list[str]:
 
 
 def format_value(value: float) -> str:
-    """A value in four significant places, large ones in thousands."""
+    """Format a value with four significant digits, or with thousands separators from 10,000 up."""
     if abs(value) >= 10_000:
         return f"{value:,.0f}"
     return f"{value:.4g}"

@@ -1,21 +1,19 @@
-"""Placement beside a ring library and plain rendezvous hashing: balance, keys that move, time to plan,
-lookups.
+"""Placement compared with a ring library and plain rendezvous hashing: balance, movement, planning time and lookups.
 
-Everybody places two copies of every shard on equal workers. One worker joins, and one leaves, from the same
-start.
+Each system places two replicas of every shard on workers of equal weight. Starting from the same placement, one worker
+joins in one step and one leaves in another.
 
-- `peak_to_average`: copies of the fullest worker over the mean.
-- `moved_over_ideal`: copies that change their worker over those that must: the newcomer's fair share, or
-  what the leaver held.
-- `plan_s`: from nothing to the whole placement ("initial"), and for ours each plan that follows.
-- `locate_per_s`: keys per second; ours through the shard map in batches, the peers straight from key to
-  worker.
+- `peak_to_average`: replicas on the fullest worker divided by the mean.
+- `moved_over_ideal`: replicas that move divided by the minimum, which is the new worker's fair share or everything that
+  the departing worker held.
+- `plan_s`: time to compute the initial placement and, for our planner, each later plan.
+- `locate_per_s`: key lookups per second. Ours go through the shard map in batches; peers map keys directly to workers.
 
-Times are CPU time of the one core that this uses, so that other work on the machine does not count.
+Times are single-core CPU time, so other load on the machine is not counted.
 
-Plain rendezvous hashing needs workers times shards hashes, 65 million in the largest case. Where that is
-more than RENDEZVOUS_HASHES_MAX it places a sample of the shards, evenly taken, and only the keys that move
-are reported: the balance and the time of a sample are not those of the whole.
+Plain rendezvous hashing computes workers * shards hashes, 65 million in the largest case. Above RENDEZVOUS_HASHES_MAX
+it places an evenly spaced sample of the shards. Only movement is reported then, because a sample's balance and time
+are not representative.
 """
 
 from __future__ import annotations
@@ -51,7 +49,7 @@ Placement = dict[int, tuple[str, ...]]
 
 
 def run(emit: Emit) -> None:
-    """Measures every case, the largest last."""
+    """Measure every case, from smallest to largest."""
     for workers, shards in CASES:
         params: Params = {"workers": workers, "shards": shards}
         _ours(emit, workers, shards, params)
@@ -115,7 +113,7 @@ def _placement(state: State) -> Placement:
 
 
 def _settled(planner: Planner, state: State) -> Placement:
-    """The placement once whole plans have been carried out until nothing is left to move."""
+    """Apply complete plans until no moves remain, and return the placement."""
     for _ in range(PLANS_MAX):
         plan = planner.plan(state, NOW_MS)
         if not plan.moves:
@@ -155,13 +153,13 @@ def _peers(emit: Emit, workers: int, shards: int, params: Params) -> None:
             emit(system, "plan_s", time.process_time() - begun_s, "s", {**params, "step": "initial"})
             _emit_balance(emit, system, params, before, workers)
         _emit_moved(emit, system, params, "join", before, place(joined, ids), workers)
-        # Those that must move, and every eighth of the others: to see whether any of them moves without need.
+        # Check the shards that must move, and every eighth of the rest to detect unnecessary moves.
         watched = {shard_id: held for shard_id, held in before.items() if "w1" in held or shard_id % 8 == 0}
         _emit_moved(emit, system, params, "leave", watched, place(left, list(watched)), workers)
 
 
 def rendezvous(names: Sequence[str], shard_ids: Iterable[int]) -> Placement:
-    """Highest random weight (Thaler and Ravishankar 1998): the two workers whose hash with the shard is highest."""
+    """Place each shard on the two workers with the highest hash (Thaler and Ravishankar 1998)."""
     encoded = [name.encode() + b"#" for name in names]
     placed: Placement = {}
     for shard_id in shard_ids:
@@ -174,7 +172,7 @@ def rendezvous(names: Sequence[str], shard_ids: Iterable[int]) -> Placement:
 
 
 def uhashring(names: Sequence[str], shard_ids: Iterable[int]) -> Placement:
-    """The ring library as its documentation shows it; the second copy on the next distinct worker."""
+    """Place shards with uhashring as documented, putting the second replica on the next distinct worker."""
     module = uhashring_module()
     assert module is not None
     ring = module.HashRing(nodes=list(names))
@@ -184,7 +182,7 @@ def uhashring(names: Sequence[str], shard_ids: Iterable[int]) -> Placement:
 
 
 def uhashring_module() -> ModuleType | None:
-    """The library, or None with a line on standard error."""
+    """Import uhashring, or print a warning and return None if it is missing."""
     try:
         import uhashring as module
     except ImportError:
@@ -193,7 +191,7 @@ def uhashring_module() -> ModuleType | None:
     return module  # type: ignore[no-any-return,unused-ignore]
 
 
-# What is measured of all
+# Metrics common to all systems
 
 
 def _emit_balance(emit: Emit, system: str, params: Params, placement: Placement, workers: int) -> None:
@@ -204,7 +202,7 @@ def _emit_balance(emit: Emit, system: str, params: Params, placement: Placement,
 def _emit_moved(
     emit: Emit, system: str, params: Params, step: str, before: Placement, after: Placement, workers: int
 ) -> None:
-    """Copies on workers that did not have them, over those that had to go there."""
+    """Emit the ratio of moved replicas to the minimum that had to move."""
     moved = sum(len(set(after[shard_id]) - set(names)) for shard_id, names in before.items())
     if step == "join":
         ideal = len(before) * REPLICAS / (workers + 1)
@@ -226,7 +224,7 @@ def _locate(emit: Emit, shards: int) -> None:
 
 
 def _locate_workers(emit: Emit) -> None:
-    """From keys to the worker that answers for them, among a hundred: what a client asks."""
+    """Measure the lookup that clients perform, from key to primary, with 100 workers."""
     names = [f"w{number}" for number in range(100)]
     keys = [f"user-{number}" for number in range(20_000)]
     params: Params = {"workers": 100, "what": "keys to workers"}

@@ -1,4 +1,4 @@
-"""What a benchmark reports: one measured value of one system, beside its peers in the same run."""
+"""Benchmark results. Each is one value for one system, comparable with its peers' values from the same run."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ class Result:
     unit: str
     params: Params = field(default_factory=dict)
     samples: Sequence[float] = ()
-    """What `value` stands for; empty when it is a single value."""
+    """The samples that `value` summarizes; empty for a single measurement."""
 
     def as_json(self) -> dict[str, object]:
-        """The line, for json.dumps."""
+        """Return the result as a JSON-serializable dict."""
         samples = sorted(self.samples) or [self.value]
         return {
             "name": self.name,
@@ -44,7 +44,7 @@ class Result:
 
 
 class Emit(Protocol):
-    """How a benchmark hands a result over; it appears at once with --json."""
+    """The callback through which a benchmark reports a result. With --json, the result is printed immediately."""
 
     def __call__(
         self, system: str, metric: str, value: float, unit: str, params: Params, samples: Sequence[float] = ()
@@ -52,7 +52,7 @@ class Emit(Protocol):
 
 
 def emit_quantiles(emit: Emit, system: str, metric: str, unit: str, params: Params, samples: Sequence[float]) -> None:
-    """The median and the 99th percentile of the samples."""
+    """Emit the median and the 99th percentile of the samples."""
     ordered = sorted(samples)
     last = ordered[min(len(ordered) - 1, int(len(ordered) * 0.99))]
     emit(system, metric, statistics.median(ordered), unit, {**params, "of": "p50"}, samples)

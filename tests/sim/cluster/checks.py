@@ -127,7 +127,7 @@ class Checks:
             ledger.reads[:] = [read for read in ledger.reads if (read.key, read.value) != (write.key, write.value)]
 
     def finish(self, reader_of: Callable[[str], Reader]) -> None:
-        """Nothing that was acknowledged is lost, nothing was done twice, nothing that was denied."""
+        """Check that no acknowledged write is lost, no write was applied twice, and no denied write was applied."""
         ledger = self._world.ledger
         applied = Counter(map(request_of, self.committed.values()))
         for request_id, count in applied.items():
@@ -141,7 +141,7 @@ class Checks:
                 raise Violation(f"{request_id}, acknowledged at {sequence}, is not there")
 
     def check_histories(self) -> None:
-        """Every user's history is linearizable."""
+        """Check that every user's history is linearizable."""
         violation = find_violation(self._world.ledger.history())
         if violation is not None:
             lines = "\n".join(f"    {operation}" for operation in violation)

@@ -1,8 +1,8 @@
-"""Clients of the simulated cluster: they find a user's primary by the shard map, as coordinator/client does.
+"""Clients of the simulated cluster. Like coordinator/client, they find a user's primary in the shard map.
 
-The map is asked for once, from the leader or else from any master, and again when a worker does not answer or says that
-it is not the primary; a hint of where to ask goes before the map. What an operation is, and what becomes of it in the
-history, is replica/clients.py's. Each register is the one key of a user of its own.
+A client fetches the map from the leader or another master, and again when a worker does not respond or is not the
+primary. A redirect hint takes priority over the map. Operations and their history work as in replica/clients.py. Each
+register is the only key of its own user.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ if TYPE_CHECKING:
 
 FETCH_S_MAX = 0.4
 STALE_SHARE = 0.2
-"""So many maps come from any master: an old one does no harm but to cost a redirection."""
+"""Share of the maps fetched from a random master. A stale map only costs a redirect."""
 
 
 class Table:
-    """The shards by range, as of one state."""
+    """The shards of one state, ordered by range."""
 
     def __init__(self, state: State) -> None:
         self.index = state.index
@@ -43,12 +43,12 @@ class Table:
         self._lows = [shard.lo for shard in self._shards]
 
     def locate(self, hashed: int) -> Shard | None:
-        """The shard of a hash."""
+        """Return the shard that contains a hash."""
         return self._shards[bisect_right(self._lows, hashed) - 1] if self._shards else None
 
 
 class Client(clients.Client):
-    """One client, one operation at a time. A request's shard_id is the number of its user here."""
+    """A client that runs one operation at a time. Here a request's shard_id holds the number of its user."""
 
     _world: WorkerSide
 
@@ -87,7 +87,7 @@ class Client(clients.Client):
     # The map
 
     def _fetch(self, then: Callable[[], None]) -> None:
-        """Asks for the map; goes on with whatever it has when no master answers."""
+        """Fetch the map and call `then`. Keep the old map if no master responds."""
         cluster, rng = self._cluster, self._rng
         leader = cluster.leader()
         is_stale = leader is None or rng.random() < STALE_SHARE
@@ -173,7 +173,7 @@ class Client(clients.Client):
 
     def _again(self, request: Request) -> None:
         if self._attempts_left > 0 and not self.is_stopped and request.shard_id not in self._hints:
-            # Nobody said where to ask: the map is old.
+            # Without a hint, assume that the map is stale.
             self._attempt += 1
             waiting = self._attempt
             pause_s = self._rng.uniform(0.01, 0.2)

@@ -1,10 +1,10 @@
-"""What goes wrong in a simulated cluster, and what is changed in it by plan; each seed has a selection of its own.
+"""Faults and planned changes of the simulated cluster. Each seed selects its own subset of kinds.
 
-Faults of masters are raft/faults.py's, most of those of workers replica/faults.py's; what is between workers and
-masters is here. None goes beyond what the design survives: a disk of a master may be lost, one at a time, and all
-others keep what was synced (but see `Plan.with_disk_loss`);
-clocks differ by less than the lease margin. Planned changes are an operator's commands:
-they go through the log, and are refused as they may be.
+Master faults come from raft/faults.py, and most worker faults from replica/faults.py. This module adds faults between
+workers and masters. All stay within the design's fault model: one master disk at a time may be lost, all other disks
+keep synced data (but see `Plan.with_disk_loss`), and clock drift is below the lease margin.
+
+Planned changes are operator commands. They go through the log and may be rejected.
 """
 
 from __future__ import annotations
@@ -48,10 +48,12 @@ WORKER_KINDS = (
     "break_sessions",
 )
 CORRUPTION = "corruption"
-"""A replica's store is gone. To lose another copy of the shard before the masters know of the first is more than is
-promised: then the last copy in sync is the corrupted one, and waits for an operator. So in a seed with this nothing
-else
-goes wrong, and nothing is done that takes good copies away (seeds 80 and 123 restarted or removed the other one)."""
+"""A replica's store is lost or corrupt.
+
+Losing a second copy before the masters learn of the first is outside the fault model: the corrupt copy would be the
+last one in sync, and would wait for an operator. A seed with this fault therefore has no other faults, and no changes
+that remove good copies (seeds 80 and 123 restarted or removed the other copy).
+"""
 TAKES_COPIES = ("restart", "replicas")
 CHANGES = (
     *("move", "transfer", "split", "merge", "drain", "undrain", "weight", "abort", "replicas", "restart", "hand_over"),
@@ -61,7 +63,7 @@ TIMES = ReplicaSettings(replica_lease_s=1.0, heartbeat_s=0.3, lag_timeout_s=0.8,
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """How a run goes."""
+    """The parameters of a run."""
 
     masters: faults.Plan = faults.Plan(clients=0)  # noqa: RUF009 - frozen
     workers: replica_faults.Plan = replica_faults.Plan(workers=5, times=TIMES)  # noqa: RUF009 - frozen
@@ -72,14 +74,14 @@ class Plan:
     master_kinds: tuple[str, ...] = MASTER_KINDS
     worker_kinds: tuple[str, ...] = WORKER_KINDS
     master_share: float = 0.3
-    """Of all faults so many are of masters."""
+    """Share of the faults that hit masters."""
     change_every_s: float = 0.3
     changes: tuple[str, ...] = CHANGES
     delete_delay_s: float = 3.0
     users_max: int = 1_200
-    """A shard with more is cut without being asked; with few it happens here."""
+    """A shard with more users is split automatically. A low value makes that happen in a run."""
     merge_below_users: int = 0
-    """Two neighbours with fewer are joined without being asked."""
+    """Two adjacent shards with fewer users are merged automatically."""
     commit_log_bytes: int = 4_000
     """A record takes about 120 bytes, so a small ring wraps around and fills up."""
     scrub_interval_s: float = 0.0
@@ -88,10 +90,10 @@ class Plan:
 
     @staticmethod
     def of_seed(seed: int) -> Plan:
-        """The plan of a seed."""
+        """Return the plan for a seed."""
         rng = random.Random(f"{seed} plan")
         seconds = rng.uniform(4.0, 8.0)
-        # A fifth between the slowest and the fastest: what the leases are made for.
+        # Up to 20% between the slowest and the fastest clock, which the leases are designed for.
         drift = 0.09 if rng.random() < 0.25 else 0.03
         has_corruption, has_automatic_splits = rng.random() < 0.05, rng.random() < 0.15
         return Plan(
@@ -169,7 +171,7 @@ def _changes(rng: random.Random, *, has_corruption: bool) -> tuple[str, ...]:
 
 
 class WorkerFaults(replica_faults.Faults):
-    """Faults of workers and of what is between them and the masters."""
+    """Faults of workers and of their links to the masters."""
 
     _world: WorkerSide
 
@@ -179,7 +181,7 @@ class WorkerFaults(replica_faults.Faults):
         return shard.primary if shard is not None else rng.choice(self._world.names)
 
     def strike(self, kind: str) -> None:
-        """One fault; it ends by itself."""
+        """Inject one temporary fault."""
         world, rng, name = self._world, self._rng, self._any()
         worker, duration_s = world.workers[name], rng.choice(DURATIONS_S)
         masters = list(world.cluster.ids)
@@ -245,7 +247,7 @@ class WorkerFaults(replica_faults.Faults):
             self._later(name, down_s)
 
     def _corruption(self) -> None:
-        """One store of a shard is gone after a restart, or found to be corrupted, while every other one is sound."""
+        """Delete or corrupt one store of a shard whose other replicas are intact."""
         world, rng = self._world, self._rng
         state = world.cluster.newest_state()
         shard = world.cluster.any_shard(rng, state)
@@ -286,7 +288,7 @@ class WorkerFaults(replica_faults.Faults):
 
 
 class Changes:
-    """An operator who never rests."""
+    """An operator who keeps requesting changes."""
 
     def __init__(self, world: World, rng: random.Random) -> None:
         self._world = world
@@ -294,7 +296,7 @@ class Changes:
         self._count = 0
 
     def ask(self, kind: str) -> None:
-        """One planned change."""
+        """Request one planned change."""
         world, rng, state = self._world, self._rng, self._world.newest_state()
         if kind == "hand_over":
             leader = world.leader()
@@ -312,14 +314,14 @@ class Changes:
             self.propose(command)
 
     def _start_again(self, worker: Worker) -> None:
-        """Starts a worker as soon as it has come to its end."""
+        """Restart a worker as soon as it has stopped."""
         if not worker.is_up:
             worker.start()
         elif worker.is_stopping:
             self._world.after(0.1, lambda: self._start_again(worker))
 
     def propose(self, command: command_pb2.Command) -> None:
-        """Gives the leader a command, once."""
+        """Propose a command to the leader, without retrying."""
         leader = self._world.leader()
         if leader is None:
             return
@@ -382,7 +384,7 @@ class Changes:
         targets = [name for name in targets if state.nodes[name].may_receive and name != shard.primary]
         if not targets:
             return None
-        # Most moves are of the primary: they have more to them.
+        # Favor moves of the primary, which are more complex.
         source = shard.primary if not is_move or rng.random() < 0.7 else rng.choice(shard.in_sync)
         start = command_pb2.StartMove(
             shard_id=shard.id,
@@ -408,7 +410,7 @@ class Changes:
         return command_pb2.Command(merge_shards=merge)
 
     def settle(self, state: State) -> None:
-        """Takes every wish back: nobody is to be drained, nothing rests in quarantine."""
+        """Restore the replica count, undrain all workers, and release all quarantined shards."""
         if state.settings.replicas != self._world.cluster_plan.workers.replicas:
             self.propose(self._set_replicas(state, self._world.cluster_plan.workers.replicas))
         for name, node in sorted(state.nodes.items()):
@@ -420,7 +422,7 @@ class Changes:
 
 
 class Faults:
-    """Plays a plan on a world: faults, and changes beside them."""
+    """Injects a plan's faults and planned changes into a world."""
 
     def __init__(self, world: World, seed: int) -> None:
         self._world = world
@@ -430,7 +432,7 @@ class Faults:
         self.changes = Changes(world, random.Random(f"{seed} changes"))
 
     def play(self) -> None:
-        """Lets the plan's time pass."""
+        """Inject faults and changes for the plan's duration."""
         world, rng, plan = self._world, self._rng, self._world.cluster_plan
         end_s = world.now_s + plan.seconds
         self._change_on(end_s)
@@ -450,6 +452,6 @@ class Faults:
             world.after(self._rng.expovariate(1 / world.cluster_plan.change_every_s), lambda: self._change_on(end_s))
 
     def heal(self) -> None:
-        """Ends every fault."""
+        """End every fault."""
         self._masters.heal()
         self._workers.heal()

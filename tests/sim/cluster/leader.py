@@ -1,8 +1,8 @@
-"""The leader's side of the control plane on a simulated master: plays server/leader.py and server/rpc/sessions.py.
+"""The leader's control plane on a simulated master. It replaces server/leader.py and server/rpc/sessions.py.
 
-Real: LeaderControl with all its controllers, the SessionHub, the batches, the order rules of server/leader.py. Played:
-the event loop around them. Controllers exist only between a barrier that succeeded in this term and the end of the
-leadership; a proposal that is on its way when that ends is nobody's any more.
+It uses the real LeaderControl with all its controllers, SessionHub and batching, and follows the ordering rules of
+server/leader.py. The driver around them is simulated. Controllers exist only from a successful barrier in the current
+term until the leadership ends. The results of proposals that are still in flight then are ignored.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ ACCEPTED = b"accepted"
 
 
 class Leader:
-    """One life of a master as far as it may lead. Invariant: `control` is None unless it leads whole."""
+    """The leader role of one master process. Invariant: `control` is None unless it is a ready leader."""
 
     def __init__(self, master: Master) -> None:
         self._master = master
@@ -45,13 +45,13 @@ class Leader:
         self._is_advance_due = False
         self._wake_at: Monotonic | None = None
         self._undecided: dict[SessionStream, list[Any]] = {}
-        """Streams that wait for the controllers to begin, with what came in on them; and those without a Hello."""
+        """Streams that wait for the controllers to start or for a Hello, with the messages received so far."""
         self._sessions: dict[SessionStream, Session] = {}
 
     # Leadership
 
     def lead(self, is_leader: bool, term: int) -> None:
-        """Leadership begins or ends."""
+        """Handle the start or end of leadership."""
         self._end("this master lost leadership")
         if is_leader:
             self._term = term
@@ -119,7 +119,7 @@ class Leader:
     # Sessions
 
     def take(self, stream: SessionStream, item: Any) -> None:
-        """A worker dials, says something, or is gone (None)."""
+        """Handle a worker's dial, message or disconnect (None)."""
         session = self._sessions.get(stream)
         if item is None:
             stream.vanish(self._master.id)
@@ -141,7 +141,7 @@ class Leader:
             self._hub.report(session, event)
 
     def _go_on(self, stream: SessionStream) -> None:
-        """Begins the session once there is a Hello."""
+        """Start the session if its Hello has arrived."""
         items = self._undecided[stream]
         if items:
             del self._undecided[stream]
@@ -163,7 +163,7 @@ class Leader:
             self._hub.finish(session)
 
     def _pump(self) -> None:
-        """Sends what is queued; as Session.pump, with a network that takes everything at once."""
+        """Send the queued messages like Session.pump, but without backpressure."""
         for stream, session in list(self._sessions.items()):
             while session._outgoing:
                 message = session._outgoing.pop()
@@ -174,14 +174,14 @@ class Leader:
                 stream.close(self._master.id)
                 self._finish(stream)
 
-    # Events in, actions out; as LeaderDriver has it
+    # Events and actions, as in LeaderDriver
 
     def on_transition(self, transition: Transition) -> None:
-        """An entry was applied."""
+        """Pass an applied entry to the controllers."""
         self.post(interface.Applied(transition.state, transition.changes))
 
     def post(self, event: interface.Event) -> None:
-        """Queues an event; dropped when the controllers do not run."""
+        """Queue an event, or drop it if the controllers are not running."""
         if self.control is not None:
             interface.queue(self._events, event)
             self._schedule_drain()

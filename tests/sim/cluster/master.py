@@ -1,4 +1,4 @@
-"""A simulated master that also controls the cluster while it leads. See raft/master.py for the rest of it."""
+"""A simulated master (see raft/master.py) that also runs the controllers while it leads."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ if TYPE_CHECKING:
 
 
 class Master(master.Master):
-    """Invariant: `leader` is of the present life."""
+    """Invariant: `leader` belongs to the current process."""
 
     leader: Leader
 
     @property
     def cluster(self) -> World:
-        """The world, as what it is here."""
+        """The world, typed as a cluster world."""
         return cast("World", self.world)
 
     @property
     def consensus_now(self) -> Consensus:
-        """Its consensus; it runs."""
+        """The consensus module. The master must be running."""
         assert self.consensus is not None
         return self.consensus
 
@@ -39,7 +39,7 @@ class Master(master.Master):
         return node
 
     def _heard(self, listener: Callable[..., None]) -> Callable[..., None]:
-        """A node drops what a listener raises, which here would hide what the world found wrong."""
+        """Wrap a listener to record its exceptions. The node would swallow them and hide violations."""
 
         def call(*arguments: Any) -> None:
             try:

@@ -1,8 +1,8 @@
-"""The network of a simulated cluster with masters and workers: among workers as replica/net.py has it, and sessions.
+"""The network of the simulated cluster: the worker streams of replica/net.py, plus session streams.
 
-A session stream is a connection from a worker to a master: in order each way, late, with one-way holes in which what
-was sent waits, and lost with the process at either end. Whoever closes it is heard behind all that it sent; a machine
-without power says nothing, and then nobody notices but by silence.
+A session stream connects a worker to a master. Each direction is ordered and delayed, and may be blocked by a hole in
+which messages wait. The stream ends with the process at either end. A close arrives after all earlier messages. A
+machine that loses power sends no close, so its peer can only time out.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class SessionStream:
-    """One stream. An end that is not in `open_at` neither sends nor takes."""
+    """One session stream. An end that is not in `open_at` neither sends nor receives."""
 
     def __init__(self, net: ClusterNet, worker: str, master: str, deliver: Callable[[Any], None]) -> None:
         self.worker = worker
@@ -32,7 +32,7 @@ class SessionStream:
         self._is_broken = False
 
     def send(self, sender: str, item: Any) -> None:
-        """Sends; it arrives behind all that was sent before it in this direction. None stands for the end."""
+        """Send an item, or None to close. It arrives after all earlier items in this direction."""
         if sender not in self.open_at:
             return
         if item is None:
@@ -40,7 +40,7 @@ class SessionStream:
         self._send(sender, item)
 
     def close(self, sender: str) -> None:
-        """One end closes."""
+        """Close one end."""
         self.send(sender, None)
 
     def _send(self, sender: str, item: Any) -> None:
@@ -54,17 +54,17 @@ class SessionStream:
         cluster.at(due_s, lambda: self._arrive(sender, receiver, item))
 
     def go_on(self, sender: str) -> None:
-        """A hole closed: what waited goes."""
+        """Send the items that waited in a hole."""
         items, self._waiting[sender] = self._waiting[sender], []
         for item in items:
             self._send(sender, item)
 
     def vanish(self, end: str) -> None:
-        """One end is gone without a word."""
+        """Remove one end without notifying the peer."""
         self.open_at.discard(end)
 
     def break_off(self) -> None:
-        """Both ends hear that the connection is gone; what is on its way goes with it."""
+        """Break the stream, lose its messages in flight, and notify both ends."""
         self._is_broken = True
         for end in sorted(self.open_at):
             self._net.cluster.after(self._net.delay_s(), lambda end=end: self._tell(end, None))  # type: ignore[misc]
@@ -78,7 +78,7 @@ class SessionStream:
         if is_there:
             self._tell(receiver, item)
         else:
-            # The answer to what nobody takes: a reset.
+            # A machine without a running process responds with a reset.
             self.open_at.discard(receiver)
             self._net.cluster.after(self._net.delay_s(), lambda: self._tell(sender, None))
 
@@ -93,7 +93,7 @@ class SessionStream:
 
 
 class ClusterNet(Net):
-    """Adds the sessions, and holes between workers and masters."""
+    """Adds session streams, and holes between workers and masters."""
 
     def __init__(self, side: WorkerSide, cluster: World, rng: random.Random) -> None:
         super().__init__(side, rng)
@@ -102,10 +102,10 @@ class ClusterNet(Net):
         self.admits: Callable[[Stream, str, Item], bool] = lambda stream, sender, message: True
         """Decides whether a replication message is sent."""
         self._wanted: dict[str, tuple[str, ...]] = {}
-        """Whom each worker wants a stream to: those that replicate a shard with it."""
+        """The peers that each worker wants a stream to: those that share a shard with it."""
 
     def follow(self, opener: str, wanted: tuple[str, ...]) -> None:
-        """Opens and ends a worker's streams to others; as Replication.follow."""
+        """Open and close a worker's streams to match `wanted`, like Replication.follow."""
         before, self._wanted[opener] = self._wanted.get(opener, ()), wanted
         for other in before:
             stream = self.streams.get((opener, other))
@@ -128,7 +128,7 @@ class ClusterNet(Net):
         return stream
 
     def end_sessions_of(self, name: str, *, is_silent: bool) -> None:
-        """A process is gone; its kernel says so unless that is gone too."""
+        """End the sessions of a dead process. If `is_silent`, its peers are not notified."""
         for stream in self.sessions:
             if name in (stream.worker, stream.master):
                 if is_silent:

@@ -1,13 +1,13 @@
-"""Masters, workers, their shards and clients in one thread, where one seed decides everything: the combined simulation.
+"""The combined simulation: masters, workers, shards and clients in one thread, with one seed deciding everything.
 
 The masters run the real consensus, state machine, controllers and session hub. The workers run the real session driver,
 shard host, replicas, commit loop, SQLite stores, state core and router (agent.py). The rest is simulated: clocks, loops
 and threads (worker.py), disk faults (disk.py), the network and gRPC (net.py, transports.py), the leader's driver
 (leader.py), clients (clients.py) and an operator (faults.py).
 
-The world is the masters' world of raft/world.py; the workers see it as `WorkerSide`, a replica_world.World on the same
-time. What must hold at every step is raft/checks.py's and checks.py's; at the end, after everything was
-healed, the cluster is whole within RESTORED_S_MAX, replicas and masters are equal, and every history is linearizable.
+`World` extends the masters' world of raft/world.py. The workers see it through `WorkerSide`, a replica_world.World that
+shares its time. raft/checks.py and checks.py check every step. After all faults are healed, the cluster must recover
+within RESTORED_S_MAX, replicas and masters must converge, and every history must be linearizable.
 """
 
 from __future__ import annotations
@@ -58,29 +58,28 @@ PLACEMENT = PlacementSettings(
 INITIALIZED_S_MAX = 15.0
 RESTORED_S_MAX = sum(
     (
-        LIVE_S_MAX,  # a leader, as the simulation of the masters alone has it
+        LIVE_S_MAX,  # a leader is elected, as in the masters' own simulation
         SessionTimeouts().backoff_s_max + SessionTimeouts().connect_s + SessionTimeouts().welcome_s,  # workers find it
-        2 * SESSION.suspect_s,  # and until then it may suspect somebody, whose roles go to others
-        TIMES.replica_lease_s * TIMES.lease_margin,  # who wait out the leases that they gave
-        MOVES.copy_deadline_s + 2 * MOVES.handoff_deadline_s,  # a move that cannot end is rolled back in each phase
-        BACKOFF_S_MAX,  # but its command was refused again and again, and rests
+        2 * SESSION.suspect_s,  # meanwhile it may suspect a worker and reassign its roles
+        TIMES.replica_lease_s * TIMES.lease_margin,  # the new primaries wait out the leases that they granted
+        MOVES.copy_deadline_s + 2 * MOVES.handoff_deadline_s,  # a stuck move times out in each phase and rolls back
+        BACKOFF_S_MAX,  # its command was rejected repeatedly and is backing off
         PLACEMENT.repair_delay_s
-        + PLACEMENT.move_cooldown_s,  # then what lacks a copy is repaired, what was to be moved is moved
+        + PLACEMENT.move_cooldown_s,  # then missing replicas are repaired and pending moves run
         3 * WAITING_S,  # in a few rounds: 48 copies at most, 16 at once
     )
 )
-"""After the last fault, by the world's clock: the cluster is whole. Clocks differ, which the rounding up covers."""
+"""Time limit after the last fault for the cluster to recover, in true time. The slack covers clock drift."""
 EQUAL_S_MAX = 4.0
 CHUNK_BYTES = 4_000
-"""Of a snapshot: the state has some ten thousand bytes."""
+"""Snapshot chunk size. The state has some ten thousand bytes."""
 TRACE_LINES = 400
 SLOW_S = 2.0
-"""Writes at a worker are slow, or not, for so long."""
+"""Duration of each period in which a worker reports slow or fast writes."""
 
 
 class WorkerSide(replica_world.World):
-    """The world as workers, their machines and their clients see it. Its time and its event log are the whole
-    world's."""
+    """The world as workers and their clients see it. It shares the time and event log of the whole cluster."""
 
     workers: dict[str, Worker]  # type: ignore[assignment]
     net: ClusterNet
@@ -123,7 +122,7 @@ class WorkerSide(replica_world.World):
 
 
 class World(raft_world.World):
-    """Everything."""
+    """The masters, workers, clients and virtual time of one run."""
 
     master_type = Master
     masters: dict[str, Master]  # type: ignore[assignment]
@@ -146,17 +145,17 @@ class World(raft_world.World):
         self.workers = WorkerSide(self, plan, protections)
         self.net = self.workers.net
         self.acknowledged: dict[str, int] = {}
-        """Commands of the operator that he heard to be applied, and at which index."""
+        """The log index of each acknowledged operator command."""
         self.restored_s = 0.0
         self.is_troubled = False
-        """True while faults are played."""
+        """True while faults are being injected."""
         self._table: Table | None = None
         self._validated = State()
 
-    # What others ask
+    # Inspection
 
     def is_there(self, name: str) -> bool | None:
-        """Whether a process takes what comes; None when nobody even says no."""
+        """Return True if a node's process is running, False if only its machine is, and None if it is powered off."""
         if name in self.masters:
             master = self.masters[name]
             return True if master.consensus is not None else False if master.is_powered else None
@@ -164,7 +163,7 @@ class World(raft_world.World):
         return True if worker.is_up else False if worker.is_powered else None
 
     def lead_of(self, master: object) -> Any:
-        """What of a master leads."""
+        """Return a master's `Leader`."""
         return cast("Master", master).leader
 
     def reader_of(self, shard: Shard) -> Reader:
@@ -174,12 +173,12 @@ class World(raft_world.World):
         return buffer.reader()
 
     def newest_state(self) -> State:
-        """The state of the master that has applied most."""
+        """Return the state of the master that has applied the most entries."""
         states = [master.consensus.state for master in self.masters.values() if master.consensus is not None]
         return max(states, key=lambda state: state.index, default=State())
 
     def any_shard(self, rng: random.Random, state: State) -> Shard | None:
-        """Some shard that has replicas; one in which somebody writes more often than another."""
+        """Pick a random shard that has replicas, favoring those that clients write to."""
         shard = Table(state).locate(key_hash(rng.choice(self.workers.registers))) if rng.random() < 0.6 else None
         if shard is not None and shard.in_sync:
             return shard
@@ -187,13 +186,13 @@ class World(raft_world.World):
         return rng.choice(shards) if shards else None
 
     def table_of(self, state: State) -> Table:
-        """The map of a state; one for all clients."""
+        """Return the shard map of a state, cached for all clients."""
         if self._table is None or self._table.index != state.index:
             self._table = Table(state)
         return self._table
 
     def machine_moved(self, state: State) -> None:
-        """A master has applied an entry; the first one to do so shows whether that is sound."""
+        """Validate the state after an entry, the first time that any master applies it."""
         before = self._validated
         if state.index > before.index:
             validate(state)
@@ -205,20 +204,20 @@ class World(raft_world.World):
             self._validated = state
 
     def write_ms(self, name: str) -> float:
-        """How long writes take at a worker, as it says; often too long, so that moves give way."""
+        """Return the write latency that a worker reports. During faults it is often high enough to throttle moves."""
         is_slow = self.is_troubled and crc32(f"{self.seed} {name} {self.now_s // SLOW_S}".encode()) % 3 == 0
         return 2 * self.config.placement.throttle_latency_ms if is_slow else 5.0
 
-    # One life
+    # Running
 
     def run(self) -> None:
-        """Play with the masters' and workers' code attached to this world."""
+        """Run the scenario with the masters' and workers' code attached to this world."""
         with _simulated(self), simulated_workers(self.workers):
             cast("Any", snapshot).CHUNK_BYTES = CHUNK_BYTES
             self.play()
 
     def play(self) -> None:
-        """Sets up, plays, heals, checks."""
+        """Set up the cluster, inject faults, heal them, and check the result."""
         clients = self._set_up()
         faults = Faults(self, self.seed)
         self.is_troubled = True
@@ -238,7 +237,7 @@ class World(raft_world.World):
         self._end(clients)
 
     def _set_up(self) -> list[Client]:
-        """Starts everybody; the clients of a cluster that is whole."""
+        """Start all nodes, wait until the cluster is healthy, and return new clients."""
         for master in self.masters.values():
             master.start()
         for worker in self.workers.workers.values():
@@ -251,7 +250,7 @@ class World(raft_world.World):
         ]
 
     def _end(self, clients: list[Client]) -> None:
-        """Has the clients stop, and holds what is left to everything that must hold."""
+        """Stop the clients, wait for convergence, and run the final checks."""
         self.run_until(self.now_s + 0.2)
         for client in clients:
             client.is_stopped = True
@@ -260,13 +259,13 @@ class World(raft_world.World):
         self._finish()
 
     def _settle_on(self, faults: Faults, end_s: float) -> None:
-        """The operator takes his wishes back, and ends what quarantine there is or comes of faults not yet noticed."""
+        """Keep undoing the operator's changes and releasing quarantines, which undetected faults may still cause."""
         if self.now_s < end_s:
             faults.changes.settle(self.newest_state())
             self.after(0.5, lambda: self._settle_on(faults, end_s))
 
     def _wait(self, seconds: float, condition: Callable[[], bool]) -> bool:
-        """Lets time pass until the condition holds; it is looked at every now and then, as it is dear."""
+        """Advance time until the condition holds. Poll it only every 50 ms, because it is expensive."""
         end_s = self.now_s + seconds
         while not condition():
             if self.now_s >= end_s:
@@ -275,7 +274,7 @@ class World(raft_world.World):
         return True
 
     def _is_whole(self) -> bool:
-        """Every worker is in, nothing moves, every shard has its replicas and a primary that answers."""
+        """Return whether all workers are active, nothing moves, and every shard has its replicas and a live primary."""
         leader = cast("Master | None", self.leader())
         if leader is None or leader.leader.control is None:
             return False
@@ -289,7 +288,7 @@ class World(raft_world.World):
         return all(self._is_shard_whole(shard) for shard in state.shards.values())
 
     def is_settled(self, shard: Shard) -> bool:
-        """Every replica of a shard is where the masters think, with a store."""
+        """Return whether every in-sync replica of a shard is open and healthy at the masters' epoch."""
         if not self._is_primary_whole(shard):
             return False
         hosted = [self.workers.workers[name].shard(shard.id) for name in shard.in_sync]
@@ -353,7 +352,7 @@ class World(raft_world.World):
 
 
 def run_seed(seed: int, plan: Plan | None = None, protections: Protections | None = None) -> World:
-    """Plays one seed. Raises SeedFailed with its event log and with the command that plays it again."""
+    """Run one seed. Raise SeedFailed with the event log and the replay command on failure."""
     world: World | None = None
     plan = plan or Plan.of_seed(seed)
     try:

@@ -1,4 +1,4 @@
-"""A worker as the control protocol sees it: sessions, leases, reports, launches; it holds no data."""
+"""A fake worker that follows the control protocol (sessions, leases, reports, launches) and holds no data."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 class FakeWorker:
-    """One worker and its processes, one after the other."""
+    """One worker and its successive processes."""
 
     def __init__(self, world: World, name: str, zone: str, weight: float) -> None:
         self.world = world
@@ -22,40 +22,40 @@ class FakeWorker:
         self.processes = 0
         self.is_running = False
         self.is_silent = False
-        """Its process is stopped (SIGSTOP): it sends nothing, and reads nothing."""
+        """Its process is paused (SIGSTOP), and neither sends nor reads."""
         self.session = 0
         self.is_welcome = False
         self.lease_until = 0.0
         self.generation = 0
         self.held: dict[int, session_pb2.ShardAssignment] = {}
         self.copies_s = 0.2
-        """Longest time that a copy takes."""
+        """Maximum duration of a copy."""
         self.hands_off = True
         self.caught_up: set[tuple[int, int, str]] = set()
-        """(shard, epoch, joining worker) that this primary says has caught up."""
+        """(shard, epoch, joining worker) for each replica that this primary reports as caught up."""
         self.failing: dict[tuple[int, int], session_pb2.ReplicaReport] = {}
-        """What it says of a shard at one epoch instead: that its copy is lost, or that another one lags."""
+        """Report overrides by (shard, epoch): its copy is lost, or another replica lags."""
         self.has_left = False
         self.is_stopping = False
         self.launched: list[tuple[str, int, int]] = []
         self._known: set[tuple[str, int, int]] = set()
-        """Launches from their order to the ack of their end."""
+        """Launches that were dispatched and whose result has no ack yet."""
         self._sequence = 0
         self._sent_at: dict[int, float] = {}
         self._unread: list[tuple[int, session_pb2.OpenResponse]] = []
         self._unsaid: dict[tuple[str, int], session_pb2.LaunchReport] = {}
         self._orders: list[session_pb2.LaunchDispatch] = []
-        """Orders that wait for a lease."""
+        """Dispatches that wait for a lease."""
 
     @property
     def incarnation(self) -> str:
-        """The present process."""
+        """The id of the current process."""
         return f"{self.id}-{self.processes}"
 
-    # Life
+    # Lifecycle
 
     def start(self) -> None:
-        """A new process."""
+        """Start a new process."""
         self.processes += 1
         self.is_running, self.is_silent, self.has_left, self.is_stopping = True, False, False, False
         self.session, self.is_welcome, self.lease_until, self.generation = 0, False, 0.0, 0
@@ -65,24 +65,24 @@ class FakeWorker:
         self._later(1.0, self._repeat)
 
     def crash(self) -> None:
-        """kill -9: the stream breaks with it."""
+        """Kill the process, which breaks its stream."""
         self.is_running = False
         self.world.break_session(self.session)
         self.session = 0
 
     def pause(self) -> None:
-        """SIGSTOP: the stream stays open."""
+        """Pause the process (SIGSTOP). Its stream stays open."""
         self.is_silent = True
 
     def resume(self) -> None:
-        """SIGCONT: what came in meanwhile is read now."""
+        """Resume the process (SIGCONT) and read the queued messages."""
         self.is_silent = False
         unread, self._unread = self._unread, []
         for session, message in unread:
             self.receive(session, message)
 
     def stop(self) -> None:
-        """A clean stop."""
+        """Shut down gracefully."""
         self.lease_until, self.is_stopping = 0.0, True
         self.world.report(self, interface.GoodbyeReceived(self.session, self.id, "asked to stop"))
 
@@ -114,14 +114,14 @@ class FakeWorker:
             self._later(self.world.rng.uniform(0.05, 0.3), self._connect)
 
     def stream_ended(self, session: int) -> None:
-        """The stream broke, or the leader closed it."""
+        """Handle a stream that broke or that the leader closed."""
         if session == self.session:
             self.session, self.is_welcome, self._orders = 0, False, []
             self.is_running &= not self.is_stopping
             self._later(self.world.rng.uniform(0.01, 0.2), self._connect)
 
     def receive(self, session: int, message: session_pb2.OpenResponse) -> None:
-        """A message from the leader."""
+        """Handle a message from the leader."""
         if session != self.session or not self.is_running:
             return
         if self.is_silent:
@@ -184,12 +184,12 @@ class FakeWorker:
                         self._later(delay_s, lambda entry=entry, name=name: self._catch_up(entry, name))
 
     def _catch_up(self, entry: session_pb2.ShardAssignment, name: str) -> None:
-        """A joining replica has everything."""
+        """Report that a joining replica has caught up."""
         self.caught_up.add((entry.shard.id, entry.shard.epoch, name))
         self._report([self.held.get(entry.shard.id, entry)])
 
     def fail(self, shard_id: int, lagging: str = "") -> None:
-        """Its copy is lost, or it says as the primary that another one lags."""
+        """Report that its copy is lost or, as the primary, that the replica `lagging` lags."""
         entry = self.held[shard_id]
         epoch = entry.shard.epoch
         lost = session_pb2.REPLICA_PROGRESS_LOST
@@ -245,7 +245,7 @@ class FakeWorker:
         self._later(self.world.rng.uniform(0.01, 0.5), lambda: self._say(ended))
 
     def _repeat(self) -> None:
-        """Says again what has no ack."""
+        """Resend the launch reports that have no ack."""
         for report in list(self._unsaid.values()):
             self._say(report)
         self._later(1.0, self._repeat)

@@ -1,8 +1,8 @@
-"""A virtual cluster around the real LeaderControl and the real state machine, for simulations of the control protocol.
+"""A virtual cluster around the real LeaderControl and state machine, for simulating the control protocol.
 
-Raft is a log with delays that may lose proposals and their answers; a change of leader drops every proposal in flight,
-applied or not. Workers are pure objects that follow the session protocol. Streams keep their order and break as a
-whole. Time is virtual and everything is drawn from one seed.
+Raft is modeled as a log with delays that may lose proposals and responses. After a leader change, proposals in flight
+get no response, whether or not they are applied. Workers are fakes that follow the session protocol. Streams are
+ordered and break as a whole. Time is virtual, and one seed decides everything.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ START_WALL_MS = 1_700_000_000_000
 
 @dataclass
 class Faults:
-    """How often things go wrong, as shares of 1."""
+    """Fault probabilities."""
 
     proposal_lost: float = 0.0
     proposal_unknown: float = 0.0
-    """The answer is lost; half of these are applied."""
+    """The response is lost. Half of these proposals are applied."""
 
 
 @dataclass
@@ -72,12 +72,12 @@ class World:
         return WallMs(START_WALL_MS + round(self.now * 1_000))
 
     def after(self, delay_s: float, what: Callable[[], object]) -> None:
-        """Calls `what` after a delay."""
+        """Call `what` after a delay."""
         self._order += 1
         heapq.heappush(self._events, (self.now + delay_s, self._order, what))
 
     def run(self, seconds: float) -> None:
-        """Lets time go on."""
+        """Advance time."""
         end = self.now + seconds
         while self._events and self._events[0][0] <= end:
             time, _, what = heapq.heappop(self._events)
@@ -86,7 +86,7 @@ class World:
         self.now = Monotonic(end)
 
     def run_until(self, condition: Callable[[], bool], seconds: float, what: str) -> None:
-        """Lets time go on until the condition holds; fails, naming the seed, when it does not within `seconds`."""
+        """Advance time until the condition holds. Fail with the seed if that takes longer than `seconds`."""
         end = self.now + seconds
         while not condition():
             assert self.now < end, f"seed {self.seed}: {what}, not within {seconds} s"
@@ -95,7 +95,7 @@ class World:
     # Masters
 
     def lead(self) -> None:
-        """Another master becomes leader: everything soft is gone."""
+        """Elect a new leader, which starts without any soft state."""
         self.depose()
         self.term += 1
         self.control = LeaderControl(
@@ -125,14 +125,14 @@ class World:
         return future
 
     def depose(self) -> None:
-        """The leader is gone; every stream breaks."""
+        """Remove the leader and break every stream."""
         self.control = None
         for session, worker in list(self._sessions.items()):
             del self._sessions[session]
             self.after(self.rng.uniform(0.001, 0.2), partial(worker.stream_ended, session))
 
     def tell(self, event: interface.Event) -> None:
-        """Hands an event to the leader, if there is one."""
+        """Pass an event to the leader, if there is one."""
         if self.control is not None:
             self._carry_out(self.control, self.control.on_event(self.now, self.wall, event))
 
@@ -149,7 +149,7 @@ class World:
             self.after(max(0.000_5, step.next_wake - self.now), lambda: self._wake_up(control, number))
 
     def _wake_up(self, control: LeaderControl, number: int) -> None:
-        """The wake that the latest step asked for; earlier ones are void."""
+        """Advance the controllers, unless a later step has superseded this wake-up."""
         if number == self._wakes:
             self._advance(control)
 
@@ -198,7 +198,7 @@ class World:
         self._answer(control, interface.ProposalEnded(token, result, None))
 
     def command(self, **operation: object) -> command_pb2.CommandResult:
-        """What an operator asks for, applied at once."""
+        """Apply an operator's command at once."""
         return self._commit(command_pb2.Command(cause="operator", **operation))  # type: ignore[arg-type]
 
     def _commit(self, command: command_pb2.Command) -> command_pb2.CommandResult:
@@ -224,13 +224,13 @@ class World:
     # Network
 
     def add_worker(self, name: str, zone: str = "", weight: float = 1.0) -> FakeWorker:
-        """A new worker, not started yet."""
+        """Add a worker without starting it."""
         worker = FakeWorker(self, name, zone, weight)
         self.workers[name] = worker
         return worker
 
     def open_session(self, worker: FakeWorker, hello: session_pb2.Hello) -> int:
-        """Opens a stream to the leader; 0 when there is none."""
+        """Open a stream to the leader and return its session number, or 0 if there is no leader."""
         if self.control is None:
             return 0
         self._last_session += 1
@@ -240,7 +240,7 @@ class World:
         return session
 
     def break_session(self, session: int) -> None:
-        """A stream breaks; both ends learn of it."""
+        """Break a stream and notify both ends."""
         worker = self._sessions.get(session)
         if worker is None:
             return
@@ -253,7 +253,7 @@ class World:
         self._deliver(session, "down", lambda: worker.stream_ended(session), even_closed=True)
 
     def report(self, worker: FakeWorker, event: interface.Event) -> None:
-        """A message from a worker on its session."""
+        """Send a worker's message on its session."""
         self._deliver(worker.session, "up", lambda: self.tell(event))
 
     def _send(self, session: int, message: session_pb2.OpenResponse) -> None:
@@ -262,7 +262,7 @@ class World:
             self._deliver(session, "down", lambda: worker.receive(session, message), even_closed=True)
 
     def _deliver(self, session: int, way: str, what: Callable[[], None], even_closed: bool = False) -> None:
-        """In order on each way of each stream, after a random delay."""
+        """Deliver after a random delay, preserving order within each direction of a stream."""
         at = max(self.now + self.rng.uniform(0.000_5, 0.01), self._arrival.get((session, way), 0.0))
         self._arrival[session, way] = at
         term = self.term
@@ -273,10 +273,10 @@ class World:
 
         self.after(at - self.now, arrive)
 
-    # What must come true in the end
+    # Convergence
 
     def is_settled(self) -> bool:
-        """True when every shard has its copies on workers that may keep them, and nothing moves."""
+        """Return whether every shard has all its replicas on eligible workers, and no move is in progress."""
         keepers = {node.id for node in self.state.nodes.values() if node.may_receive}
         wanted = min(self.state.settings.replicas, len(keepers))
         return (
@@ -289,7 +289,7 @@ class World:
         )
 
     def is_known(self) -> bool:
-        """True when nothing moves and every worker that serves holds exactly what the state says."""
+        """Return whether the cluster is settled and every serving worker holds exactly its assigned shards."""
         serving = [worker for worker in self.workers.values() if self._is_serving(worker)]
         return self.is_settled() and all(
             {shard_id: held.shard.epoch for shard_id, held in worker.held.items()}
@@ -302,7 +302,7 @@ class World:
         return node is not None and node.is_serving
 
     def node_proto(self, worker: FakeWorker) -> types_pb2.Node:
-        """What a worker says of itself."""
+        """Return a worker's registration."""
         return types_pb2.Node(
             id=worker.id,
             zone=worker.zone,

@@ -1,8 +1,11 @@
-"""Which moments a schedule is due at, found by walking every minute; shares nothing with cron/schedule/.
+"""A reference implementation of schedules that checks every minute. It shares no code with cron/schedule/.
 
-The walk goes over real minutes, so a stretch of local time that comes twice is simply walked twice. Debian cron's
-rules: set times in a gap are due when it ends, once, and those that come twice the first time only; intervals
-(`*` or `*/n` in the minute or the hour) are due at each real minute that matches. Zones change on whole minutes.
+It iterates over real minutes, so a repeated stretch of local time is visited twice. It follows Debian cron's rules:
+
+- Fixed times in a gap are due once, when the gap ends. Repeated fixed times are due only the first time.
+- Intervals (`*` or `*/n` in the minute or hour field) are due at every real minute that matches.
+
+Zone offsets are assumed to change on whole minutes.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ MINUTE_MS = 60_000
 _EPOCH = datetime(1970, 1, 1)
 
 Local = tuple[int, datetime, bool, tuple[datetime, ...]]
-"""A real minute in ms, its local time, whether that comes for the second time, and the local minutes skipped before."""
+"""A real minute in ms, its local time, whether that is a repeat, and the local minutes skipped just before it."""
 
 
 def _numbers(field: str, low: int, high: int) -> frozenset[int]:
@@ -31,7 +34,7 @@ def _numbers(field: str, low: int, high: int) -> frozenset[int]:
 
 
 class Calendar:
-    """The moments of one schedule between two wall times, both in ms."""
+    """The scheduled times of one expression between two wall times, in ms."""
 
     def __init__(self, expression: str, zone: str, from_ms: int, until_ms: int) -> None:
         fields = expression.split()
@@ -46,12 +49,12 @@ class Calendar:
         self.times = self._walk(zone)
 
     def next_after(self, after_ms: int) -> int | None:
-        """The first moment later than this one; None when it is beyond what was walked."""
+        """Return the first scheduled time after `after_ms`, or None if it is beyond the calendar's range."""
         position = bisect_right(self.times, after_ms)
         return self.times[position] if position < len(self.times) else None
 
     def between(self, after_ms: int, until_ms: int) -> list[int]:
-        """The moments after the one and up to the other, ascending."""
+        """Return the scheduled times in (after_ms, until_ms], in ascending order."""
         return self.times[bisect_right(self.times, after_ms) : bisect_right(self.times, until_ms)]
 
     def _walk(self, zone: str) -> list[int]:
@@ -82,7 +85,7 @@ class Calendar:
 
 @lru_cache(maxsize=16)
 def walk_zone(name: str, from_ms: int, until_ms: int) -> list[Local]:
-    """Every real minute between the two with its local time."""
+    """Return every real minute in the range with its local time."""
     zone = ZoneInfo(name)
     minutes: list[Local] = []
     before: datetime | None = None

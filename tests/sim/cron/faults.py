@@ -1,4 +1,4 @@
-"""What goes wrong in the cron world, drawn from the seed: about once in an hour, and healed again."""
+"""Temporary faults of the cron world, drawn from the seed about once an hour."""
 
 from __future__ import annotations
 
@@ -33,24 +33,24 @@ LEADER_MOMENTS = (
     "applied decline_launch",
     "applied record_no_launch",
 )
-"""Before and after the commit of an intent, after dispatch, while it runs, after completion, before the ack."""
+"""Kill points: around the commit of an intent, after dispatch, during the run, after completion, and before the ack."""
 WORKER_MOMENTS = ("order taken", "journaled", "started", "ended", "finished", "reported")
-"""Before the start, between journal and start, during the run, after it, before and after the report."""
+"""Kill points: before and after journaling, during and after the run, and before and after the report."""
 STEPS_UNTIL_S = 4 * 3_600.0
-"""Clocks are left alone for so long before the end, so that no watermark is ahead of the quiet time."""
+"""No clock steps this close to the end, so that no watermark is ahead of the quiet period."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """How much of the slice is played, and what goes wrong in it. No kinds: everything."""
+    """How much of the slice to run, and with which faults. Empty `kinds` means all kinds."""
 
     seconds: float = SLICE_S
     fault_every_s: float = 3_600.0
     quiet_s: float = 5_400.0
-    """At the end, without faults."""
+    """The fault-free period at the end."""
     kinds: tuple[str, ...] = ()
     jobs: Callable[[CronJobSpec], CronJobSpec | None] | None = None
-    """What is made of each job, beside the seed's choice; None leaves it out."""
+    """Transforms each job after the seed has chosen its policies. Returning None omits the job."""
 
 
 class Faults:
@@ -79,7 +79,7 @@ class Faults:
         }
 
     def schedule(self) -> None:
-        """Draws when faults come."""
+        """Schedule the faults at random times."""
         at, end = self.world.time.now + 60.0, self.world.time.now + self._plan.seconds - self._plan.quiet_s
         while (at := at + self.rng.expovariate(1 / self._plan.fault_every_s)) < end:
             self.world.time.at(at, self._strike)
@@ -93,7 +93,7 @@ class Faults:
         self._kinds[kind][1]()
 
     def _later(self, delay_s: float, what: Callable[[], object]) -> None:
-        """The end of a fault; everything ends when the seed calms down."""
+        """Schedule the end of a fault. It is skipped after `calm`, which ends all faults itself."""
 
         def act() -> None:
             if not self._is_calm:
@@ -103,7 +103,7 @@ class Faults:
         self.world.time.after(delay_s, act)
 
     def _span_s(self, short_s: float, long_s: float) -> float:
-        """Mostly short, now and then long."""
+        """Return a duration that is usually short and sometimes long."""
         return self.rng.uniform(0.2, short_s) if self.rng.random() < 0.75 else self.rng.uniform(short_s, long_s)
 
     def _running(self) -> list[Worker]:
@@ -134,7 +134,7 @@ class Faults:
         self._later(3_000.0, lambda: self.world.traps.pop(moment, None))
 
     def _cut_leader(self) -> None:
-        """Nobody hears the leader, it does not know; then another one is elected."""
+        """Isolate the leader without its knowledge, then elect another one."""
         leader = self.world.leader
         if leader is None:
             return
@@ -157,7 +157,7 @@ class Faults:
             self.world.time.after(self.rng.uniform(0.3, 2.0), self.world.elect)
 
     def _step_clock(self) -> None:
-        """One master's clock steps, or all of them do; put right later."""
+        """Step the clock of one master or of all masters, and correct it later."""
         if self.world.time.now > self._steps_until:
             return
         size_ms = round(self.rng.choice((3e3, 6e4, 3.6e6)) * self.rng.uniform(0.1, 1.0)) * self.rng.choice((-1, 1))
@@ -278,13 +278,13 @@ class Faults:
     def _edit(self) -> None:
         job = JOBS.of(self.world.state)[self._job_id()]
         spec = draw_policies(job.spec, self.rng)
-        spec = replace(spec, retry=job.spec.retry)  # NEVER shall mean never, whatever else is edited.
+        spec = replace(spec, retry=job.spec.retry)  # Keep the retry policy, so that NEVER holds across edits.
         if self.rng.random() < 0.6:
             spec = replace(spec, schedule=self.rng.choice(EDITS))
         self.world.operator(apply_job=command_pb2.ApplyJob(spec=job_spec_to_proto(spec), source="api"))
 
     def _delete_job(self) -> None:
-        """Deletes a job, and makes it anew later."""
+        """Delete a job and recreate it later."""
         job = JOBS.of(self.world.state)[self._job_id()]
         if len(JOBS.of(self.world.state)) > 10:
             self.world.operator(delete_job=command_pb2.DeleteJob(job_id=job.id))
@@ -303,7 +303,7 @@ class Faults:
             self.world.operator(commit_launch=commit)
 
     def _cancel(self) -> None:
-        """What runs now, or what runs next."""
+        """Cancel an unfinished launch shortly after the next launch reaches a random stage."""
 
         def cancel() -> None:
             running = sorted(key for key, launch in LAUNCHES.of(self.world.state).items() if not launch.state.has_ended)
@@ -338,10 +338,10 @@ class Faults:
             process.stop()
             self._later(self.rng.uniform(20.0, 600.0), partial(self._start, worker))
 
-    # The end
+    # Recovery
 
     def calm(self) -> None:
-        """Every fault ends."""
+        """End every fault."""
         world, self._is_calm = self.world, True
         world.thaw()
         world.note("calm")
@@ -372,7 +372,7 @@ class Faults:
 
 
 def run_seed(seed: int, plan: Plan | None = None, promises: Promises | None = None) -> World:
-    """Plays a seed to its end. Raises SeedFailed."""
+    """Run one seed. Raise SeedFailed on failure."""
     plan = plan or Plan()
     world = World(seed, promises)
     with failing_as_seed(world), without_looks_at_the_clock():

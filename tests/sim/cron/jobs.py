@@ -1,4 +1,4 @@
-"""The fifteen loops of cluster.toml for one slice of the year, and what a seed makes of their policies."""
+"""The fifteen loops of cluster.toml, the slices of the year, and the policies that a seed draws for the jobs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from coordinator.cron.model import CatchUpPolicy, CronJobSpec, OverlapPolicy, Re
 from coordinator.cron.settings import CronSettings
 
 YEAR_FROM_MS = 1_772_323_200_000
-"""2026-03-01T00:00:00Z: the changes of clocks lie well within the year that begins here."""
+"""2026-03-01T00:00:00Z. The daylight saving time changes lie well within the year that starts here."""
 YEAR_MS = 365 * 86_400_000
 SLICES = 200
 SLICE_S = YEAR_MS / 1_000 / SLICES
@@ -23,14 +23,14 @@ NIGHTLY = (
     ("nightly_berlin", "30 2 * * *", "Europe/Berlin"),
     ("nightly_havana", "15 0 * * *", "America/Havana"),
 )
-"""Beside the loops: set times that a change of clocks skips and repeats."""
+"""Extra jobs at fixed times that daylight saving time skips and repeats."""
 ZONES = {"loop_11": "Europe/Berlin", "loop_12": "Australia/Lord_Howe", "loop_13": "America/Havana"}
 EDITS = ("*/5 * * * *", "*/7 * * * *", "*/10 * * * *", "3,33 * * * *", "0 */2 * * *", "*/90 */4 * * * *")
 
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """Which policies the seeds draw from."""
+    """The policies that seeds draw from."""
 
     overlaps: tuple[OverlapPolicy, ...] = (OverlapPolicy.SKIP, OverlapPolicy.ALLOW)
     retries: tuple[RetryPolicy, ...] = (RetryPolicy.NEVER, RetryPolicy.ON_LOST)
@@ -43,20 +43,20 @@ CHOICE = Choice(tuple(OverlapPolicy), tuple(RetryPolicy), has_jitter=True)
 
 @lru_cache(maxsize=1)
 def load_config() -> ClusterConfig:
-    """The repository's configuration, with a heartbeat that can be paid: every 3 s instead of twice a second."""
+    """Load the repository's configuration, with heartbeats every 3 s instead of 0.5 s to save CPU time."""
     config = loader.load(Path(__file__).parents[3] / "cluster.toml")
     return replace(config, session=SessionSettings(heartbeat_s=3.0, suspect_s=6.0), cron=replace(config.cron, jobs=()))
 
 
 @lru_cache(maxsize=1)
 def load_loops() -> tuple[CronJobSpec, ...]:
-    """The loops as they stand in cluster.toml, through the contract and back."""
+    """Load the loops from cluster.toml, round-tripped through protobuf."""
     config = loader.load(Path(__file__).parents[3] / "cluster.toml")
     return tuple(job_spec_from_proto(job_spec_to_proto(spec)) for spec in config.cron.jobs)
 
 
 def jobs_of(seed: int, rng: random.Random) -> list[CronJobSpec]:
-    """One seed in four plays the loops as they are; the others change half of their policies, each job by itself."""
+    """Return a seed's jobs. One seed in four keeps their policies; the others redraw them for about half the jobs."""
     loops = [replace(spec, time_zone=ZONES.get(spec.id, "UTC")) for spec in load_loops()]
     first = loops[-1]
     nightly = [replace(first, id=name, schedule=schedule, time_zone=zone) for name, schedule, zone in NIGHTLY]
@@ -69,7 +69,7 @@ def jobs_of(seed: int, rng: random.Random) -> list[CronJobSpec]:
 
 
 def draw_policies(spec: CronJobSpec, rng: random.Random) -> CronJobSpec:
-    """The same job with other policies."""
+    """Return the job with random policies."""
     return replace(
         spec,
         overlap=rng.choice(CHOICE.overlaps),
@@ -87,5 +87,5 @@ def draw_policies(spec: CronJobSpec, rng: random.Random) -> CronJobSpec:
 
 
 def cron_settings() -> CronSettings:
-    """As in cluster.toml."""
+    """Return the cron settings of cluster.toml."""
     return load_config().cron

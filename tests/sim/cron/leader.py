@@ -1,6 +1,6 @@
-"""A master that leads the cron world: the real controllers of cron and of membership, the real placement of jobs.
+"""The leader of the cron world: the real cron and membership controllers, and the real job placement.
 
-They are put together as coordinator/control/leader.py does it, without those that care for shards: there are none here.
+They are wired as in coordinator/control/leader.py, without the shard controllers.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ if TYPE_CHECKING:
 
 FOR_OWNERS = (interface.Applied, interface.ProposalEnded)
 ORDERS = (SendLaunch, StopLaunch)
-"""Sent last, behind everything that was decided with them."""
+"""Sent after all other actions of the same step."""
 
 
 @dataclass(slots=True, eq=False)
 class Flight:
-    """A proposal on its way into the log. `token` 0: an operator's."""
+    """A proposal in flight. `token` is 0 if no controller awaits the result, as for an operator's command."""
 
     token: int
     command: command_pb2.Command
@@ -49,7 +49,7 @@ class Flight:
 
 
 class JobOwners:
-    """Keeps owners and backups as the planner wants them: BalanceControl's part for jobs."""
+    """Assigns job owners and backups as the planner chooses, like the job part of BalanceControl."""
 
     def __init__(self, state: State, config: ClusterConfig, tokens: interface.Tokens) -> None:
         self._state = state
@@ -58,7 +58,7 @@ class JobOwners:
         self._is_due = True
 
     def on_event(self, now: Monotonic, event: interface.Event) -> interface.Step:
-        """Takes an event in."""
+        """Handle an event."""
         match event:
             case interface.Applied(state, changes):
                 self._state = state
@@ -72,7 +72,7 @@ class JobOwners:
         return self.on_advance(now)
 
     def on_advance(self, now: Monotonic) -> interface.Step:
-        """Takes the passing of time in."""
+        """Propose new assignments if they are due."""
         if not self._is_due or not self._proposals.is_free(now, self._state.index, "all"):
             return interface.Step((), self._proposals.next_free(now) if self._is_due else None)
         self._is_due = False
@@ -94,7 +94,7 @@ class JobOwners:
 
 
 class Leader:
-    """One master from the moment when it leads until it does not."""
+    """One master's term as leader."""
 
     def __init__(self, world: World, master: Master, term: int) -> None:
         self.world = world
@@ -102,7 +102,7 @@ class Leader:
         self.term = term
         self.is_alive = True
         self.is_cut = False
-        """No majority hears it: nothing that it proposes is committed, and it grants no lease."""
+        """It is cut off from the majority, so it commits nothing and grants no lease."""
         self._rng = random.Random(f"{world.seed} leader {term}")
         self._flights: list[Flight] = []
         self._last_commit_at = 0.0
@@ -138,7 +138,7 @@ class Leader:
     # Events
 
     def take(self, session: int, node_id: str, request: session_pb2.OpenRequest) -> None:
-        """A message of a worker came in."""
+        """Handle a message from a worker."""
         kind = request.WhichOneof("message")
         if kind == "hello":
             self.tell(interface.SessionOpened(session, request.hello))
@@ -150,11 +150,11 @@ class Leader:
             self.tell(interface.GoodbyeReceived(session, node_id, request.goodbye.reason))
 
     def knows_slots(self, node_id: str, free: int) -> bool:
-        """Whether its controllers are right about a worker's having a free slot."""
+        """Return whether the controllers are right about whether a worker has a free slot."""
         return self.cron._launches._slots.has_free(node_id) == (free > 0)
 
     def tell(self, event: interface.Event) -> None:
-        """Hands an event to the controllers, one at a time."""
+        """Pass an event to the controllers, one event at a time."""
         self._events.append(event)
         if self._is_busy:
             return
@@ -168,7 +168,7 @@ class Leader:
         if isinstance(event, interface.Applied):
             self._index.take(event.state, event.changes)
         concerns_cron = self._concerns_cron(event)
-        step = self.membership.on_event(time.session_now, WallMs(0), event)  # It does not look at the wall clock.
+        step = self.membership.on_event(time.session_now, WallMs(0), event)  # It ignores the wall clock.
         self._session_alarm.want(step.next_wake)
         actions = list(step.actions)
         if isinstance(event, FOR_OWNERS):
@@ -216,7 +216,7 @@ class Leader:
             self._finish(list(step.actions))
 
     def look_at_clock(self) -> None:
-        """The look at the wall clock that the controller asks for every second; played after steps only."""
+        """Run the controller's once-per-second wall clock check. The simulation does so only after clock steps."""
         self._advance_cron()
 
     # Actions
@@ -304,7 +304,7 @@ class Leader:
             self._submit_late(flight)
 
     def _submit_late(self, flight: Flight) -> None:
-        """The leader is told that nobody knows; the command is committed after it may have proposed it again."""
+        """Report an unknown outcome, and commit the command so late that the leader may have proposed it again."""
         ended = interface.ProposalEnded(flight.token, None, OutcomeUnknown("no answer in time"))
         flight.token = 0
         self._flights.append(flight)
@@ -312,7 +312,7 @@ class Leader:
         self.world.time.after(self._rng.uniform(0.02, 3.0), partial(self._commit, flight, True))
 
     def submit(self, flight: Flight, *, is_answered: bool = True) -> None:
-        """Puts a command into the log behind those before it."""
+        """Queue a command for commit after the earlier ones."""
         self._flights.append(flight)
         self._last_commit_at = max(self._last_commit_at, self.world.time.now + self._rng.uniform(0.001, 0.01))
         self.world.time.at(self._last_commit_at, partial(self._commit, flight, is_answered))
@@ -335,7 +335,7 @@ class Leader:
             self.tell(ended)
 
     def stop(self) -> list[Flight]:
-        """It leads no more. Returns what of its proposals a majority may have: they are committed by the next one."""
+        """End the term. Return the proposals that may have reached a majority, for the next leader to commit."""
         self.is_alive = False
         reached = self._rng.randint(0, len(self._flights))
         survivors, self._flights = self._flights[:reached], []

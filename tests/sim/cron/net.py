@@ -1,7 +1,7 @@
-"""Streams between workers and masters: in order, with delays, broken as a whole, held back by partitions.
+"""Streams between workers and masters. They are ordered and delayed, break as a whole, and stall in partitions.
 
-What is sent into a partition waits, as TCP would send it again, and arrives when it heals unless the stream was given
-up meanwhile: so old orders and old reports turn up late, which is what fencing tokens are for.
+Messages sent into a partition wait, as with TCP retransmission. They arrive when it heals, unless the stream was closed
+meanwhile. Old dispatches and reports can therefore arrive late, which fencing tokens must handle.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ UP, DOWN = "up", "down"
 
 @dataclass(eq=False, slots=True)
 class Stream:
-    """One stream of one process to one master."""
+    """A stream from a worker process to a master."""
 
     process: Process
     number: int
-    """The worker's own number of it."""
+    """The worker's number for this stream."""
     address: str
     session: int
     leader: Leader | None = None
-    """Whose session it is, from the Hello on."""
+    """The leader that owns the session, set by the Hello."""
     has_worker_left: bool = False
     has_master_left: bool = False
     arrival: dict[str, float] = field(default_factory=dict)
@@ -41,7 +41,7 @@ class Stream:
 
 
 class Network:
-    """All streams that are open."""
+    """All open streams."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -50,10 +50,10 @@ class Network:
         self.streams: dict[int, Stream] = {}
         """By session number."""
         self.cut: dict[str, frozenset[str]] = {}
-        """Workers that no message passes to or from, and which ways."""
+        """The blocked directions of each partitioned worker."""
 
     def dial(self, process: Process, number: int, address: str) -> None:
-        """A process opens a stream; it hears of the outcome, unless it is cut off."""
+        """Open a stream and report the outcome to the process. A partitioned process gets no response."""
         world, ways = self._world, self.cut.get(process.worker.id, frozenset())
         delay_s = self._rng.uniform(0.000_3, 0.005)
         if ways:
@@ -69,27 +69,27 @@ class Network:
         world.time.after(delay_s, partial(process.stream_opened, number))
 
     def send_up(self, stream: Stream, request: session_pb2.OpenRequest) -> None:
-        """From the worker to the master."""
+        """Send a request from the worker to the master."""
         self._deliver(stream, UP, partial(self._arrives_up, stream, request))
 
     def send_down(self, session: int, response: session_pb2.OpenResponse) -> None:
-        """From the leader to the worker; nothing when the session has ended."""
+        """Send a response from the leader to the worker, unless the session has ended."""
         stream = self.streams.get(session)
         if stream is not None and not stream.has_master_left:
             self._deliver(stream, DOWN, partial(self._arrives_down, stream, response))
 
     def hang_up(self, stream: Stream) -> None:
-        """The worker ends the stream; the master learns of it."""
+        """Close the stream at the worker and notify the master."""
         if not stream.has_worker_left:
             stream.has_worker_left = True
             self._deliver(stream, UP, partial(self._master_learns, stream))
 
     def vanish(self, stream: Stream) -> None:
-        """The worker's machine is gone: nobody tells the master."""
+        """Close the stream at the worker without notifying the master, as when the machine dies."""
         stream.has_worker_left = True
 
     def close(self, session: int, is_told: bool = True) -> None:
-        """The master ends the stream; the worker learns of it, unless the master's machine is gone."""
+        """Close the stream at the master, and notify the worker if `is_told`."""
         stream = self.streams.get(session)
         if stream is None or stream.has_master_left:
             return
@@ -101,13 +101,13 @@ class Network:
             self._deliver(stream, DOWN, partial(self._worker_learns, stream, ended))
 
     def break_stream(self, stream: Stream) -> None:
-        """Both ends learn that it is broken."""
+        """Break the stream and notify both ends."""
         self.hang_up(stream)
         ended = session_interface.StreamEnded(stream.number, "UNAVAILABLE", "connection reset")
         self._world.time.after(self._rng.uniform(0.001, 0.2), partial(stream.process.on_event, ended))
 
     def heal(self, worker_id: str) -> None:
-        """The partition of a worker ends: what waited goes on."""
+        """End a worker's partition and deliver the messages that waited."""
         if self.cut.pop(worker_id, None) is None:
             return
         for stream in list(self.streams.values()):

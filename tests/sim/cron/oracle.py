@@ -1,29 +1,28 @@
-"""What must hold in the cron world, evaluated from the log's entries and from what processes really did.
+"""The invariants of the cron world, checked against the log entries and the processes that really ran.
 
-Every scheduled time. The entries decide the times of a job in ascending order; the next decision must be of the very
-next time that the calendar (calendar.py, not the schedules under test) gives after the one before, so that none is
-left out, doubled or invented. A record that stands for many times must say for how many and from which on, and both
-must be true. What is not decided when a pause ends, or when another schedule or zone takes the place of the one before,
-is decided next, by the calendar that it belongs to: as skipped, with that as the reason, and never launched.
-Nothing is committed earlier than `commit_ahead_s` and a tenth of a second before it is due, and nothing starts before
-that. Later than its start deadline it is launched only as the catch-up policy wants it: what takes a turn because it is
-late takes one within its deadline. A job that catches up misses a time only by a plan, which is made while a worker of
-it serves: what is due while none does is left undecided.
+Scheduled times. The log decides a job's times in ascending order. Each decision must be for the very next time in the
+reference calendar (calendar.py, not the code under test), so no time is omitted, duplicated or invented. A summary
+record must state the correct count and first time. Times that are undecided when a pause ends, or when the schedule or
+zone changes, are decided next, by the calendar that applied to them. They are skipped with that reason, never launched.
 
-Every start. A token starts once. With NEVER one process at most is started for a scheduled time, over all workers. A
-process only starts for an intent that the log had before, on the worker that it names.
+Timing. A launch is committed at most `commit_ahead_s` plus 0.1 s before it is due, and never starts early. After its
+start deadline, only the catch-up policy may launch it. A late launch that is queued without catch-up is queued within
+its deadline. A job that catches up misses a time only through a catch-up plan, which is made while one of its workers
+serves. Times that come due while none serves stay undecided.
 
-Every end. A run whose worker lost its lease while it ran is no success; neither is one that did not end as one.
+Starts. A token starts at most once. With NEVER, at most one process starts per scheduled time across all workers. A
+process starts only for a committed intent, on the worker that the intent names.
 
-At once. Of a job whose overlap policy is not ALLOW, two processes never run at the same time while both count. A run
-counts from its start to its end or the end of its worker's lease, whichever comes first. (A run that no longer counts
-may be in its grace period or belong to a paused or dead agent.) Forced manual launches are exempt.
+Results. A run is a success only if its process succeeded and its worker held the lease throughout.
 
-Given up. A launch that found no free slot is given up only if no worker of its job was seen to have one.
+Overlap. Unless the overlap policy is ALLOW, at most one run of a job counts at a time. A run counts from its start
+until it ends or its worker's lease does. (A run that no longer counts may be in its grace period, or belong to a paused
+or dead agent.) Forced manual launches are exempt.
 
-When it was well. On a cluster where all is well a launch starts within LATE_S_MAX of its time, unless it waited for an
-earlier one or for a free slot. LIVE_S_MAX after the last fault no time is missed any more, and in
-the end nothing is left that neither ends nor waits for anything.
+Starvation. A launch is abandoned for lack of a slot only if no worker of its job was seen to have a free one.
+
+Liveness. In a healthy cluster a launch starts within LATE_S_MAX of its time, unless it waited for an earlier launch or
+a free slot. No time is missed later than LIVE_S_MAX after the last fault. At the end, no launch is stuck.
 """
 
 from __future__ import annotations
@@ -58,13 +57,13 @@ if TYPE_CHECKING:
 
 LATE_S_MAX = 0.1
 CLOCK_S = 0.001
-"""Clocks of the simulation are read in whole milliseconds."""
+"""The resolution of the simulated wall clocks."""
 FED_S_MAX = 10.0
-"""Three heartbeats: so long a worker may have a free slot that the leader does not know of."""
+"""How long a worker may have a free slot without the leader knowing: three heartbeats."""
 LIVE_S_MAX = 30.0
-"""After the last fault: workers find the leader and are admitted, and what waited for them goes on."""
+"""Time after the last fault for workers to find the leader, be admitted, and resume the waiting work."""
 COMMIT_MS_MAX = 2_000
-"""So long a decision may be on its way into the log."""
+"""Maximum time from a decision to its commit."""
 SUMMARY_COUNT = re.compile(r"this record covers (more than )?(\d+) times since (\S+)")
 
 Key = tuple[str, int]
@@ -77,7 +76,7 @@ def _calendar(expression: str, zone: str, from_ms: int, until_ms: int) -> Calend
 
 @dataclass(slots=True)
 class Past:
-    """What was to be launched up to `until_ms`, and may not be any more."""
+    """A period up to `until_ms` whose scheduled times must no longer be launched."""
 
     until_ms: int
     calendar: Calendar
@@ -86,7 +85,7 @@ class Past:
 
 @dataclass(slots=True)
 class Book:
-    """What the log has decided of one job."""
+    """The decisions that the log has made for one job."""
 
     spec: CronJobSpec
     calendar: Calendar
@@ -97,11 +96,11 @@ class Book:
     recorded: dict[int, LaunchState] = field(default_factory=dict)
 
     def close(self, time_ms: int, reason: str) -> None:
-        """Nothing up to here is launched any more."""
+        """Forbid launches of the scheduled times up to `time_ms`."""
         self.past.append(Past(time_ms, self.calendar, reason))
 
     def undecided(self, until_ms: int) -> list[tuple[int, str]]:
-        """Times after what is decided and up to this one, ascending, each with why it must not be launched, if so."""
+        """Return the undecided times up to `until_ms` in order, each with the reason to skip it, if any."""
         found: list[tuple[int, str]] = []
         after_ms = self.decided_until_ms
         for past in self.past:
@@ -111,14 +110,14 @@ class Book:
         return found + [(time_ms, "") for time_ms in self.calendar.between(after_ms, until_ms)]
 
     def next_undecided(self) -> int | None:
-        """The first time after what is decided."""
+        """Return the first undecided time."""
         closed_ms = max((past.until_ms for past in self.past), default=0)
         first = next(iter(self.undecided(closed_ms)), None)
         return first[0] if first is not None else self.calendar.next_after(max(self.decided_until_ms, closed_ms))
 
 
 class Oracle:
-    """Sees every entry and every start."""
+    """Checks every log entry and every process start."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -127,9 +126,9 @@ class Oracle:
         self._until_ms = world.true_ms + round(SLICE_S * 1_000) + 4 * 3_600_000
         self.books: dict[str, Book] = {}
         self.launches: dict[Key, Launch] = {}
-        """The latest of every launch, also of those that the state has forgotten."""
+        """The latest version of every launch, including those pruned from the state."""
         self.worker_of: dict[Token, str] = {}
-        """Every attempt that the log made."""
+        """The worker of every committed attempt."""
         self.given_up_at: dict[Token, float] = {}
         self.runs: dict[Token, Run] = {}
         self._starts: dict[Key, int] = {}
@@ -138,16 +137,16 @@ class Oracle:
         self._due_at: dict[Key, float] = {}
         """When each launch that was committed ahead is due, by the clock of the leader that committed it."""
         self._ceased_at: dict[str, float] = {}
-        """When each worker was last seen to serve, of those that do not any more."""
+        """When each worker that has stopped serving was last seen to serve."""
         self._is_all_paused = False
         self.late_s: list[float] = []
         self.live_from_ms = 0
-        """From here on every time must be launched; 0 before the last fault is over."""
+        """No scheduled time after this may be missed. 0 until the last fault ends."""
 
     # Entries
 
     def take(self, command: command_pb2.Command, before: State, transition: Transition, wall: WallMs) -> None:
-        """An entry of the log."""
+        """Check a log entry."""
         operation = command.WhichOneof("operation") or ""
         if not transition.result.HasField("applied"):
             self._world.counts[f"refused {operation}"] += 1
@@ -188,7 +187,7 @@ class Oracle:
             book.spec, book.calendar = spec, self._calendar_of(spec)
 
     def _on_deleted(self, job_id: str) -> None:
-        """What runs of it goes on to its end, and belongs to nothing any more."""
+        """Forget a deleted job. Its runs continue to their end, but no longer count."""
         del self.books[job_id]
         for token, run in self.runs.items():
             if token[0] == job_id and run.ended_at is None:
@@ -242,7 +241,7 @@ class Oracle:
             assert late_s <= book.spec.start_deadline_s, f"{_name(commit)} is committed {late_s:.3f} s late"
 
     def _decide_next(self, job_id: str, book: Book, scheduled_at_ms: int) -> str:
-        """Why it must not be launched; empty when it may be."""
+        """Check that this time is the next to decide. Return why it must not be launched, or an empty string."""
         expected, times = book.next_undecided(), book.undecided(scheduled_at_ms)
         assert scheduled_at_ms == expected, (
             f"{job_id}: {show(scheduled_at_ms)} is decided, due next is {show(expected)}"
@@ -281,7 +280,7 @@ class Oracle:
         self._has_decided(book, scheduled_at_ms)
 
     def _check_planned(self, record: command_pb2.RecordNoLaunch, before: State) -> None:
-        """A job that catches up loses no time for want of a worker."""
+        """Check that a job with catch-up does not miss a time merely because no worker was serving."""
         assert "of the missed times" in record.reason, f"{_name(record)} is missed without a plan: {record.reason}"
         job, now = JOBS.of(before)[record.job_id], self._world.time.now
         served_at = [
@@ -292,7 +291,7 @@ class Oracle:
         assert is_lately, f"{_name(record)} is missed while no worker serves: {record.reason}"
 
     def _check_reasons(self, record: command_pb2.RecordNoLaunch, why_not: set[str]) -> None:
-        """All the times of a record are of one kind, and it says which."""
+        """Check that all times of a record share one reason, and that the record states it."""
         assert len(why_not) <= 1, f"{_name(record)} stands for times that were left out for {sorted(why_not)}"
         reason = next(iter(why_not), "")
         if reason:
@@ -351,7 +350,7 @@ class Oracle:
     # Starts
 
     def started(self, run: Run) -> None:
-        """A process was started."""
+        """Check a process that has started."""
         token, key = run.token, run.token[:2]
         first = self.runs.get(token)
         assert first is None, f"{_run_name(run)} starts twice, on {first and first.worker} and on {run.worker}"
@@ -380,14 +379,14 @@ class Oracle:
             assert late_s <= LATE_S_MAX, f"{_run_name(run)} starts {late_s:.3f} s late, and all was well"
             self.late_s.append(late_s)
 
-    # The end
+    # Final checks
 
     def calm(self) -> None:
-        """The last fault is over now: every clock is right, everybody is there."""
+        """Record that the last fault has ended: all clocks are right and all nodes are up."""
         self.live_from_ms = self._world.true_ms + round(LIVE_S_MAX * 1_000)
 
     def check_end(self) -> None:
-        """After the quiet time at the end."""
+        """Check the final state after the quiet period."""
         world = self._world
         assert world.leader is not None, "there is no leader"
         now_ms = world.leader.master.wall
@@ -443,7 +442,7 @@ class Oracle:
 
 
 def show(time_ms: int | None) -> str:
-    """A wall time for people."""
+    """Format a wall time."""
     return "never" if time_ms is None else f"{datetime.fromtimestamp(time_ms / 1_000, UTC):%m-%dT%H:%M:%S}Z"
 
 

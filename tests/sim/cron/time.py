@@ -1,9 +1,9 @@
-"""Virtual time that jumps from event to event, with a clock for the sessions that stands still while all is well.
+"""Virtual time that jumps from event to event, with a session clock that freezes while the cluster is healthy.
 
-A year of heartbeats would cost hours, and in a cluster where every worker is heard, every lease holds and nobody is
-expected, one heartbeat changes nothing. So whatever counts the sessions' time (the workers' session machines, their
-leases, the membership controller) lives on `session_now`, which runs from each fault until all is well again and stands
-still otherwise. Everything else (schedules, order timeouts, runs, retries) counts `now`, which never stands.
+Simulating a year of heartbeats would take hours. They change nothing while every worker is reachable, every lease is
+valid and no worker is awaited. The workers' session machines, their leases and the membership controller therefore use
+`session_now`, which runs only from each fault until the cluster has settled. Everything else (schedules, dispatch
+timeouts, runs, retries) uses `now`, which never freezes.
 """
 
 from __future__ import annotations
@@ -18,55 +18,55 @@ Event = Callable[[], object]
 
 
 class Time:
-    """Events in the order of their time, and of their making among those of one time."""
+    """An event queue ordered by time, then by insertion."""
 
     def __init__(self) -> None:
         self.now = Monotonic(1_000.0)
         self.is_frozen = False
         self.frozen_at = Monotonic(0.0)
-        """Session time at which it stands, while it does."""
+        """The session time while the clock is frozen."""
         self._lag_s = 0.0
         self._session_reached = 0.0
-        """The session clock shows at least this, however `now - lag` is rounded."""
+        """A lower bound for the session clock, against rounding errors in `now - lag`."""
         self._order = 0
         self._events: list[tuple[float, int, Event]] = []
         self._session_events: list[tuple[float, int, Event]] = []
 
     @property
     def session_now(self) -> Monotonic:
-        """The clock of the sessions."""
+        """The current session time."""
         if self.is_frozen:
             return self.frozen_at
         return Monotonic(max(self._session_reached, self.now - self._lag_s))
 
     def at(self, time: float, what: Event) -> None:
-        """Calls `what` at a time."""
+        """Call `what` at a time."""
         self._order += 1
         heapq.heappush(self._events, (time, self._order, what))
 
     def after(self, delay_s: float, what: Event) -> None:
-        """Calls `what` after a delay."""
+        """Call `what` after a delay."""
         self._order += 1
         heapq.heappush(self._events, (self.now + delay_s, self._order, what))
 
     def at_session(self, time: float, what: Event) -> None:
-        """Calls `what` at a session time."""
+        """Call `what` at a session time."""
         self._order += 1
         heapq.heappush(self._session_events, (time, self._order, what))
 
     def freeze(self) -> None:
-        """The clock of the sessions stands."""
+        """Stop the session clock."""
         if not self.is_frozen:
             self.frozen_at, self.is_frozen = self.session_now, True
 
     def thaw(self) -> None:
-        """The clock of the sessions goes on."""
+        """Resume the session clock."""
         if self.is_frozen:
             self.is_frozen = False
             self._lag_s = self.now - self.frozen_at
 
     def run_until(self, end: float) -> None:
-        """Lets time go on."""
+        """Run all events up to `end`."""
         events, session_events = self._events, self._session_events
         while True:
             time = events[0][0] if events else math.inf
@@ -87,7 +87,7 @@ class Time:
 
 
 class Alarm:
-    """The next call of something that says when it wants to be called; the latest word counts."""
+    """A timer that can be rescheduled. Only the latest requested time counts."""
 
     def __init__(self, set_at: Callable[[float, Event], None], clock: Callable[[], float], ring: Event) -> None:
         self._set_at, self._clock, self._ring = set_at, clock, ring
@@ -95,7 +95,7 @@ class Alarm:
         self._set_for = math.inf
 
     def want(self, time: float | None) -> None:
-        """Replaces the time; None for never."""
+        """Set the time, or cancel the timer with None."""
         self._wanted = math.inf if time is None else time
         if self._wanted < self._set_for:
             self._set_for = self._wanted
@@ -103,7 +103,7 @@ class Alarm:
 
     def _rings(self) -> None:
         if self._clock() < self._set_for:
-            return  # An older entry of the heap, for a time that was replaced by an earlier one.
+            return  # A stale heap entry: its time was replaced by an earlier one.
         self._set_for = math.inf
         if self._wanted <= self._clock():
             self._wanted = math.inf

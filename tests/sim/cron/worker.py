@@ -1,9 +1,11 @@
-"""A worker of the cron world: the real session machine, and a launcher with the promises of
-worker_agent/cron/launcher.py.
+"""A worker of the cron world: the real session machine, and a fake of worker_agent/cron/launcher.py.
 
-What a kill leaves: the journal as it was synced, and processes of runs without an agent, which the next agent kills
-before it says Hello. What is promised: a token is in the journal before its process starts, its result before it is
-reported; a run whose worker loses the lease is stopped and has no result; nothing starts without a lease.
+A kill leaves the synced journal and orphaned runs, which the next agent kills before it sends Hello. The fake launcher
+gives the same guarantees as the real one:
+
+- A token is journaled before its process starts, and a result before it is reported.
+- A run whose worker loses the lease is stopped and has no result.
+- Nothing starts without a lease.
 """
 
 from __future__ import annotations
@@ -29,11 +31,11 @@ Token = tuple[str, int, int]
 GRACE_S = 5.0
 LAUNCHES_MAX = 16
 LAUNCHES_FEW = 1
-"""In one seed of three, so that workers decline."""
+"""Used in one seed of three, so that workers decline launches."""
 NONE = types_pb2.LAUNCH_STATE_UNSPECIFIED
 CANCELLED = types_pb2.LAUNCH_STATE_CANCELLED
 JOURNAL_MAX = 300
-"""A leader orders a token again for seconds only, so this is long."""
+"""Ample, because a leader redispatches a token for only a few seconds."""
 FINAL = (
     types_pb2.LAUNCH_STATE_SUCCEEDED,
     types_pb2.LAUNCH_STATE_FAILED,
@@ -44,7 +46,7 @@ FINAL = (
 
 @dataclass(frozen=True, slots=True)
 class Promises:
-    """What the launcher keeps; each can be taken away to show what it is for."""
+    """The launcher's guarantees. Each can be disabled to show that it is needed."""
 
     journals_before_start: bool = True
     stops_without_lease: bool = True
@@ -53,43 +55,43 @@ class Promises:
 
 @dataclass(slots=True)
 class Entry:
-    """What the journal says of a token."""
+    """The journal entry of a token."""
 
     report: session_pb2.LaunchReport | None = None
 
 
 @dataclass(slots=True, eq=False)
 class Run:
-    """A process that was started: what really happened."""
+    """The ground truth about a process that was started."""
 
     token: Token
     worker: str
     started_at: float
     spec: types_pb2.CronJobSpec
     wish_s: float
-    """How long it would take."""
+    """How long it would run if not stopped."""
     state: int
-    """How it would end by itself."""
+    """Its final state if not stopped."""
     ended_at: float | None = None
     lease_lost_at: float | None = None
-    """When its worker first had no lease, as far as that is before its end."""
+    """When its worker lost the lease, if that happened before the run ended."""
     stopping: str = ""
     """Why it was told to stop."""
 
 
 @dataclass(slots=True)
 class _Order:
-    """An order that was accepted: it waits for the disk, or runs."""
+    """An accepted dispatch that is waiting to start or is running."""
 
     order: session_pb2.LaunchDispatch
     run: Run | None = None
     running: session_pb2.LaunchReport | None = None
     stop_state: int = 0
-    """How it is to be reported once it was stopped; 0 for not at all."""
+    """The state to report once it is stopped, or 0 for no report."""
 
 
 class Worker:
-    """A machine with its disk, its agents one after the other, and the runs on it."""
+    """A machine with its disk, its successive agents, and its runs."""
 
     def __init__(self, world: World, name: str, zone: str) -> None:
         self.world = world
@@ -100,15 +102,15 @@ class Worker:
         self.process: Process | None = None
         self.journal: dict[Token, Entry] = {}
         self.unacked: dict[Token, session_pb2.LaunchReport] = {}
-        """What the journal has of results without an ack."""
+        """Journaled results that have no ack yet."""
         self.cluster_id = ""
         self.generation = 0
         self.slots = LAUNCHES_FEW if world.seed % 3 == 1 else LAUNCHES_MAX
         self.orphans: list[Run] = []
-        """Runs that go on without an agent."""
+        """Runs that continue without an agent."""
 
     def start(self) -> None:
-        """A new agent: kills what outlived the one before, then looks for the leader."""
+        """Start an agent, which kills the orphaned runs and then looks for the leader."""
         assert self.process is None
         now = self.world.time.now
         if self.world.promises.kills_what_outlived:
@@ -121,7 +123,7 @@ class Worker:
         self.process.advance()
 
     def kill(self, *, is_machine: bool = False) -> None:
-        """kill -9 of the agent, or of the whole machine with every run and no word to anybody."""
+        """Kill the agent. With `is_machine`, also kill every run and do not notify the master."""
         process, self.process = self.process, None
         if process is None:
             return
@@ -157,7 +159,7 @@ def _end(run: Run) -> None:
 
 @dataclass(eq=False)
 class Process:
-    """One agent."""
+    """One agent process."""
 
     worker: Worker
     is_alive: bool = True
@@ -173,9 +175,9 @@ class Process:
         self._deferred: list[Callable[[], object]] = []
         self._is_stopping = False
         self._refusals: set[Token] = set()
-        """Of which is being noted that they never start."""
+        """Tokens whose refusal is being written to the journal."""
         self.free_since: float | None = self.world.time.now
-        """Since when it would take an order."""
+        """Since when it has had a free slot."""
         self._lease_seen = NO_LEASE
         node = types_pb2.Node(
             id=worker.id,
@@ -192,14 +194,14 @@ class Process:
         self._alarm = Alarm(time.at_session, lambda: time.session_now, self.advance)
         self._lease_alarm = Alarm(time.at_session, lambda: time.session_now, self._look_at_lease)
 
-    # Life
+    # Lifecycle
 
     def pause(self) -> None:
-        """SIGSTOP of the agent; its runs go on."""
+        """Pause the agent (SIGSTOP). Its runs continue."""
         self.is_paused = True
 
     def resume(self) -> None:
-        """SIGCONT: what happened meanwhile is taken in now."""
+        """Resume the agent (SIGCONT) and handle the deferred events."""
         self.is_paused = False
         deferred, self._deferred = self._deferred, []
         for what in deferred:
@@ -219,22 +221,22 @@ class Process:
     # Session
 
     def advance(self) -> None:
-        """The session's time has come."""
+        """Run the session's timers."""
         self._do(lambda: self._step(self.session.on_advance(self.world.time.session_now)))
 
     def on_event(self, event: interface.Event) -> None:
-        """Something for the session."""
+        """Pass an event to the session."""
         if self.is_alive and not self.is_paused:
             self._step(self.session.on_event(self.world.time.session_now, event))
         else:
             self._do(lambda: self._step(self.session.on_event(self.world.time.session_now, event)))
 
     def stream_opened(self, number: int) -> None:
-        """A connection is up."""
+        """Tell the session that a stream is open."""
         self._do(lambda: self.on_event(interface.StreamOpened(number, tuple(self._pending()))))
 
     def stop(self) -> None:
-        """A clean stop: runs are ended without a result, then Goodbye."""
+        """Shut down gracefully: stop the runs without a result, then send Goodbye."""
         self._is_stopping = True
         for token, order in list(self.orders.items()):
             self._stop_run(order, "the worker agent is shutting down", 0)
@@ -243,11 +245,11 @@ class Process:
         self._later(GRACE_S, lambda: self.on_event(interface.StopRequested("asked to stop")))
 
     def has_lease(self) -> bool:
-        """True while it may start something."""
+        """Return whether the session lease is valid."""
         return self.session.has_lease(self.world.time.session_now)
 
     def is_well(self) -> bool:
-        """True when nothing of it waits for a session, and it has told everything."""
+        """Return whether the session is open, the lease is valid, and every result has an ack."""
         if self.session.phase is not interface.Phase.OPEN or not self.has_lease():
             return False
         return not self.worker.unacked
@@ -304,12 +306,12 @@ class Process:
 
     @property
     def slots_free(self) -> int:
-        """How many more orders it would take."""
+        """How many more dispatches it would accept."""
         return 0 if self._is_stopping else max(0, self.worker.slots - len(self.orders))
 
     @property
     def ends_in_silence(self) -> bool:
-        """True while a run is being stopped that will have no result."""
+        """Whether a run that will have no result is being stopped."""
         runs = [(order.run, order.stop_state) for order in self.orders.values() if order.run is not None]
         return any(run.lease_lost_at is not None or (run.stopping and not state) for run, state in runs)
 
@@ -321,7 +323,7 @@ class Process:
     # Lease
 
     def _look_at_lease(self) -> None:
-        """Notes for the oracle which runs have lost it, also while the agent is paused and does not know."""
+        """Record for the oracle which runs have lost the lease, even while the agent is paused."""
         if not self.is_alive:
             return
         if self.has_lease():
@@ -332,7 +334,7 @@ class Process:
                 self.note_lease(order.run)
 
     def _end_runs(self) -> None:
-        """The session says that the lease has ended: every run is told to stop."""
+        """Stop the runs after the session reports that the lease has ended."""
         self._look_at_lease()
         if not self.world.promises.stops_without_lease:
             return
@@ -341,7 +343,7 @@ class Process:
                 self._stop_run(order, "the session lease ended", 0)
 
     def note_lease(self, run: Run) -> None:
-        """Notes when the lease of a run that has not ended was, or is going to be, lost."""
+        """Record when an unfinished run lost, or will lose, its lease."""
         until = self.session.lease_until
         if run.lease_lost_at is None and run.ended_at is None:
             lost_at = self.world.time.now + until - self.world.time.session_now
@@ -374,7 +376,7 @@ class Process:
             self._later(disk_s, partial(self._journal, token, max(0.0, order.start_in_ms / 1_000 - disk_s)))
 
     def _decline(self, token: Token, reason: str = "no slot is free") -> None:
-        """It never starts here; that is on disk before it is said."""
+        """Decline a launch. The refusal is journaled before it is reported."""
         self.world.counts["declined"] += 1
         busy = session_pb2.LAUNCH_DECLINE_BUSY
         report = _report_of(token, finished_unix_ms=self.world.true_ms, reason=reason, decline=busy)
@@ -388,7 +390,7 @@ class Process:
             self.free_since = self.world.time.now
 
     def _journal(self, token: Token, wait_s: float) -> None:
-        """The disk has the token: the process may start once it is due."""
+        """Finish journaling the token, and start the process once it is due."""
         order = self.orders.get(token)
         if order is None or order.run is not None:
             return
@@ -401,7 +403,7 @@ class Process:
             self._begin(token)
 
     def _begin(self, token: Token) -> None:
-        """Its time has come."""
+        """Start a process that is due, if the lease is valid."""
         order = self.orders.get(token)
         if order is None or order.run is not None:
             return
@@ -424,7 +426,7 @@ class Process:
             self._later(START_REPORT_DELAY_S, partial(self._tell_start, token))
 
     def _tell_start(self, token: Token) -> None:
-        """A run that has ended by now has said all with its end."""
+        """Report the start, unless the run has already ended and its result covers it."""
         order = self.orders.get(token)
         if order is not None and order.running is not None:
             self._report(order.running)
@@ -435,7 +437,7 @@ class Process:
             self._stop_run(order, f"stopped after its timeout of {run.spec.timeout_s:g} s", FINAL[2])
 
     def _process_ends(self, token: Token, run: Run) -> None:
-        """The process comes to its own end, whether an agent is there to see it or not."""
+        """End a process normally, whether or not an agent is there to see it."""
         if run.ended_at is None:
             self._note_lease_at_end(run)
             run.ended_at = self.world.time.now
@@ -446,7 +448,7 @@ class Process:
             self.note_lease(run)
 
     def _stop_run(self, order: _Order, reason: str, state: int) -> None:
-        """Asks a run to stop, and kills it after its grace. `state` 0: it has no result then."""
+        """Ask a run to stop, and kill it within its grace period. With `state` 0 it has no result."""
         launch = order.order.launch
         token = (launch.job_id, launch.scheduled_at_unix_ms, launch.attempt)
         run = order.run
@@ -469,7 +471,7 @@ class Process:
             self._see_end(token, run, 0 if order is None else order.stop_state)
 
     def _see_end(self, token: Token, run: Run, state: int) -> None:
-        """The agent notices that a process has ended; without a lease that is no result."""
+        """Handle the exit of a process. Without a lease it has no result."""
         self.world.worker_hook("ended", self.worker)
         if not self.is_alive:
             return
@@ -490,7 +492,7 @@ class Process:
         self._later(self._rng.uniform(0.000_2, 0.005), partial(self._finish, token, report))
 
     def _finish(self, token: Token, report: session_pb2.LaunchReport) -> None:
-        """The result is on disk."""
+        """Finish journaling a result, then report it."""
         self._refusals.discard(token)
         self.worker.journal[token] = Entry(report)
         self.worker.unacked[token] = report
@@ -501,7 +503,7 @@ class Process:
             self.world.worker_hook("reported", self.worker)
 
     def _take_stop(self, stop: session_pb2.LaunchStop) -> None:
-        """Ends a run, or sees to it that it never starts; either way the answer is on disk before it is sent."""
+        """Stop a run or prevent it from starting. In both cases the result is journaled before it is sent."""
         token = (stop.token.job_id, stop.token.scheduled_at_unix_ms, stop.token.attempt)
         order, entry = self.orders.get(token), self.worker.journal.get(token)
         if order is not None and order.run is not None:

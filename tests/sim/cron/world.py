@@ -1,12 +1,12 @@
-"""A cluster that only has cron jobs, for as long as a slice of the year, in one thread and decided by one seed.
+"""A cluster with only cron jobs, run in one thread for one slice of the year, with one seed deciding everything.
 
-Real: CronControl with its LaunchTracker, the membership controller, the placement of jobs, the state machine, the
-workers' session machines. Played: the log (an order of commands that may lose proposals and answers; what a dead leader
-had on its way is committed up to some point), elections, wall clocks that differ and step, streams (net.py),
-launchers (worker.py), faults (faults.py). What must hold is in oracle.py, which believes none of these.
+It runs the real CronControl and LaunchTracker, membership controller, job placement, state machine and worker session
+machines. The rest is simulated: the log, elections, skewed and stepping wall clocks, streams (net.py), launchers
+(worker.py) and faults (faults.py). The log may lose proposals and responses, and commits a prefix of a dead leader's
+proposals in flight. oracle.py checks the invariants independently of all these.
 
-Time jumps. Heartbeats are played around faults only (time.py says why that is the same); CronControl's look at the
-wall clock once a second is played after steps of that clock only, since between steps it does nothing.
+Time jumps between events. Heartbeats run only around faults (time.py explains why that is equivalent). CronControl's
+once-per-second wall clock check runs only after clock steps, because it does nothing between them.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ TRACE_LINES = 400
 
 @dataclass(slots=True)
 class LogFaults:
-    """How often proposals fail, as shares of 1."""
+    """Probabilities that a proposal fails."""
 
     lost: float = 0.0
     unknown: float = 0.0
-    """Committed, and the answer is lost; half of them so late that the leader proposes them again."""
+    """It commits, but the response is lost. Half of these commit so late that the leader proposes them again."""
 
 
 @dataclass(slots=True, eq=False)
@@ -60,7 +60,7 @@ class Master:
 
     @property
     def wall(self) -> WallMs:
-        """What its clock shows."""
+        """Its wall time."""
         return WallMs(self.world.true_ms + self.offset_ms)
 
 
@@ -81,32 +81,32 @@ class World:
         self.leader: Leader | None = None
         self.counts: Counter[str] = Counter()
         self.traps: dict[str, Callable[[Worker | None], None]] = {}
-        """What happens at the next moment of a kind: see `hook`."""
+        """One-shot actions for the next event of each kind. See `hook`."""
         self.trace: deque[str] = deque(maxlen=TRACE_LINES)
         self.net = Network(self)
         self.oracle = Oracle(self)
         self.masters_gone = False
         self.well_since = math.inf
-        """Since when everything has been well; infinity while it is not."""
+        """Since when the cluster has been healthy, or infinity if it is not."""
         self.led_since = 0.0
-        """Since when the present leader leads."""
+        """When the current leader was elected."""
         self._survivors: list[Flight] = []
         self._terms = 0
         self._freezing = False
 
     @property
     def true_ms(self) -> int:
-        """Wall time as it is."""
+        """The true wall time."""
         return self._start_ms + math.floor(self.time.now * 1_000 + 1e-6)
 
     def note(self, text: str) -> None:
-        """A line of the seed's event log."""
+        """Add a line to the event log."""
         self.trace.append(f"{self.time.now - 1_000:12.3f} {text}")
 
-    # The cluster's life
+    # Lifecycle
 
     def found(self, change: Callable[[CronJobSpec], CronJobSpec | None] | None = None) -> None:
-        """Three masters, some workers, the jobs, with what a plan makes of each."""
+        """Bootstrap the cluster, start three to five workers, and create the jobs as transformed by `change`."""
         for number in range(self.rng.randint(3, 5)):
             self.add_worker(f"w{number + 1}")
         self.thaw()
@@ -120,13 +120,13 @@ class World:
                 self.operator(apply_job=command_pb2.ApplyJob(spec=job_spec_to_proto(spec), source="config"))
 
     def add_worker(self, name: str) -> Worker:
-        """A new machine, not started yet."""
+        """Add a worker without starting it."""
         worker = Worker(self, name, zone="ab"[len(self.workers) % 2])
         self.workers[name] = worker
         return worker
 
     def elect(self) -> None:
-        """Some master leads, from everything that was committed."""
+        """Elect a leader, after committing the previous leader's surviving proposals."""
         candidates = [master for master in self.masters.values() if master.is_up]
         if self.leader is not None or self.masters_gone:
             return
@@ -144,7 +144,7 @@ class World:
         self.led_since = self.time.now
 
     def lose_leader(self, *, is_killed: bool, is_elected: bool = True) -> None:
-        """The leader dies or is deposed; another one follows."""
+        """Kill or depose the leader, and schedule an election if `is_elected`."""
         leader, self.leader = self.leader, None
         if leader is None:
             return
@@ -167,7 +167,7 @@ class World:
     # The log
 
     def apply(self, command: command_pb2.Command, wall: WallMs) -> Transition:
-        """A command is committed."""
+        """Apply a committed command."""
         before = self.state
         transition = apply(before, command, before.index + 1, wall)
         self.state = transition.state
@@ -178,7 +178,7 @@ class World:
         return transition
 
     def operator(self, **operation: object) -> None:
-        """An operator's command, through the leader; nothing without one."""
+        """Submit an operator's command to the leader, or drop it if there is none."""
         if self.leader is not None:
             command = command_pb2.Command(cause="operator", **operation)  # type: ignore[arg-type]
             self.leader.submit(Flight(0, command, self.leader.master.wall))
@@ -186,23 +186,23 @@ class World:
     # Traps
 
     def hook(self, kind: str) -> None:
-        """A moment of this kind is here: a trap that waits for it goes off."""
+        """Trigger the trap for this kind of event, if one is set."""
         if self.traps:
             trap = self.traps.pop(kind, None)
             if trap is not None:
                 trap(None)
 
     def worker_hook(self, kind: str, worker: Worker) -> None:
-        """The same at a worker."""
+        """Trigger the trap for this kind of event on a worker, if one is set."""
         if self.traps:
             trap = self.traps.pop(kind, None)
             if trap is not None:
                 trap(worker)
 
-    # Quiet
+    # Freezing the session clock
 
     def thaw(self) -> None:
-        """Something happens: heartbeats are played until all is well again."""
+        """Run heartbeats until the cluster has settled again."""
         self.time.thaw()
         self.well_since = math.inf
         if not self._freezing:
@@ -215,7 +215,7 @@ class World:
         return self.leader is not None and self.leader.cron.waits_for_workers
 
     def hear_of_slots(self) -> None:
-        """Plays heartbeats once a launch waits for a slot: the leader may have counted one too few since the last."""
+        """Run heartbeats if a launch is waiting for a slot, because the leader may have missed a freed one."""
         if not self._freezing and self.is_starved:
             self.thaw()
 
@@ -229,7 +229,7 @@ class World:
             self.time.after(FREEZE_EVERY_S, self._try_freeze)
 
     def _is_settled(self) -> bool:
-        """True when nothing would change by heartbeats, and by their absence."""
+        """Return whether neither heartbeats nor their absence would change anything."""
         if self.log_faults.lost or self.log_faults.unknown or self._survivors:
             return False
         leader = self.leader
@@ -238,7 +238,7 @@ class World:
         if leader is not None and leader.is_cut:
             return False
         if self.is_starved:
-            return False  # The next heartbeat may tell of a free slot.
+            return False  # The next heartbeat may report a free slot.
         return all(self._is_worker_settled(worker) for worker in self.workers.values())
 
     def _is_worker_settled(self, worker: Worker) -> bool:
@@ -255,23 +255,23 @@ class World:
         if not is_in or not process.is_well() or not all(self._counts(token) for token in process.orders):
             return False
         if self.leader.membership.session_of(worker.id) is None:
-            return False  # It has not noticed yet that the leader of before is gone.
-        # Of a run that ends without a result, and of the slot that it leaves, only heartbeats tell.
+            return False  # It has not noticed yet that the previous leader is gone.
+        # Only heartbeats report a run that ends without a result, and the slot that it frees.
         return not process.ends_in_silence and self.leader.knows_slots(worker.id, process.slots_free)
 
     def _counts(self, token: Token) -> bool:
-        """True for an attempt that goes on; one that was given up is stopped by the next heartbeat."""
+        """Return whether an attempt is still current. The next heartbeat stops one that was abandoned."""
         launch = LAUNCHES.of(self.state).get((token[0], WallMs(token[1])))
         return launch is not None and launch.attempt == token[2] and not launch.state.has_ended
 
     def is_well(self) -> bool:
-        """True when no fault is left but clocks that are wrong."""
+        """Return whether there is a leader and a serving worker. Clocks may still be wrong."""
         return self.leader is not None and any(node.is_serving for node in self.state.nodes.values())
 
-    # What runs do
+    # Run outcomes
 
     def fate(self, rng: random.Random, spec: types_pb2.CronJobSpec) -> tuple[float, int]:
-        """How long a run would take, and how it would end."""
+        """Draw the duration and final state of a run."""
         chance = rng.random()
         state = FINAL[1] if rng.random() < 0.06 else FINAL[0]
         if chance < 0.85:
@@ -280,17 +280,17 @@ class World:
             return rng.uniform(20.0, 250.0), state
         return rng.uniform(0.5, 2.5) * spec.timeout_s, state
 
-    # The end
+    # Final checks
 
     def check_all(self) -> None:
-        """Everything that must hold once the seed is over."""
+        """Check the invariants at the end of a seed."""
         validate(self.state)
         self.oracle.check_end()
 
 
 @contextmanager
 def failing_as_seed(world: World) -> Iterator[None]:
-    """Turns what goes wrong into a SeedFailed that tells the event log."""
+    """Convert a failed assertion into SeedFailed with the event log."""
     try:
         yield
     except AssertionError as error:
@@ -302,7 +302,7 @@ def failing_as_seed(world: World) -> Iterator[None]:
 
 @contextmanager
 def without_looks_at_the_clock() -> Iterator[None]:
-    """See the module: the world plays them itself, after steps."""
+    """Disable the periodic wall clock check. The world runs it after clock steps instead."""
     before = cron_control.WALL_CHECK_S
     cron_control.WALL_CHECK_S = 1e6
     try:

@@ -1,11 +1,17 @@
-"""What must hold in every simulated run, checked after each call into a master, after each start, and at the end.
+"""The invariants of the simulated masters.
 
-After each call: one leader per term; an index and a term name one entry and one log before it, in whichever log they
-stand; a new leader has what was committed in earlier terms; what one master calls
-committed every other calls committed, at the same index with the same term and bytes; a commit index never falls within
-a life; at most one master holds the lease. After each start: an entry that was durable and is committed is still there.
-At the end: all states are equal, sound, and what the committed entries give; everything that was acknowledged is among
-them, nothing twice, nothing that was denied; and the history is linearizable.
+After each callback on a master:
+
+- Each term has at most one leader, and at most one master holds the lease.
+- In every log, an index and a term identify the same entry and the same prefix.
+- A new leader has all entries committed in earlier terms.
+- All masters commit the same term and bytes at each index.
+- The commit index of a process never decreases.
+
+After each start: every entry that was durable and is committed is still present.
+
+At the end: all states are valid and equal to a replay of the committed entries. Every acknowledged request was applied
+exactly once, and no denied request was applied. The history is linearizable.
 """
 
 from __future__ import annotations
@@ -29,22 +35,22 @@ if TYPE_CHECKING:
 
 
 Added = tuple[int, int, int | None, bytes]
-"""(index, term, term of the entry before where the log has it, command)."""
+"""(index, term, term of the previous entry if the log has it, command)."""
 
 
 class Violation(AssertionError):
-    """Something that must hold does not."""
+    """An invariant was violated."""
 
 
 class WatchedJournal(Journal):
-    """The real journal; says which entries a sync has made durable."""
+    """The real journal, which also records the entries that were added and synced."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         self._new: list[tuple[int, int]] = []
         self.durable: list[tuple[int, int]] = []
-        """(index, term) of what was synced since the checks looked last."""
+        """(index, term) of the entries synced since the last check."""
         self.added: list[Added] = []
-        """What was added since the checks looked last."""
+        """The entries added since the last check."""
         super().__init__(*arguments, **options)
 
     def add(self, command: bytes, idx: int, term: int) -> None:
@@ -59,23 +65,23 @@ class WatchedJournal(Journal):
 
 
 class Checks:
-    """`look` after each call, `started` after each start, `finish` once."""
+    """Call `look` after each callback, `started` after each start, and `finish` at the end."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self.leader_of_term: dict[int, str] = {}
         self.committed: dict[int, tuple[int, bytes]] = {}
-        """(term, entry) of every index that some master called committed."""
+        """(term, entry) of every index that some master has committed."""
         self._committed_in: dict[int, int] = {}
-        """In which term a leader committed the index; leaders of later terms must have the entry."""
+        """The term in which each index was committed. Leaders of later terms must have the entry."""
         self._last_committed = 0
         self._entry_of: dict[tuple[int, int], tuple[int | None, bytes]] = {}
-        """(term of the entry before, command) of every (index, term) that ever stood in a log."""
+        """(term of the previous entry, command) of every (index, term) that was ever in a log."""
         self._seen_commit: dict[str, int] = {}
         self._durable_term: dict[Disk, dict[int, int]] = {}
 
     def look(self, master: Master) -> None:
-        """What holds at every moment."""
+        """Check the invariants that hold at every moment."""
         consensus = master.consensus
         if consensus is None:
             return
@@ -91,10 +97,10 @@ class Checks:
             self._leads(master, consensus.term)
 
     def _match_logs(self, master: Master, entries: list[Added]) -> None:
-        """Log matching (Raft, figure 3), entry by entry: by induction the whole logs before it are equal too."""
+        """Check log matching (Raft, figure 3) for each entry. By induction, the prefixes are equal too."""
         for index, term, term_before, command in entries:
             known_before, known = self._entry_of.get((index, term), (term_before, command))
-            # A log that begins with a snapshot's two entries does not say what was before them.
+            # A log that starts with a snapshot's two entries does not know the term before them.
             known_before = term_before if known_before is None else known_before
             if known != command or term_before not in (None, known_before):
                 raise Violation(f"{master.id} has another entry {index} of term {term}, or another log before it")
@@ -131,7 +137,7 @@ class Checks:
             raise Violation(f"{' and '.join(holders)} hold the lease at the same time")
 
     def started(self, master: Master) -> None:
-        """What was durable is there, as far as it is committed."""
+        """Check that a restart kept every entry that was durable and is committed."""
         consensus = master.consensus
         assert consensus is not None
         self._seen_commit[master.id] = consensus.commit_index
@@ -147,9 +153,9 @@ class Checks:
                 raise Violation(f"{master.id} lost entry {index} of term {term}, durable and committed, by a restart")
 
     def state_of_log(self) -> tuple[State, Counter[str]]:
-        """What the committed entries give, and how often each request id was applied."""
+        """Replay the committed entries. Return the state, and how often each request id was applied."""
         state, applied = State(), Counter[str]()
-        # Entry 1 is the one with which every log begins.
+        # Every log starts with the same entry 1.
         for index in range(2, self._last_committed + 1):
             if index not in self.committed:
                 raise Violation(f"nobody has seen the committed entry {index}")
@@ -163,7 +169,7 @@ class Checks:
         return state, applied
 
     def finish(self, acknowledged: dict[str, int], denied: set[str], history: list[Operation], initial: float) -> None:
-        """What must hold at the end, when all masters have applied everything."""
+        """Check the final invariants, after all masters have applied everything."""
         expected, applied = self.state_of_log()
         validate(expected)
         encoded = encode_snapshot(expected)
@@ -209,7 +215,7 @@ def _holds_lease(master: Master) -> bool:
 
 
 def _without_unseen(history: list[Operation]) -> list[Operation]:
-    """Without writes that never answered and that nobody read: "never happened" explains them, whatever else is."""
+    """Drop unanswered writes whose values were never read. They can always be treated as not having happened."""
     read = {(operation.key, operation.value) for operation in history if not operation.is_write}
     return [
         operation

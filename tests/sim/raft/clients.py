@@ -1,8 +1,8 @@
-"""Clients of the simulated masters: they write and read a few registers, retry, and keep the history.
+"""Clients of the simulated masters. They write and read a few registers, retry, and record the history.
 
-A register is the weight of a worker; every write has a value of its own. A write keeps its request id through all its
-attempts. It is acknowledged, or unknown for ever, or denied: given up after attempts that all ended definitely. Every
-attempt to read is an operation of its own.
+A register is the weight of a worker. Every write has a unique value, and keeps its request id across attempts. A write
+ends as acknowledged, unknown, or denied (abandoned after every attempt failed definitely). Every read attempt is a
+separate operation.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ REGISTERS = ("r1", "r2", "r3")
 INITIAL = 1.0
 ATTEMPTS_MAX = 8
 ATTEMPT_S_MAX = 0.8
-"""How long a client waits for the answer of one attempt."""
+"""How long a client waits for the response to one attempt."""
 GIVE_UP_SHARE = 0.3
-"""Of writes that have definitely not been applied, by what this attempt was told."""
+"""Probability that a client abandons a write after a definite failure."""
 
 
 def set_up_commands() -> list[command_pb2.Command]:
-    """What makes the cluster and its registers."""
+    """Return the commands that bootstrap the cluster and create its registers."""
     settings = types_pb2.Settings(replicas=1)
     bootstrap = command_pb2.BootstrapCluster(cluster_id="sim", shards=1, settings=settings)
     commands = [command_pb2.Command(request_id="bootstrap", bootstrap_cluster=bootstrap)]
@@ -43,7 +43,7 @@ def set_up_commands() -> list[command_pb2.Command]:
 
 
 class Ledger:
-    """What all clients know together."""
+    """The combined history of all clients."""
 
     def __init__(self) -> None:
         self.reads: list[Operation] = []
@@ -53,18 +53,18 @@ class Ledger:
         self._values = 0
 
     def next_value(self) -> float:
-        """A value that nobody has written."""
+        """Return a value that has not been written yet."""
         self._values += 1
         return 1.0 + self._values / 1_000
 
     @property
     def history(self) -> list[Operation]:
-        """Everything that was done and not denied."""
+        """All operations except denied writes."""
         return [*self.reads, *(write for id, write in self.writes.items() if id not in self.denied)]
 
 
 class Client:
-    """One client, one operation at a time. Its latest attempt is the one whose answer it waits for."""
+    """A client that runs one operation at a time, and waits only for its latest attempt."""
 
     def __init__(self, world: World, name: str, rng: random.Random) -> None:
         self._world = world
@@ -107,7 +107,7 @@ class Client:
     # Reading
 
     def read(self, key: str) -> None:
-        """One attempt to read."""
+        """Make one read attempt."""
         called_s, target = self._world.now_s, self._target()
         attempt = self._attempt = self._attempt + 1
 
@@ -134,7 +134,7 @@ class Client:
         self._think()
 
     def _back(self, answered: Callable[[Any, CoordinatorError | None], None]) -> Callable[..., None]:
-        """Carries an answer from the master to the client."""
+        """Wrap a callback to add the network delay from the master to the client."""
 
         def answer(value: object, error: CoordinatorError | None) -> None:
             running = self._world.running
@@ -192,7 +192,7 @@ class Client:
         self._attempt += 1
         self._may_be_applied |= may_be_applied
         if self._attempts_left > 0 and not self.is_stopped:
-            # The request id is the same; so is the answer, should the first attempt have been applied.
+            # Reuse the request id, so that the retry returns the same result if an earlier attempt was applied.
             again_s = self._rng.uniform(0.02, 0.2)
             self._world.after(again_s, lambda: self._write(request_id))
             return

@@ -1,4 +1,4 @@
-"""A simulated cluster of masters for tests that say themselves what happens, in place of random faults."""
+"""A simulated cluster of masters for scripted tests without random faults."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.sim.raft.world import LIVE_S_MAX, Mutation, World, _simulated
 
 @contextmanager
 def running(masters: int) -> Iterator[World]:
-    """A simulated cluster that has a leader and a few entries."""
+    """Yield a simulated cluster that has a leader and a few entries."""
     world = World(1, Plan(masters=masters, drift=0.0), Mutation())
     with _simulated(world):
         for master in world.masters.values():
@@ -23,6 +23,6 @@ def running(masters: int) -> Iterator[World]:
 
 
 def run(world: World, condition: object, what: str) -> None:
-    """Lets time pass until the condition holds."""
+    """Advance time until the condition holds."""
     assert callable(condition)
     assert world.run_until(world.now_s + LIVE_S_MAX, condition), what

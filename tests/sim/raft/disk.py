@@ -1,13 +1,12 @@
-"""A disk in memory under the real journal, vote file and snapshot store; what was not synced may be lost or torn.
+"""An in-memory disk under the real journal, vote file and snapshot store. Unsynced data may be lost or torn.
 
-What a file holds is told apart from what of it is durable, and so are a directory's names. `fsync` makes a file's
-bytes durable, `fsync` of the directory its names: nothing else does. A process that is killed loses nothing; a power
-cut keeps, of what was done since the last sync, a random first part in the order in which it was done, per file and
-for the names. The last write that survives may be torn: cut anywhere, or with a sector in it that was never written.
+The disk tracks the visible and the durable state of each file and of the directory. Only `fsync` makes anything
+durable: a file's bytes, or the directory's entries. A killed process loses nothing. A power cut keeps a random prefix
+of the changes since the last sync, separately for each file and for the directory. The last surviving write may be
+torn: cut short, or with sectors that were never written.
 
-`installed` puts the disk in the place of `os` in journal.py, segment.py and runtime/files.py, which talk to it; files
-and
-directories are `DiskPath`, which has of `pathlib.Path` what the code under test uses.
+`installed` replaces `os` in journal.py, segment.py and runtime/files.py. Paths are `DiskPath` objects, which implement
+the parts of `pathlib.Path` that the code under test uses.
 """
 
 from __future__ import annotations
@@ -30,30 +29,30 @@ SECTOR_BYTES = 512
 
 
 class Ended(BaseException):
-    """The process ends between two steps of the disk, by a kill or a power cut. No `except Exception` may hold it."""
+    """A kill or power cut ends the process between two disk operations. `except Exception` must not catch this."""
 
 
 @dataclass(slots=True, eq=False)
 class DiskFile:
-    """The bytes of one file. `undone` is what was done since the last sync: (offset, bytes), or (size, None) a cut."""
+    """One file. `undone` lists the changes since the last sync: (offset, bytes) writes, (size, None) truncations."""
 
     content: bytearray = field(default_factory=bytearray)
     durable: bytes = b""
     undone: list[tuple[int, bytes | None]] = field(default_factory=list)
 
     def write(self, offset: int, data: bytes) -> None:
-        """Writes in place or behind the end."""
+        """Write at an offset, extending the file if needed."""
         _put(self.content, offset, data)
         self.undone.append((offset, data))
 
     def cut(self, size: int) -> None:
-        """Shortens the file, as `ftruncate` does."""
+        """Shorten the file, like `ftruncate`."""
         if size < len(self.content):
             del self.content[size:]
             self.undone.append((size, None))
 
     def sync(self) -> None:
-        """Makes the bytes durable: those that the system knows to be missing on the disk."""
+        """Make the changes durable that the kernel still considers dirty."""
         durable = bytearray(self.durable)
         for offset, data in self.undone:
             _do(durable, offset, data)
@@ -61,11 +60,11 @@ class DiskFile:
         self.undone.clear()
 
     def fail_sync(self) -> None:
-        """A sync that fails: the system shows the bytes still, and has forgotten that the disk lacks them."""
+        """Fail a sync: the bytes stay visible, but the kernel no longer considers them dirty."""
         self.undone.clear()
 
     def lose_power(self, rng: random.Random) -> None:
-        """Leaves what a power cut may leave."""
+        """Keep a random prefix of the unsynced changes, and possibly tear the next write."""
         kept = rng.choice((0, len(self.undone), rng.randint(0, len(self.undone))))
         content = bytearray(self.durable)
         for offset, data in self.undone[:kept]:
@@ -91,7 +90,7 @@ def _do(content: bytearray, offset: int, data: bytes | None) -> None:
 
 
 def _tear(content: bytearray, offset: int, data: bytes, rng: random.Random) -> None:
-    """A write of which some sectors came to the disk, or with a size that did not."""
+    """Apply a torn write: either a prefix of it, or all of it except some sectors."""
     if rng.random() < 0.5:
         _put(content, offset, data[: rng.randint(0, len(data))])
         return
@@ -110,13 +109,13 @@ class Disk:
         self.names: dict[str, DiskFile] = {}
         self.is_full = False
         self.fails_next_sync = False
-        """The next sync of a file ends with an error, and takes what it was to make durable (LWN 752063)."""
+        """The next file sync fails, and its data never becomes durable (LWN 752063)."""
         self.steps_left: int | None = None
-        """After so many more steps the process ends in the middle of what it does."""
+        """The process ends after this many more disk operations."""
         self.is_burnt = False
-        """The process has ended, though it may still unwind: the disk does nothing more for it."""
+        """The process has ended but may still be unwinding. The disk rejects its operations."""
         self.lies_about: tuple[str, ...] = ()
-        """Name patterns whose sync does nothing, for tests of what the sync is for; "/" is the directory."""
+        """File name patterns whose syncs do nothing, for mutation tests. "/" is the directory."""
         self.on_sync: Callable[[], None] = lambda: None
         self._durable_names: dict[str, DiskFile] = {}
         self._undone_names: list[Callable[[dict[str, DiskFile]], None]] = []
@@ -124,11 +123,11 @@ class Disk:
 
     @property
     def path(self) -> Path:
-        """The directory."""
+        """The data directory."""
         return cast("Path", DiskPath(self, ""))
 
     def step(self, *, needs_room: bool) -> None:
-        """One thing that the disk is asked to do; may end the process, or find the disk full."""
+        """Count one disk operation. Raise Ended if the process ends here, or OSError if the disk is full."""
         if self.steps_left is not None:
             self.steps_left -= 1
             self.is_burnt |= self.steps_left < 0
@@ -138,12 +137,12 @@ class Disk:
             raise OSError(errno.ENOSPC, "No space left on device")
 
     def rename(self, change: Callable[[dict[str, DiskFile]], None]) -> None:
-        """Makes, moves or removes a name."""
+        """Create, move or remove a directory entry."""
         change(self.names)
         self._undone_names.append(change)
 
     def sync_file(self, file: DiskFile) -> None:
-        """What `fsync` of a file does."""
+        """Simulate `fsync` of a file."""
         self.step(needs_room=True)
         self.on_sync()
         if self.fails_next_sync:
@@ -155,7 +154,7 @@ class Disk:
             file.sync()
 
     def sync_names(self) -> None:
-        """What `fsync` of the directory does."""
+        """Simulate `fsync` of the directory."""
         self.step(needs_room=True)
         self.on_sync()
         if "/" not in self.lies_about:
@@ -163,7 +162,7 @@ class Disk:
             self._undone_names.clear()
 
     def lose_power(self) -> None:
-        """Leaves what a power cut may leave; of the names too."""
+        """Discard a random part of the unsynced changes to the directory and its files."""
         undone = self._undone_names
         for change in undone[: self._rng.choice((0, len(undone), self._rng.randint(0, len(undone))))]:
             change(self._durable_names)
@@ -174,7 +173,7 @@ class Disk:
 
 
 class DiskPath:
-    """A name in a disk's only directory, or with an empty name the directory itself."""
+    """A file in a disk's only directory, or the directory itself if the name is empty."""
 
     def __init__(self, disk: Disk, name: str) -> None:
         self.disk = disk
@@ -197,7 +196,7 @@ class DiskPath:
         return DiskPath(self.disk, name)
 
     def mkdir(self, parents: bool = False, exist_ok: bool = False) -> None:
-        """The only directory is there."""
+        """Do nothing: the only directory always exists."""
 
     def touch(self, mode: int, exist_ok: bool = True) -> None:
         """Do nothing: permissions are not simulated, and the `open` that follows creates the file."""
@@ -209,14 +208,14 @@ class DiskPath:
         return [self / name for name in sorted(self.disk.names) if fnmatch.fnmatch(name, pattern)]
 
     def file(self) -> DiskFile:
-        """The file of this name."""
+        """Return the file at this path, or raise FileNotFoundError."""
         try:
             return self.disk.names[self.name]
         except KeyError:
             raise FileNotFoundError(errno.ENOENT, "No such file", str(self)) from None
 
     def make(self, *, is_new: bool) -> DiskFile:
-        """The file of this name, made if there is none; with `is_new` without what it held."""
+        """Return the file at this path, creating it if needed. With `is_new`, truncate it."""
         self.disk.step(needs_room=True)
         file = self.disk.names.get(self.name)
         if file is None:
@@ -261,7 +260,7 @@ class DiskPath:
 
 
 class _Handle:
-    """An open file: what `Path.open` gives, and what stands behind a descriptor. Without a file: the directory."""
+    """An open file, returned by `Path.open` or referenced by a descriptor. `file` is None for the directory."""
 
     descriptors: dict[int, _Handle] = {}  # noqa: RUF012 - one table for all, as the process has it
     _last = 1_000
@@ -304,7 +303,7 @@ class _Handle:
 
 
 class _DiskOs:
-    """What journal.py uses of `os`."""
+    """The parts of `os` that the storage code uses."""
 
     name = real_os.name
     O_RDONLY, O_WRONLY, O_RDWR = real_os.O_RDONLY, real_os.O_WRONLY, real_os.O_RDWR
@@ -348,7 +347,7 @@ class _DiskOs:
 
 @contextmanager
 def installed() -> Iterator[None]:
-    """While the block runs, journal.py, segment.py and runtime/files.py talk to disks of this module."""
+    """Redirect journal.py, segment.py and runtime/files.py to simulated disks inside the block."""
     log, small, parts = cast("Any", journal), cast("Any", files), cast("Any", segment)
     real = log.os, log._fdatasync, small.os, parts.os
     log.os, log._fdatasync, small.os, parts.os = _DiskOs, _DiskOs.fsync, _DiskOs, _DiskOs

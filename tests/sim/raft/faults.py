@@ -1,7 +1,7 @@
-"""What goes wrong in a simulated cluster, and when; each seed has a selection of its own ("swarm testing").
+"""Faults of the simulated masters. Each seed selects its own subset of kinds ("swarm testing").
 
-A run with every kind of fault at once rarely comes far; runs with few kinds, often, reach further. `heal` ends all
-faults: every master runs, nothing is lost or slow any more.
+A run with every kind of fault rarely makes progress, so frequent faults of a few kinds reach deeper states. `heal` ends
+all faults: every master runs, and nothing is lost or slow any more.
 """
 
 from __future__ import annotations
@@ -46,15 +46,15 @@ KINDS = (
     "failing_disk",
 )
 STEPS_S = (-100.0, -20.0, -10.0, -0.7, 0.7, 10.0, 20.0, 100.0)
-"""Of wall clocks; by "step_wall", which is for plans that name it (test_clock_seeds.py) and is never healed."""
+"""Wall clock steps for "step_wall". Only plans that name it use it (test_clock_seeds.py), and it is never healed."""
 LONG_PAUSE_S = 60.0
 DURATIONS_S = (0.05, 0.2, 0.5, 0.8, 1.2, 2.0)
-"""Of faults that end by themselves; an election takes 0.3 to 0.6, and silence is noticed after 1.2."""
+"""Durations of temporary faults. An election takes 0.3 to 0.6 s, and a silent peer is detected after 1.2 s."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """How a run goes."""
+    """The parameters of a run."""
 
     masters: int = 3
     clients: int = 4
@@ -63,17 +63,17 @@ class Plan:
     fault_every_s: float = 0.3
     kinds: tuple[str, ...] = KINDS
     drift: float = 0.05
-    """Clock rates differ by at most so much from the world's."""
+    """Maximum relative difference between a clock's rate and true time."""
     think_s: float = 0.08
     has_long_pause: bool = False
     preempted_share: float = 0.0
-    """Of its looks at the clock: its process loses the CPU just then."""
+    """Probability that a process is preempted right after it reads the clock."""
 
     @staticmethod
     def of_seed(seed: int) -> Plan:
-        """The plan of a seed."""
+        """Return the plan for a seed."""
         rng = random.Random(f"{seed} plan")
-        # Changes of leaders that leave something behind are what the log is tried by.
+        # Favor leader changes that leave uncommitted entries behind, because they stress the log most.
         kinds = tuple(kind for kind in KINDS if rng.random() < (0.8 if kind in ("strand", "transfer") else 0.25))
         return Plan(
             masters=5 if rng.random() < 0.25 else 3,
@@ -81,7 +81,7 @@ class Plan:
             seconds=rng.uniform(4.0, 8.0),
             fault_every_s=rng.choice((0.1, 0.3, 0.5, 1.0)),
             kinds=kinds or KINDS,
-            # A fifth between the slowest and the fastest: what the lease is made for.
+            # Up to 20% between the slowest and the fastest clock, which the lease is designed for.
             drift=0.09 if rng.random() < 0.25 else 0.05,
             think_s=rng.choice((0.02, 0.08, 0.2)),
             has_long_pause=rng.random() < 0.02,
@@ -90,14 +90,14 @@ class Plan:
 
 
 class Faults:
-    """Plays faults on a world."""
+    """Injects faults into a world."""
 
     def __init__(self, world: World, rng: random.Random) -> None:
         self._world = world
         self._rng = rng
 
     def play(self) -> None:
-        """Lets the plan's time pass with the plan's faults."""
+        """Inject the plan's faults for the plan's duration."""
         world, rng = self._world, self._rng
         end_s = world.now_s + world.plan.seconds
         if world.plan.has_long_pause:
@@ -112,7 +112,7 @@ class Faults:
         world.run_until(world.now_s + rng.uniform(0.0, 0.2))
 
     def heal(self) -> None:
-        """Ends every fault."""
+        """End every fault."""
         world = self._world
         world.network.close_holes(world.network.holes)
         world.network.congested.clear()
@@ -151,7 +151,7 @@ class Faults:
                 master.disk.steps_left = rng.choice((0, 1, 2, rng.randint(0, 40)))
                 self._repair_later(master)
             case "kill_in_turn" | "power_in_turn":
-                # A coroutine goes on by a call, so this is at any `await`.
+                # Each callback resumes a coroutine, so this can hit any `await`.
                 master.fuse_is_power = kind == "power_in_turn"
                 master.calls_left = rng.choice((0, 1, 2, rng.randint(0, 60)))
                 self._repair_later(master)
@@ -192,7 +192,7 @@ class Faults:
                 world.note(f"the wall clock of {master.id} steps by {step_s:g} s")
                 master.wall_offset_ms += round(step_s * 1_000)
             case "strand":
-                # What a leader appends while nobody hears it will be overwritten.
+                # Entries that an isolated leader appends will be overwritten.
                 master = world.leader() or master
                 self._cut("cut_off", master, DURATIONS_S[3:])
                 self._flood(master)
@@ -211,7 +211,7 @@ class Faults:
             self._repair_later(master)
 
     def _repair_later(self, master: Master) -> None:
-        """Starts it again after a while, on a disk that is sound."""
+        """Repair the master's disk after a while, and restart the master if it is down or stopping."""
 
         def repair() -> None:
             self._make_sound(master)
@@ -237,7 +237,7 @@ class Faults:
             side = {master.id} if kind == "cut_off" else {master.id, *rng.sample(others, len(others) // 2)}
             directions = {(a, b) for a in world.ids for b in world.ids if (a in side) != (b in side)}
             if rng.random() < 0.3:
-                # One way only: out of the side, or into it.
+                # Cut one direction only: outbound or inbound.
                 is_out = rng.random() < 0.5
                 directions = {(a, b) for a, b in directions if (a in side) == is_out}
         world.note("holes " + " ".join(f"{a}>{b}" for a, b in sorted(directions)))

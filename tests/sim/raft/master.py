@@ -1,8 +1,8 @@
-"""One simulated master: its clock, its disk, its lives. In each life a real RaftNode runs on an event loop of its own.
+"""A simulated master: a clock, a disk, and successive processes that each run a real RaftNode on their own event loop.
 
-A master's code runs only in turns of its loop (event_loop.py). While one runs, PySyncObj reads this master's clock.
-While the master is paused, or while its disk works (a sync blocks the loop), there are no turns, and what comes in
-waits. A life ends when somebody says so, at a step of the disk, or between any two calls of a turn.
+A master's code runs only in turns of its loop (event_loop.py). During a turn, PySyncObj reads this master's clock.
+There are no turns while the master is paused or blocked on a sync, and incoming events wait. A process (a "life") can
+be ended from outside, at a disk operation, or between any two callbacks of a turn.
 """
 
 from __future__ import annotations
@@ -35,18 +35,18 @@ if TYPE_CHECKING:
     from tests.sim.raft.world import World
 
 Answer = Callable[[command_pb2.CommandResult | None, CoordinatorError | None], None]
-"""What became of a command; exactly one of the two is there."""
+"""Receives the outcome of a command: either a result or an error."""
 Read = Callable[[State | None, CoordinatorError | None], None]
-"""What a linearizable read showed."""
+"""Receives the outcome of a linearizable read."""
 
 TURN_S_MAX = 0.000_5
-"""How long it takes until a process does something."""
+"""Maximum scheduling delay of a turn."""
 THREAD_S_MAX = 0.1
-"""How long it takes until a thread has done something."""
+"""Maximum duration of a thread's job."""
 
 
 class LaterExecutor(Executor):
-    """Runs what is submitted at some later time of the world, unless the master's life has ended by then."""
+    """Runs jobs at a later virtual time, unless the master's process has ended by then."""
 
     def __init__(self, master: Master) -> None:
         self._master = master
@@ -79,14 +79,14 @@ PREEMPTED_S_MAX = 0.05
 
 
 class Master:
-    """Invariant: `node` is None unless its process runs; `loop` is that of its latest life."""
+    """Invariant: `node` is None unless a process is running. `loop` belongs to the latest process."""
 
     def __init__(self, world: World, id: str, rng: random.Random) -> None:
         self.world = world
         self.id = id
         self.rng = rng
         self.rate = 1.0
-        """Seconds of its clock per second of the world."""
+        """Seconds on its clock per second of true time."""
         self.clock_offset_s = rng.uniform(100.0, 10_000.0)
         self.wall_offset_ms = rng.randint(-2_000, 2_000)
         self._preemptions = random.Random(f"{self.clock_offset_s} {id} preempted")
@@ -94,34 +94,34 @@ class Master:
         self._names_given = 0
         self.disk = self._make_disk()
         self.spare: Disk | None = None
-        """The disk that was in before this one, where one was lost."""
+        """The previous disk, if one was lost."""
         self.sync_s_max = 0.000_2
         self.fuse_is_power = False
-        """Whether a fuse is a power cut; else it is a kill."""
+        """Whether a crash by `calls_left` or `Disk.steps_left` is a power cut rather than a kill."""
         self.calls_left: int | None = None
-        """After so many more calls of its loop the process ends."""
+        """The process ends after this many more callbacks."""
         self.is_powered = True
         self.is_paused = False
         self.is_stopping = False
-        """It was told to stop, and has not come to its end."""
+        """A graceful shutdown is in progress."""
         self._paused_at_s = 0.0
         self.lives = 0
         self.node: RaftNode | None = None
         self.loop: SimLoop
         self.identity: Identity | None = None
-        """What the present disk says of itself; None until it was read."""
+        """The identity stored on the current disk, or None until it is read."""
         self._ending = ""
-        """Why the process ends by itself; empty while it does not."""
+        """Why the process is exiting on its own, or empty if it is not."""
         self._is_known = False
-        """Whether the checks know of this life."""
+        """Whether the checks have seen this process start."""
         self._busy_until_s = 0.0
         self._has_turn_waiting = False
 
-    # What others look at
+    # Inspection
 
     @property
     def consensus(self) -> Consensus | None:
-        """None unless it takes part."""
+        """The consensus module, or None if it is not running."""
         return self.node._consensus if self.node is not None else None
 
     @property
@@ -132,12 +132,12 @@ class Master:
 
     @property
     def journal(self) -> Any:
-        """Its log; it takes part."""
+        """The journal. The master must be running."""
         return self._components.journal
 
     @property
     def voter_identity(self) -> VoterIdentity:
-        """Its voter identity; it takes part."""
+        """The voter identity. The master must be running."""
         return self._components.voter_identity
 
     # Disks
@@ -150,12 +150,12 @@ class Master:
         return disk
 
     def lose_disk(self) -> None:
-        """An empty disk takes the place of the one that it has; it is down afterwards."""
+        """Replace the disk with an empty one, leaving the master down."""
         self._pull_disk("its disk is lost")
         self.disk, self.spare = self._make_disk(), self.disk
 
     def swap_disks(self) -> None:
-        """The disk that was in before comes back; it is down afterwards."""
+        """Swap the current and the previous disk, leaving the master down."""
         assert self.spare is not None
         self._pull_disk("it gets the disk that it had before")
         self.disk, self.spare = self.spare, self.disk
@@ -176,26 +176,26 @@ class Master:
     # Time
 
     def time_s(self) -> float:
-        """The world's time where this master's code is: behind what its disk has taken since it was called."""
+        """Return the true time as this master's code experiences it, including the time it has been blocked."""
         return max(self.world.now_s, self._busy_until_s)
 
     def monotonic_s(self) -> float:
-        """This master's clock."""
+        """Return this master's monotonic time."""
         return self.clock_offset_s + self.rate * self.time_s()
 
     def look_at_clock_s(self) -> float:
-        """What its code reads, which loses the CPU now and then: the next reading may be much later."""
+        """Read the clock for the code under test. Sometimes preempt the process, so the next reading is much later."""
         read_s = self.monotonic_s()
         if self._preemptions.random() < self.world.plan.preempted_share:
             self._busy_until_s = self.time_s() + PREEMPTED_S_MAX * self._preemptions.random()
         return read_s
 
     def monotonic(self) -> Monotonic:
-        """This master's clock, as coordinator.model has it."""
+        """Return this master's time as a `Monotonic`."""
         return Monotonic(self.monotonic_s())
 
     def wall_ms(self) -> WallMs:
-        """This master's wall clock."""
+        """Return this master's wall time."""
         return WallMs(1_700_000_000_000 + self.wall_offset_ms + round(self.time_s() * 1_000))
 
     def _synced(self) -> None:
@@ -203,23 +203,23 @@ class Master:
 
     @property
     def is_busy(self) -> bool:
-        """True while its disk works."""
+        """Whether the process is blocked on its disk or preempted."""
         return self._busy_until_s > self.world.now_s
 
     # Running its code
 
     def enqueue(self, action: Callable[[Any], object]) -> None:
-        """Has it do something as soon as it runs; forgotten when it does not take part."""
+        """Run `action` on the master's loop, or drop it if the master is not running."""
         if self.consensus is not None:
             self.loop.call_soon(lambda: action(self) if self.consensus is not None else None)
 
     def enqueue_later(self, seconds: float, action: Callable[[Any], object]) -> None:
-        """Has this life of it do something at a time of its own."""
+        """Run `action` after a delay, unless the current process has ended by then."""
         life = self.lives
         self.world.at(self.time_s() + seconds, lambda: self.enqueue(action) if self.lives == life else None)
 
     def spawn(self, work: Coroutine[Any, Any, object]) -> None:
-        """Has it run a coroutine."""
+        """Run a coroutine on the master's loop."""
         self.loop.create_task(work)
 
     def turn_later(self) -> None:
@@ -247,7 +247,7 @@ class Master:
         node = self.node
         assert node is not None
         if self.disk.is_burnt:
-            # A task keeps every exception to itself.
+            # A task swallows the exception, so raise it again here.
             raise Ended
         if self.calls_left is not None:
             self.calls_left -= 1
@@ -264,14 +264,14 @@ class Master:
         return not self.is_busy
 
     def burn(self, why: str) -> None:
-        """The process ends by itself, at once."""
+        """Exit the process immediately."""
         self._ending = why
         self.disk.is_burnt = True
         raise Ended
 
     def _may_end(self, error: BaseException) -> None:
-        """Of all reasons for which a node gives up only some are to be expected here."""
-        # What the operator sees to: operator.py.
+        """Record a fatal error as a failure, unless it is a disk failure or a replaced disk."""
+        # operator.py handles a replaced disk.
         is_replaced = isinstance(error, CorruptData) and "was replaced by disk" in str(error)
         if not is_replaced and not isinstance(error, DiskFailed):
             self.world.failures.append(error if isinstance(error, Exception) else AssertionError(repr(error)))
@@ -295,10 +295,10 @@ class Master:
         error = context.get("exception")
         self.world.failures.append(error if isinstance(error, Exception) else AssertionError(str(context)))
 
-    # Lives
+    # Lifecycle
 
     def start(self) -> None:
-        """Starts on what the disk holds; with a full disk it may fail, and is down again."""
+        """Start a process on whatever the disk holds. With a full disk it may exit again."""
         if self.node is not None:
             self.end(is_power_cut=False, why="it does not come to its end")
         self.lives += 1
@@ -324,7 +324,7 @@ class Master:
         )
 
     async def _run(self, node: RaftNode) -> None:
-        """What a daemon does with its node."""
+        """Start the node, and exit if that fails, as the daemon does."""
         try:
             await node.start()
         except Exception as error:
@@ -348,7 +348,7 @@ class Master:
         )
 
     def stop(self) -> None:
-        """Stops as a daemon does when it is told to: it hands over what it leads, and leaves."""
+        """Shut down gracefully as the daemon does: hand off the leadership, then exit."""
         if self.consensus is not None:
             self.world.note(f"{self.id} is to stop")
             self.is_stopping = True
@@ -363,7 +363,7 @@ class Master:
         self.burn("it has stopped")
 
     def end(self, *, is_power_cut: bool, why: str) -> None:
-        """Ends this life; a power cut takes what was not synced, and says goodbye to nobody."""
+        """End the process. A power cut may lose unsynced data, and does not notify peers."""
         self.world.note(f"{self.id} {'loses its power' if is_power_cut else 'ends'}: {why}")
         self.lives += 1
         self.loop.die()
@@ -377,17 +377,17 @@ class Master:
         self.world.network.process_ended(self.id, is_silent=is_power_cut)
         if is_power_cut:
             self.disk.lose_power()
-            # A machine that starts again has another monotonic clock.
+            # A reboot resets the monotonic clock.
             self.clock_offset_s = self.rng.uniform(100.0, 10_000.0) - self.rate * self.world.now_s
 
     def pause(self) -> None:
-        """Stands still; its clock goes on."""
+        """Freeze the process. Its clock continues."""
         self.world.note(f"{self.id} stands still")
         self.is_paused = True
         self._paused_at_s = self.time_s()
 
     def resume(self) -> None:
-        """Goes on with what has gathered."""
+        """Resume the process with the events that queued up meanwhile."""
         if self.is_paused:
             self.world.note(f"{self.id} goes on")
             self.is_paused = False
@@ -397,12 +397,12 @@ class Master:
                 self._has_turn_waiting = False
                 self.turn_later()
 
-    # What a client or an operator asks of it, once it runs
+    # Client and operator requests. The master must be running.
 
     def propose(
         self, command: command_pb2.Command, answer: Answer, timeout_s: float | None = None, *, is_urgent: bool = False
     ) -> None:
-        """Proposes."""
+        """Propose a command and pass the outcome to `answer`."""
         self.spawn(self._propose(command, answer, timeout_s, is_urgent))
 
     async def _propose(
@@ -417,7 +417,7 @@ class Master:
             answer(result, None)
 
     def read(self, answer: Read, timeout_s: float | None = None) -> None:
-        """A linearizable read of the whole state."""
+        """Read the whole state linearizably and pass the outcome to `answer`."""
         self.spawn(self._read(answer, timeout_s))
 
     async def _read(self, answer: Read, timeout_s: float | None) -> None:
@@ -431,7 +431,7 @@ class Master:
             answer(node.state, None)
 
     def hand_over(self, target_id: str | None) -> None:
-        """Hands the leadership on, if it has it."""
+        """Transfer the leadership, if this master has it."""
         assert self.node is not None
         self.spawn(self._hand_over(self.node, target_id))
 

@@ -1,11 +1,11 @@
-"""The network between simulated masters: connections as TCP makes them, and what breaks them.
+"""A TCP-like network between simulated masters.
 
-Within one direction of one connection order is kept; between connections there is none. Nothing is lost but with its
-connection. A direction can be a hole: what is sent into it waits, as TCP's retransmission would, and comes out when the
-hole is closed, also what a process sent that has closed the connection since. A connection is taken in by the machine,
-not by the process, so it stands before anybody accepts it. What is sent in one piece may come in two.
+Each direction of a connection preserves order, but different connections are unordered. Data is lost only with its
+connection. A direction can be a hole: data sent into it waits, as with TCP retransmission, and is delivered when the
+hole closes, even if the sender has closed the connection since. The kernel completes a connection before the process
+accepts it. One write may arrive in two pieces.
 
-The ends are transports of asyncio; the masters' own code (coordinator/raft/transport/) runs on them unchanged.
+Endpoints are asyncio transports, so the masters' code (coordinator/raft/transport/) runs on them unchanged.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ if TYPE_CHECKING:
     from tests.sim.raft.world import World
 
 RETRANSMIT_S = 1.0
-"""The first packet to a machine without power is sent once more after so long."""
+"""Retransmission delay for the first packet to a machine that is powered off."""
 SPLIT_SHARE = 0.05
 
 
 class Sign(Enum):
-    """What travels beside bytes."""
+    """TCP control signals."""
 
     OPEN = auto()
     OPENED = auto()
@@ -39,25 +39,25 @@ Item = bytes | Sign
 
 
 class Endpoint(asyncio.Transport):
-    """One end of one connection, in the life of one process."""
+    """One end of a connection, owned by one process."""
 
     def __init__(self, connection: Connection, loop: SimLoop, id: str, peer_id: str) -> None:
         super().__init__()
         self.id = id
         self.peer_id = peer_id
         self.connected: asyncio.Future[None] = loop.create_future()
-        """At the end that dialled: done once the other machine has answered."""
+        """At the dialing end, completes when the other machine responds."""
         self._connection = connection
         self._loop = loop
         self._protocol: asyncio.Protocol | None = None
         self._early: list[Item] = []
-        """What came before there was somebody to take it."""
+        """Items that arrived before a protocol was attached."""
         self._is_closing = False
 
-    # The network calls this
+    # Called by the network
 
     def take(self, item: Item) -> None:
-        """Something has come; the process hears of it when it does anything."""
+        """Queue an incoming item on the process's event loop."""
         self._loop.call_soon(self._take, item)
 
     def _take(self, item: Item) -> None:
@@ -78,17 +78,17 @@ class Endpoint(asyncio.Transport):
         elif item is Sign.RESET:
             self._close(ConnectionResetError(errno.ECONNRESET, "Connection reset by peer"))
 
-    # The event loop calls this
+    # Called by the event loop
 
     def attach(self, protocol: asyncio.Protocol) -> None:
-        """From now on the protocol hears of everything."""
+        """Attach a protocol and deliver the items that arrived early."""
         self._protocol = protocol
         protocol.connection_made(self)
         early, self._early = self._early, []
         for item in early:
             self._take(item)
 
-    # Protocols and servers call these
+    # Called by protocols and servers
 
     def write(self, data: Any) -> None:
         if not self._is_closing and not self._loop.is_dead:
@@ -123,7 +123,7 @@ class Endpoint(asyncio.Transport):
 
 
 class Listener:
-    """A socket on which a process takes connections in. `listen` makes it heard of."""
+    """A server socket. `listen` registers it with the network."""
 
     def __init__(self, network: Network, loop: SimLoop, id: str) -> None:
         self.loop = loop
@@ -133,11 +133,11 @@ class Listener:
         self._waiter: asyncio.Future[None] | None = None
 
     def listen(self, backlog: int) -> None:
-        """From now on connections are made."""
+        """Start taking connections."""
         self._network.listeners[self._id] = self
 
     def take(self, endpoint: Endpoint) -> None:
-        """The machine has made a connection."""
+        """Queue a connection that the kernel has completed."""
         self._arrived.append(endpoint)
         self.loop.call_soon(self._wake)
 
@@ -146,20 +146,20 @@ class Listener:
             self._waiter.set_result(None)
 
     async def accept(self, loop: SimLoop) -> Endpoint:
-        """The next connection. Raises OSError once the socket is shut down."""
+        """Wait for the next connection. Raise OSError if the socket is shut down meanwhile."""
         while not self._arrived:
             self._waiter = loop.create_future()
             await self._waiter
         return self._arrived.popleft()
 
     def shutdown(self, how: int) -> None:
-        """Takes nobody in any more."""
+        """Stop taking connections."""
         self._network.listeners.pop(self._id, None)
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_exception(OSError(errno.EINVAL, "Invalid argument"))
 
     def close(self) -> None:
-        """The same, and whoever was not accepted is turned away."""
+        """Stop taking connections, and close those that were not accepted."""
         self._network.listeners.pop(self._id, None)
         for endpoint in self._arrived:
             endpoint.close()
@@ -167,20 +167,20 @@ class Listener:
 
 
 class Connection:
-    """One TCP connection. A side that is not in `open_at` neither sends nor takes."""
+    """One TCP connection. A side that is not in `open_at` neither sends nor receives."""
 
     def __init__(self, network: Network, loop: SimLoop, dialler: str, answerer: str) -> None:
         self.network = network
         self.open_at = {dialler}
         self.is_broken = False
-        """What is on its way is lost."""
+        """Data in flight is lost."""
         self.ends = {dialler: Endpoint(self, loop, dialler, answerer)}
         self.peer = {dialler: answerer, answerer: dialler}
         self._due_s: dict[str, float] = {dialler: 0.0, answerer: 0.0}
         self._waiting: dict[str, list[Item]] = {dialler: [], answerer: []}
 
     def send(self, from_id: str, item: Item) -> None:
-        """Sends; it arrives after all that was sent before it in this direction."""
+        """Send an item. It arrives after all earlier items in this direction."""
         if from_id not in self.open_at:
             return
         if isinstance(item, bytes) and (place := self.network.split(from_id, self.peer[from_id], len(item))):
@@ -199,23 +199,23 @@ class Connection:
         network.world.at(due_s, lambda: self._arrive(from_id, to_id, item))
 
     def hole_closed(self, from_id: str) -> None:
-        """What waited goes."""
+        """Send the items that waited in a hole."""
         items, self._waiting[from_id] = self._waiting[from_id], []
         for item in items:
             self._send(from_id, item)
 
     def close(self, id: str) -> None:
-        """One side closes; the other hears of it behind all that was sent."""
+        """Close one side. The peer sees the close after all data sent before it."""
         if id in self.open_at:
             self._send(id, Sign.CLOSE)
             self.open_at.discard(id)
 
     def vanish(self, id: str) -> None:
-        """One side is gone without a word."""
+        """Remove one side without notifying the peer."""
         self.open_at.discard(id)
 
     def break_off(self) -> None:
-        """Breaks, with all that is on its way."""
+        """Reset the connection and lose all data in flight."""
         self.is_broken = True
         for id in sorted(self.open_at):
             self.network.world.after(self.network.delay_s(self.peer[id], id), lambda id=id: self._reset(id))  # type: ignore[misc]
@@ -232,7 +232,7 @@ class Connection:
         elif to_id in self.open_at:
             self.ends[to_id].take(item)
         elif self.network.world.masters[to_id].is_powered and item is not Sign.RESET:
-            # The answer to what nobody takes.
+            # A closed socket responds with a reset.
             self._send(to_id, Sign.RESET)
 
     def _open(self, from_id: str, to_id: str) -> None:
@@ -250,17 +250,17 @@ class Connection:
 
 
 class Network:
-    """Delays and holes of all directions. Each direction draws from its own generator: no order of calls matters."""
+    """Delays and holes for all directions. Each direction has its own generator, so call order does not matter."""
 
     def __init__(self, world: World, seed: int) -> None:
         self.world = world
         self.holes: set[tuple[str, str]] = set()
         self.congested: dict[tuple[str, str], int] = {}
-        """Directions in which so many bytes are said to wait, though they go on."""
+        """The write buffer size to report for a direction. Its data still flows."""
         self.delay_s_max = 0.005
         self.connections: list[Connection] = []
         self.listeners: dict[str, Listener] = {}
-        """Who takes connections in, by the master's id."""
+        """Server sockets by master id."""
         self._seed = seed
         self._generators: dict[tuple[str, str], random.Random] = {}
 
@@ -271,16 +271,16 @@ class Network:
         return generator
 
     def delay_s(self, from_id: str, to_id: str) -> float:
-        """How long the next packet takes; most are fast, some take the whole of `delay_s_max`."""
+        """Return the delay of the next packet. Most are fast, and a few take up to `delay_s_max`."""
         return 0.000_05 + self.delay_s_max * self._generator(from_id, to_id).random() ** 3
 
     def split(self, from_id: str, to_id: str, size: int) -> int:
-        """Where a piece of so many bytes is cut in two; 0 for nowhere."""
+        """Return the offset at which a write of `size` bytes is split, or 0 if it is not."""
         generator = self._generator(from_id, to_id)
         return generator.randrange(size) if generator.random() < SPLIT_SHARE else 0
 
     def dial(self, loop: SimLoop, dialler: str, answerer: str) -> Endpoint:
-        """The end of a connection whose first packet is on its way."""
+        """Start a connection and return the dialer's endpoint."""
         self.connections = [connection for connection in self.connections if connection.open_at]
         connection = Connection(self, loop, dialler, answerer)
         self.connections.append(connection)
@@ -288,7 +288,7 @@ class Network:
         return connection.ends[dialler]
 
     def process_ended(self, id: str, *, is_silent: bool) -> None:
-        """A process is gone; its machine says so unless that is gone too."""
+        """Close the connections of a process that has ended. If `is_silent`, peers are not notified."""
         self.listeners.pop(id, None)
         for connection in self.connections:
             if is_silent:
@@ -297,11 +297,11 @@ class Network:
                 connection.close(id)
 
     def open_holes(self, directions: set[tuple[str, str]]) -> None:
-        """Nothing passes in these directions any more."""
+        """Block these directions."""
         self.holes = self.holes | directions
 
     def close_holes(self, directions: set[tuple[str, str]]) -> None:
-        """Everything passes again in these directions."""
+        """Unblock these directions."""
         closed = sorted(self.holes & directions)
         self.holes = self.holes - directions
         for from_id, to_id in closed:

@@ -1,10 +1,10 @@
-"""The operator of the simulated masters: replaces lost disks as `clusterctl masters replace` does, one at a time.
+"""A simulated operator who replaces the masters' lost disks one at a time, like `clusterctl masters replace`.
 
-Asked again and again, the leader admits the new disk once that is connected, does not vote, and has what was committed
-(server/rpc/masters.py). A disk that was thought lost may come back: before the admission it is as good as ever,
-after it the masters refuse it, and the operator puts the new one in again.
+The operator polls the leader, which admits the new disk once it is connected, is a learner, and has all committed
+entries (server/rpc/masters.py). A lost disk may reappear. Before the admission it works as before. Afterwards the
+masters reject it, and the operator reinstalls the new one.
 
-No second disk is lost before the first one is seen to: two forgotten disks of three are lost data in any protocol.
+No second disk is lost before the first is replaced, because losing two of three disks loses data in any protocol.
 """
 
 from __future__ import annotations
@@ -19,21 +19,21 @@ if TYPE_CHECKING:
     from tests.sim.raft.world import World
 
 LOOK_S = 0.1
-"""How often the operator looks."""
+"""The operator's polling interval."""
 
 
 class Operator:
-    """Invariant: while `replacing` is a master, every other one has a disk that votes."""
+    """Invariant: while `replacing` is set, every other master has a voting disk."""
 
     def __init__(self, world: World, rng: random.Random) -> None:
         self.replacing: Master | None = None
         self.replaced = 0
-        """New disks that came to vote."""
+        """The number of new disks that became voters."""
         self._world = world
         self._rng = rng
 
     def lose_disk(self, master: Master) -> bool:
-        """Takes a master's disk for an empty one; False when another one is not seen to yet."""
+        """Replace a master's disk with an empty one. Return False if another replacement is in progress."""
         if self.replacing is not None:
             return False
         master.lose_disk()
@@ -41,7 +41,7 @@ class Operator:
         return True
 
     def bring_back_a_disk(self) -> Master | None:
-        """The disk that a master had before is found again, and put in; None when there is none."""
+        """Reinstall a master's previous disk. Return that master, or None if there is no such disk."""
         spares = [master for master in self._world.masters.values() if master.spare is not None]
         if self.replacing is None and spares:
             self._begin(self._rng.choice(spares))
@@ -78,7 +78,7 @@ class Operator:
         world.after(LOOK_S, self._look)
 
     def _admit(self, leader: Master, master: Master, disk_id: str) -> None:
-        """What the leader's ReplaceMaster does when it is asked."""
+        """Admit the disk if it is ready, as the leader's ReplaceMaster RPC does."""
         progress = leader.voter_identity.peer_progress(master.id)
         consensus = leader.consensus
         assert consensus is not None

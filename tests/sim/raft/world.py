@@ -1,15 +1,15 @@
-"""A whole cluster of masters in one thread, where one seed decides everything.
+"""A cluster of masters in one thread, with one seed deciding everything.
 
-Real: RaftNode with all that it is made of: PySyncObj, transport and links, proposals, barriers, hand-over, voter
-identity,
-consensus, journal, snapshots, machine. Played: event loops (event_loop.py), processes and clocks that drift
-(master.py), sockets (net.py), disks (disk.py), faults (faults.py), clients (clients.py), an
-operator who replaces lost disks (operator.py). TLS is left out. What must hold is in checks.py.
-`run_seed` plays one life of a cluster: it is set up, faults and clients have their time, everything is healed, and
-within LIVE_S_MAX there must be a leader and a committed write.
+The masters run the real RaftNode: PySyncObj, transport and links, proposals, barriers, leadership transfer, voter
+identity, consensus, journal, snapshots and state machine. The rest is simulated: event loops (event_loop.py), processes
+and drifting clocks (master.py), sockets (net.py), disks (disk.py), faults (faults.py), clients (clients.py), and an
+operator who replaces lost disks (operator.py). There is no TLS. checks.py has the invariants.
 
-Determinism: events happen in the order of (time, sequence); every master, link, disk and client has a generator of its
-own, so nothing depends on the order of PySyncObj's sets.
+`run_seed` sets up a cluster, runs clients under faults, and heals everything. Within LIVE_S_MAX there must then be a
+leader and a committed write.
+
+Determinism: events run in (time, sequence) order. Every master, link, disk and client has its own random generator, so
+nothing depends on the iteration order of PySyncObj's sets.
 """
 
 from __future__ import annotations
@@ -47,17 +47,17 @@ from tests.sim.raft.operator import Operator
 from tests.sim.seeds import SeedFailed, replay
 
 LIVE_S_MAX = 3.0
-"""After the last fault: a leader, and a write that is committed."""
+"""Time limit after the last fault for electing a leader and committing a write."""
 EQUAL_S_MAX = 4.0
-"""After that, and after the last disk is through with what it began while it was slow: all have applied everything."""
+"""Further time limit for all masters to apply everything. It starts once slow disks have finished their work."""
 CHUNK_BYTES = 700
-"""Of a snapshot, so that one takes several chunks."""
+"""Small, so that a snapshot takes several chunks."""
 TRACE_LINES = 150
 
 
 @dataclass(frozen=True, slots=True)
 class Mutation:
-    """What a run does without, to show what it is for. The default is everything."""
+    """Protections to disable in a run, to show that they are needed. By default all are enabled."""
 
     protections: Protections = Protections()  # noqa: RUF009 - frozen
     journal_type: type[Journal] = WatchedJournal
@@ -67,13 +67,13 @@ class Mutation:
     barrier: Callable[..., Any] = Proposals.barrier
     takes_leader_changed_for_denied: bool = False
     trusts_empty_disks: bool = False
-    """An empty disk votes and counts at once."""
+    """An empty disk votes and counts toward the quorum at once."""
     clocks_stop_in_pauses: bool = False
-    """A master reads a clock that stands still while it is paused, as most clocks do while a machine sleeps."""
+    """A master's clock stops while it is paused, as most clocks do while a machine sleeps."""
 
 
 class World:
-    """Masters, network, clients, and their time."""
+    """The masters, network, clients and virtual time of one run."""
 
     master_type: type[Master] = Master
     played_by = "tests/sim/test_raft_seeds.py"
@@ -96,7 +96,7 @@ class World:
         self.trace: deque[str] = deque(maxlen=TRACE_LINES)
         self.events = 0
         self.failures: list[Exception] = []
-        """What went wrong where nobody could be told."""
+        """Errors that could not be raised where they occurred."""
         self._queue: list[tuple[float, int, Callable[[], object]]] = []
         self._sequence = 0
         self.network = Network(self, seed)
@@ -110,41 +110,41 @@ class World:
             master.rate = 1.0 + self.rng.uniform(-plan.drift, plan.drift)
 
     def clock_s(self) -> float:
-        """What PySyncObj reads: the clock of the master whose code runs."""
+        """Return the time for PySyncObj: the clock of the master whose code is running."""
         return self.now_s if self.running is None else self.running.look_at_clock_s()
 
     def close(self) -> None:
-        """Ends what still runs."""
+        """Kill the remaining processes."""
         for master in self.masters.values():
             if master.node is not None:
                 master.loop.die()
 
     async def listen(self, host: str, port: int) -> list[Listener]:
-        """What raft/transport/listener.py does; for the master whose code runs."""
+        """Replace `listen` of raft/transport/listener.py for the master whose code is running."""
         assert self.running is not None
         return [Listener(self.network, self.running.loop, self.running.id)]
 
     def error_of(self, reason: int) -> CoordinatorError:
-        """What proposals.py makes of an outcome; the mutation trusts PySyncObj's documentation instead."""
+        """Convert a failure reason as proposals.py does. The mutation trusts PySyncObj's documentation instead."""
         if reason == FAIL_REASON.LEADER_CHANGED and self.takes_leader_changed_for_denied:
             return NoLeader("not committed, says the documentation")
         return error_of(reason)
 
     def note(self, line: str) -> None:
-        """Remembers a line for whoever replays this seed."""
+        """Add a line to the event log."""
         self.trace.append(f"{self.now_s:9.4f}  {line}")
 
     def at(self, time_s: float, action: Callable[[], object]) -> None:
-        """Has something done at a time."""
+        """Schedule `action` at a time."""
         self._sequence += 1
         heapq.heappush(self._queue, (max(time_s, self.now_s), self._sequence, action))
 
     def after(self, seconds: float, action: Callable[[], object]) -> None:
-        """Has something done after a while."""
+        """Schedule `action` after a delay."""
         self.at(self.now_s + seconds, action)
 
     def run_until(self, end_s: float, condition: Callable[[], object] | None = None) -> bool:
-        """Lets time pass until then, or until the condition holds; whether it does."""
+        """Advance time until `end_s` or until the condition holds. Return whether it holds."""
         queue = self._queue
         while condition is None or not condition():
             if not queue or queue[0][0] > end_s:
@@ -158,7 +158,7 @@ class World:
         return True
 
     def leader(self) -> Master | None:
-        """The master that leads whole in the highest term."""
+        """Return the ready, unpaused leader with the highest term, if any."""
         leading = [
             (master.consensus.term, id)
             for id, master in self.masters.items()
@@ -166,10 +166,10 @@ class World:
         ]
         return self.masters[max(leading)[1]] if leading else None
 
-    # One life
+    # Running
 
     def commit(self, command: command_pb2.Command, seconds: float) -> int:
-        """Has a command committed, trying again with the same request id; its index."""
+        """Commit a command, retrying with the same request id, and return its index."""
         done: list[int] = []
         end_s = self.now_s + seconds
 
@@ -191,7 +191,7 @@ class World:
         return done[0]
 
     def play(self) -> None:
-        """Sets up, plays, heals, checks."""
+        """Set up the cluster, inject faults, heal them, and check the result."""
         for master in self.masters.values():
             master.start()
         for command in set_up_commands():
@@ -205,7 +205,7 @@ class World:
         self.note("everything is healed")
         faults.heal()
         healed_s = self.now_s
-        # A disk that was slow is so until it is through with what it began: hundreds of syncs of tiny segments.
+        # A slow disk must first finish the work it began, which can be hundreds of syncs of tiny segments.
         through_s = max(master.time_s() for master in self.masters.values())
         self.commit(command_pb2.Command(request_id="live", cause="live", barrier=command_pb2.Barrier()), LIVE_S_MAX)
         self.note(f"committed {self.now_s - healed_s:.2f} s after the last fault")
@@ -242,7 +242,7 @@ class World:
 
 
 class _EventLog(logging.Handler):
-    """Takes what masters warn of into the event log of a world; but no time that was measured on the real machine."""
+    """Adds the masters' warnings to the event log, without real timestamps."""
 
     def __init__(self, world: World) -> None:
         super().__init__(logging.WARNING)
@@ -254,9 +254,9 @@ class _EventLog(logging.Handler):
 
 @contextmanager
 def _simulated(world: World) -> Iterator[None]:
-    """The code under test reads the world's clocks, uses its disks and sockets, and sends snapshots in small chunks.
+    """Attach the code under test to the world's clocks, disks and sockets, and use small snapshot chunks.
 
-    What it warns of becomes part of the world's event log.
+    Its warnings go to the world's event log.
     """
     modules: tuple[Any, ...] = pysyncobj.syncobj, snapshot, transport, proposals
     engine, store, peers, waiting = modules
@@ -280,7 +280,7 @@ def _simulated(world: World) -> Iterator[None]:
 def run_seed(
     seed: int, plan: Plan | None = None, mutation: Mutation | None = None, world_type: type[World] = World
 ) -> World:
-    """Plays one seed. Raises SeedFailed with its event log and with the command that plays it again."""
+    """Run one seed. Raise SeedFailed with the event log and the replay command on failure."""
     world: World | None = None
     plan = plan or Plan.of_seed(seed)
     try:

@@ -1,7 +1,7 @@
-"""Clients of the simulated shards: registers that they write, read and compare-and-set through any worker.
+"""Clients of the simulated shards. They write, read and compare-and-set registers through any worker.
 
-Every write has a value of its own and keeps its request id through all attempts. It is acknowledged, or unknown for
-ever, or denied: every attempt ended definitely. A compare-and-set that found another value counts as a read of that.
+Every written value is unique, and a write keeps its request id across attempts. It ends as acknowledged, unknown, or
+denied (every attempt failed definitely). A compare-and-set that found another value counts as a read of that value.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ ATTEMPT_S_MAX = 1.0
 
 
 class Ledger:
-    """What all clients know together."""
+    """The combined history of all clients."""
 
     def __init__(self) -> None:
         self.reads: list[Operation] = []
@@ -29,11 +29,11 @@ class Ledger:
         self.acknowledged: dict[str, int] = {}
         self.denied: set[str] = set()
         self.refused: set[str] = set()
-        """Compare-and-sets that found another value: they never happened."""
+        """Compare-and-sets that found another value and so had no effect."""
         self.longest_s = 0.0
 
     def history(self) -> list[Operation]:
-        """Everything that may have happened."""
+        """Return every operation that may have taken effect."""
         read = {(operation.key, operation.value) for operation in self.reads}
         expected = {(write.key, write.expected) for write in self.writes.values()}
         writes = [
@@ -41,14 +41,14 @@ class Ledger:
             for request_id, write in self.writes.items()
             if request_id not in self.denied
             and request_id not in self.refused
-            # One that never answered and that nobody saw is explained by "never happened".
+            # An unanswered write that was never observed can be treated as not having happened.
             and (write.returned != float("inf") or {(write.key, write.value)} & (read | expected))
         ]
         return [*self.reads, *writes]
 
 
 class Client:
-    """One client, one operation at a time."""
+    """A client that runs one operation at a time."""
 
     def __init__(self, world: World, name: str, rng: random.Random) -> None:
         self._world = world
@@ -145,7 +145,7 @@ class Client:
         self._again(request)
 
     def _note(self, request: Request, reply: Reply, called_s: float) -> None:
-        """A success goes down in the history, however late."""
+        """Record a successful response in the history, even if it arrives late."""
         ledger, now_s = self._world.ledger, self._world.now_s
         if not request.is_write:
             self._seen[request.register] = reply.value

@@ -1,4 +1,4 @@
-"""What goes wrong in a simulated set of workers, and when; each seed has a selection of its own ("swarm testing")."""
+"""Faults of the simulated workers. Each seed selects its own subset of kinds ("swarm testing")."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ DURATIONS_S = (0.05, 0.3, 0.8, 1.2, 2.0, 3.0)
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """How a run goes."""
+    """The parameters of a run."""
 
     workers: int = 4
     shards: int = 1
@@ -48,16 +48,16 @@ class Plan:
     fault_every_s: float = 0.4
     kinds: tuple[str, ...] = KINDS
     drift: float = 0.05
-    """Clock rates differ by at most so much from the world's: lease_margin covers 1.25."""
+    """Maximum relative difference between a clock's rate and true time. lease_margin covers a ratio of 1.25."""
     think_s: float = 0.06
     log_kept: int = 20
     has_model_stores: bool = False
-    """With the model of the real store, instead of one that only counts what the machine may rely on."""
+    """Use the model of the real store, instead of a minimal store with only the guarantees that replicas need."""
     times: ReplicaSettings = field(default_factory=ReplicaSettings)
 
     @staticmethod
     def of_seed(seed: int) -> Plan:
-        """The plan of a seed."""
+        """Return the plan for a seed."""
         rng = random.Random(f"{seed} plan")
         often = ("move", "transfer", "suspect")
         kinds = tuple(kind for kind in KINDS if rng.random() < (0.7 if kind in often else 0.3))
@@ -78,14 +78,14 @@ class Plan:
 
 
 class Faults:
-    """Plays faults on a world."""
+    """Injects faults into a world."""
 
     def __init__(self, world: World, rng: random.Random) -> None:
         self._world = world
         self._rng = rng
 
     def play(self) -> None:
-        """Lets the plan's time pass with the plan's faults."""
+        """Inject the plan's faults for the plan's duration."""
         world, rng = self._world, self._rng
         end_s = world.now_s + world.plan.seconds
         while world.now_s < end_s:
@@ -93,7 +93,7 @@ class Faults:
             self._strike(rng.choice(world.plan.kinds))
 
     def heal(self) -> None:
-        """Ends every fault."""
+        """End every fault."""
         world = self._world
         world.net.close_holes(set(world.net.holes))
         world.net.delay_s_max = 0.004
@@ -114,7 +114,7 @@ class Faults:
         self._world.after(duration_s, lambda: self._repair(name))
 
     def _any(self) -> str:
-        """Some worker; a primary more often than another."""
+        """Pick a random worker, favoring primaries."""
         rng, world = self._rng, self._world
         if rng.random() < 0.5:
             return world.master.shards[rng.choice(sorted(world.master.shards))].primary
@@ -172,7 +172,7 @@ class Faults:
                 raise ValueError(kind)
 
     def _depose(self, name: str, duration_s: float) -> None:
-        """It hears of its successor from nobody for a while, and goes on as it was."""
+        """Isolate and suspect a worker, so that it keeps running without learning of its successor."""
         world = self._world
         world.net.open_holes(_between(name, [other for other in world.names if other != name]), duration_s)
         world.master.cut_off.add(name)
@@ -180,7 +180,7 @@ class Faults:
         world.master.suspect(name)
 
     def _hand_on(self, shard: Config, ghost: str, end_s: float) -> None:
-        """Has the successor of a deposed primary hand the role to somebody whom that does not know; then it forgets."""
+        """Move the primary role to a worker that the deposed primary does not know of, then call `_forget`."""
         world = self._world
         hosted = world.workers[ghost].hosted.get(shard.shard_id)
         if hosted is None or not hosted.machine.is_serving or world.now_s > end_s:
@@ -194,7 +194,7 @@ class Faults:
         world.after(0.05, lambda: self._hand_on(shard, ghost, end_s))
 
     def _forget(self, ghost: Hosted, shard: Config) -> None:
-        """Whom a deposed primary needs restarts, and hears it again before it hears its successor."""
+        """Restart the deposed primary's backups, so that they hear from it before they hear from its successor."""
         world, name = self._world, ghost.worker.name
         for other in ghost.view.in_sync:
             if other != name:
@@ -204,7 +204,7 @@ class Faults:
                 world.net.open_holes(_between(other, [shard.primary]), 1.0)
 
     def _corruption(self) -> None:
-        """A replica's store is gone after a restart, where another one is whole."""
+        """Restart a backup without its store, provided that the other replicas are intact."""
         world, rng = self._world, self._rng
         shard = world.master.shards[rng.choice(sorted(world.master.shards))]
         safe = [name for name in shard.in_sync if world.workers[name].is_up and not world.master.known[name].is_suspect]
@@ -220,5 +220,5 @@ class Faults:
 
 
 def _between(name: str, others: list[str]) -> set[tuple[str, str]]:
-    """Both directions between a worker and others."""
+    """Return both directions between a worker and each of the others."""
     return {(name, other) for other in others} | {(other, name) for other in others}

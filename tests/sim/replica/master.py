@@ -1,7 +1,7 @@
-"""The configuration manager of the simulated shards: the rules of coordinator/machine and control, in little.
+"""A fake configuration manager for the simulated shards, with simplified rules of coordinator/machine and control.
 
-Every change compares the epoch that it was decided on and makes a higher one. It never fails itself; workers hear it
-late or not at all, and it takes silence for death, rightly or not.
+Every change of a shard's replicas is decided on the current epoch and raises it. The master never fails, but its
+messages may be late or lost. It treats a silent worker as dead, rightly or not.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ COPY_S_MAX = 12.0
 
 @dataclass(slots=True)
 class Move:
-    """A move of one shard. A transfer has a target that is in sync, a seal neither source nor target."""
+    """A move of one shard. A transfer has an in-sync target. A seal has neither source nor target."""
 
     kind: str
     source: str = ""
@@ -35,7 +35,7 @@ class Move:
 
 @dataclass(slots=True)
 class Config:
-    """One shard as the master has it."""
+    """The master's configuration of one shard."""
 
     shard_id: int
     epoch: int
@@ -45,12 +45,12 @@ class Config:
     is_initialized: bool = False
     move: Move | None = None
     is_next_kept: bool = False
-    """The next epoch is the target's of a move in which the primary hands off."""
+    """The next epoch is reserved for the target of a handoff."""
 
 
 @dataclass(slots=True)
 class ShardHint:
-    """What the master knows of a worker."""
+    """What the master knows about a worker."""
 
     life: int = 0
     heard_s: float = float("-inf")
@@ -60,22 +60,22 @@ class ShardHint:
 
 
 class Master:
-    """See above."""
+    """Assigns the shards and drives their failovers and moves."""
 
     def __init__(self, world: World, rng: random.Random) -> None:
         self.world = world
         self._rng = rng
         self.generation = 0
         self.cut_off: set[str] = set()
-        """Workers that neither hear it nor are heard."""
+        """Workers that are partitioned from the master."""
         self.known = {name: ShardHint() for name in world.names}
         self.shards: dict[int, Config] = {}
         self.changes = 0
         self.corrupted: set[tuple[int, str]] = set()
-        """Stores that are gone although nobody knows it yet."""
+        """Stores that are lost but not yet reported."""
 
     def start(self) -> None:
-        """Makes the shards, and looks after them from now on."""
+        """Create the shards and start managing them."""
         for shard_id in range(1, self.world.plan.shards + 1):
             names = self._rng.sample(self.world.names, self.world.plan.replicas)
             self.shards[shard_id] = Config(shard_id, 1, names[0], sorted(names))
@@ -87,7 +87,7 @@ class Master:
     def hear(
         self, name: str, life: int, generation: int, reports: dict[int, ReportReplica], sent_at: Monotonic
     ) -> None:
-        """A worker's heartbeat sets out."""
+        """Deliver a worker's heartbeat after a network delay."""
         if name in self.cut_off:
             return
         reports = dict(reports)
@@ -161,7 +161,7 @@ class Master:
         return not self.known[name].is_suspect
 
     def suspect(self, name: str) -> None:
-        """A worker is not heard, or somebody thinks so."""
+        """Mark a worker as suspect, rightly or not, and remove it from its shards where possible."""
         self.known[name].is_suspect = True
         self._lose(name, "suspect")
 
@@ -180,7 +180,7 @@ class Master:
         others = [
             other
             for other in shard.in_sync
-            # Two good copies at once are more than is promised.
+            # Losing two good copies at once is outside the fault model.
             if other != name and self._is_alive(other) and (shard.shard_id, other) not in self.corrupted
         ]
         if not others or not shard.is_initialized:
@@ -198,7 +198,7 @@ class Master:
         shard.move = None
         self._changed(shard, f"{name} is {why}")
 
-    # Looking after
+    # Reconciliation
 
     def _tick(self) -> None:
         for name, known in self.known.items():
@@ -248,7 +248,7 @@ class Master:
     # Moves
 
     def move(self, shard: Config, kind: str, source: str, target: str) -> None:
-        """Starts a move."""
+        """Start a move, unless the shard is already moving or is not initialized."""
         if shard.move is not None or not shard.is_initialized:
             return
         if kind in ("transfer", "seal"):
@@ -260,12 +260,12 @@ class Master:
             self._changed(shard, f"{kind} from {source or 'nowhere'} to {target}")
 
     def move_any(self, kind: str) -> None:
-        """Starts a move of some shard."""
+        """Start a move of a random shard."""
         shard = self.shards[self._rng.choice(sorted(self.shards))]
         if kind == "move":
             targets = [name for name in self.world.names if self._is_alive(name) and name not in shard.in_sync]
             if targets:
-                # Most moves are of the primary: they have more to them.
+                # Favor moves of the primary, which are more complex.
                 source = shard.primary if self._rng.random() < 0.7 else self._rng.choice(shard.in_sync)
                 self.move(shard, kind, source, self._rng.choice(targets))
         elif kind == "seal":

@@ -1,7 +1,7 @@
-"""Streams between simulated workers: in order, late, one-way holes, lost with their connection.
+"""Streams between simulated workers. They are ordered and delayed, and lose messages only with the connection.
 
-Each worker opens a stream to each other one. What is sent into a hole waits until the hole closes, or goes with the
-stream; between different streams nothing is in order.
+Each worker opens a stream to every other worker. A hole blocks one direction: messages wait until it closes, or are
+lost with the stream. Different streams are unordered.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ if TYPE_CHECKING:
 
 REDIAL_S = 0.08
 SILENCE_S_MAX = 1.2
-"""A stream whose one direction is silent for so long is given up by its opener."""
+"""The opener drops a stream after one direction has been silent for this long."""
 Item = replication_pb2.ShardMessage
 
 
 class Stream:
-    """One stream; messages of the opener go up, answers down."""
+    """One stream, which carries the opener's requests and the other end's responses."""
 
     def __init__(self, net: Net, opener: str, other: str) -> None:
         self.opener, self.other = opener, other
@@ -31,7 +31,7 @@ class Stream:
         self._waiting: dict[str, list[Item]] = {opener: [], other: []}
 
     def send(self, sender: str, item: Item) -> None:
-        """Sends; it arrives behind all that was sent before it in this direction."""
+        """Send a message. It arrives after all earlier messages in this direction."""
         receiver = self.other if sender == self.opener else self.opener
         if (sender, receiver) in self._net.holes:
             self._waiting[sender].append(item)
@@ -47,14 +47,14 @@ class Stream:
             self._net.world.workers[receiver].enqueue(lambda worker: worker.take(self, sender, item, is_response))
 
     def go_on(self, sender: str) -> None:
-        """A hole closed: what waited goes."""
+        """Send the messages that waited in a hole."""
         items, self._waiting[sender] = self._waiting[sender], []
         for item in items:
             self.send(sender, item)
 
 
 class Net:
-    """All streams, the holes between workers, and those to and from the master (named "")."""
+    """All streams and holes between workers."""
 
     def __init__(self, world: World, rng: random.Random) -> None:
         self.world = world
@@ -64,11 +64,11 @@ class Net:
         self.streams: dict[tuple[str, str], Stream] = {}
 
     def delay_s(self) -> float:
-        """Most packets are fast."""
+        """Return a random packet delay. Most are short."""
         return 0.000_1 + self.delay_s_max * self._rng.random() ** 3
 
     def dial(self, opener: str, other: str) -> None:
-        """Opens a stream as soon as that is possible."""
+        """Open a stream, retrying until the peer is reachable."""
         workers = self.world.workers
         if (opener, other) in self.streams or not workers[opener].is_up:
             return
@@ -79,7 +79,7 @@ class Net:
             self.world.after(REDIAL_S, lambda: self.dial(opener, other))
 
     def drop(self, stream: Stream, *, after_s: float = 0.0) -> None:
-        """A stream ends with all that is on its way; its opener hears of it and dials again."""
+        """End a stream and lose its messages in flight. The opener is notified and redials."""
         if not stream.is_open:
             return
         stream.is_open = False
@@ -94,7 +94,7 @@ class Net:
         self.world.after(after_s + self.delay_s(), tell)
 
     def drop_of(self, name: str, *, is_silent: bool) -> None:
-        """A worker's process is gone; without a word its peers notice after a while."""
+        """End the streams of a dead process. If `is_silent`, its peers notice only after a timeout."""
         for stream in list(self.streams.values()):
             if name == stream.opener:
                 stream.is_open = False
@@ -103,7 +103,7 @@ class Net:
                 self.drop(stream, after_s=SILENCE_S_MAX if is_silent else 0.0)
 
     def open_holes(self, directions: set[tuple[str, str]], seconds: float) -> None:
-        """Nothing passes in these directions for a while; streams that hear nothing for too long are given up."""
+        """Block these directions for `seconds`, and drop the streams that stay silent for too long."""
         self.holes |= directions
         concerned = [
             stream
@@ -116,7 +116,7 @@ class Net:
         self.world.after(seconds, lambda: self.close_holes(directions))
 
     def close_holes(self, directions: set[tuple[str, str]]) -> None:
-        """Everything passes again."""
+        """Unblock these directions."""
         closed = self.holes & directions
         self.holes -= directions
         for stream in list(self.streams.values()):

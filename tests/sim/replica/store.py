@@ -1,10 +1,9 @@
-"""A store of one shard in memory: what a crash leaves of it is what was durable. For tests of the replica machine.
+"""An in-memory shard store for tests of the replica machine. Only durable data is sure to survive a crash.
 
-Rows are registers (table 1) and the requests that wrote them (table 2); a register is the one key of a user. What is
-applied or copied is durable only with the next other write, as Store says: a crash may keep it, or lose it.
-`ModelBacked` has the same face before tests/support/model_store.py, which behaves like the real store in everything,
-and takes
-its time.
+Rows are registers (table 1) and the requests that wrote them (table 2). A register is a user's only key. As Store
+specifies, applied and copied rows become durable only with the next synced write, so a crash may keep or lose them.
+
+`ModelBacked` gives the same interface to tests/support/model_store.py, which matches the real store but is slower.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from worker_agent.storage.store import StoreSettings
 REGISTER, REQUEST = 1, 2
 ROWS_PER_CHUNK = 4
 LOG_RECORDS_KEPT = 40
-"""Applied records that stay in the log, so that replicas that were away long are copied anew."""
+"""Applied records kept in the log. A replica that falls further behind needs a full copy."""
 RowKey = tuple[int, str]
 
 
@@ -32,13 +31,13 @@ KEY = "value"
 
 
 def payload_of(register: str, value: str | None, request_id: str) -> bytes:
-    """A record that writes a register, or removes it."""
+    """Return the payload of a record that writes or deletes a register."""
     effect = replication_pb2.Effect(key=KEY, value=None if value is None else value.encode())
     return replication_pb2.Effects(user=register, effects=[effect], request_id=request_id).SerializeToString()
 
 
 def request_of(record: LogRecord) -> str:
-    """The request that made a record."""
+    """Return the request id of a record."""
     return replication_pb2.Effects.FromString(record.payload).request_id
 
 
@@ -49,7 +48,7 @@ class Content:
     epoch_seen: int = 0
     log: list[LogRecord] = field(default_factory=list)
     base: int = 0
-    """Sequence of the record before the first one of the log."""
+    """Sequence of the record just before the log's first."""
     base_epoch: int = 0
     applied: int = 0
     applied_epoch: int = 0
@@ -61,7 +60,7 @@ class Content:
     copy_read_at: int = 0
 
     def copy(self) -> Content:
-        """As it is now."""
+        """Return an independent copy."""
         return Content(
             self.epoch_seen,
             list(self.log),
@@ -78,7 +77,7 @@ class Content:
 
 
 class SimStore:
-    """See above. `on_apply(record)` is told of every record that is applied."""
+    """The in-memory store. It calls `on_apply(record)` for every record that it applies."""
 
     def __init__(self, *, is_complete: bool = True, log_records_kept: int = LOG_RECORDS_KEPT) -> None:
         self.now = Content(is_complete=is_complete)
@@ -91,7 +90,7 @@ class SimStore:
         self._durable = self.now.copy()
 
     def crash(self, rng: random.Random) -> None:
-        """The process ends; what was not durable may be gone."""
+        """Simulate a crash, which may lose the changes that are not durable."""
         if rng.random() < 0.5:
             self._sync()
         self.now = self._durable.copy()
@@ -151,7 +150,7 @@ class SimStore:
             now.applied, now.applied_epoch = record.sequence, record.epoch
         if not keeps_tombstones:
             now.rows = {key: row for key, row in now.rows.items() if row[0] is not None}
-        # What is applied and durable may leave the log.
+        # Records that are applied and durable may be trimmed from the log.
         excess = min(now.applied, self._durable.applied) - now.base - self.log_records_kept
         if excess > self.log_records_kept:
             now.base, now.base_epoch = now.log[excess - 1].sequence, now.log[excess - 1].epoch
@@ -216,29 +215,29 @@ class SimStore:
         return Digest(self.now.applied, value, len(live))
 
     def close(self) -> None:
-        """Nothing to close."""
+        """Do nothing: there is nothing to close."""
 
     # For hosts and checks
 
     def get(self, register: str) -> str | None:
-        """The value of a register as applied."""
+        """Return the applied value of a register."""
         return self.now.rows.get((REGISTER, register), (None, 0))[0]
 
     def request(self, register: str, request_id: str) -> int | None:
-        """Sequence of the record that a request made."""
+        """Return the sequence of a request's record, if it was applied."""
         row = self.now.rows.get((REQUEST, request_id))
         return row[1] if row is not None else None
 
 
 class ModelBacked(ModelStore):
-    """The model of the real store, with what hosts and checks of the simulation ask for."""
+    """The model of the real store, plus the methods that the simulation's hosts and checks need."""
 
     def __init__(self, *, is_complete: bool = True, log_records_kept: int = LOG_RECORDS_KEPT) -> None:
         super().__init__(1, 0, 1 << 64, StoreSettings(log_records_kept=log_records_kept))
         self.on_apply: Callable[[LogRecord], None] = lambda record: None
 
     def crash(self, rng: random.Random) -> None:
-        """The process ends, with or without the power."""
+        """Simulate a kill or a power cut."""
         if rng.random() < 0.5:
             self.lose_power()
         else:
@@ -252,10 +251,10 @@ class ModelBacked(ModelStore):
         return digest
 
     def get(self, register: str) -> str | None:
-        """The value of a register as applied."""
+        """Return the applied value of a register."""
         items = self.reader().get(register, [KEY])
         return items[0].value.decode() if items else None
 
     def request(self, register: str, request_id: str) -> int | None:
-        """Sequence of the record that a request made."""
+        """Return the sequence of a request's record, if it was applied."""
         return self.reader().request(register, request_id)

@@ -1,8 +1,7 @@
-"""A simulated worker: the host of real replica machines, their stores, a clock of its own, and the door for clients.
+"""A simulated worker. It hosts real replica machines, has its own stores and clock, and serves clients.
 
-As the real host it performs actions in order, one store operation of a shard at a time, and decides on writes against
-what is applied and what is on its way. A pause keeps everything that happens for later; a crash keeps the stores, as
-far as they were durable.
+Like the real host, it performs actions in order, runs one store operation per shard at a time, and evaluates writes
+against both applied and in-flight records. A pause defers all events. A crash keeps the durable part of the stores.
 """
 
 from __future__ import annotations
@@ -55,7 +54,7 @@ HEARTBEAT_S = 0.4
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """What a client asks. `expected` is set for a compare-and-set."""
+    """A client's request. `expected` is set for a compare-and-set."""
 
     shard_id: int
     register: str
@@ -68,7 +67,7 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """What a worker answers: a value, a sequence, or an error."""
+    """A worker's response: a value, a sequence, or an error."""
 
     value: str | None = None
     sequence: int = 0
@@ -80,7 +79,7 @@ Answer = Callable[[Reply], None]
 
 
 class Hosted:
-    """One shard on one worker in one life."""
+    """One shard in one worker process."""
 
     def __init__(self, worker: Worker, view: ShardView, store: SimStore | ModelBacked) -> None:
         self.worker = worker
@@ -108,11 +107,11 @@ class Hosted:
 
     @property
     def is_alive(self) -> bool:
-        """False once its process is gone, or the shard was taken away."""
+        """False once its process has ended or the shard was unassigned."""
         return self.worker.life == self.life and self.worker.is_up and not self.is_dropped
 
     def feed(self, event: ReplicaEvent) -> None:
-        """An event for the machine."""
+        """Pass an event to the replica machine."""
         self._take(self.machine.on_event(self.worker.clock(), event))
 
     def _advance(self, wake_s: float) -> None:
@@ -179,7 +178,7 @@ class Hosted:
             self.feed(end)
 
     def crash(self, rng: random.Random) -> None:
-        """The process ends, perhaps right behind the operation that was going on."""
+        """Crash the store, possibly just after the operation in progress completes."""
         if self.queue and self._is_busy and rng.random() < 0.5:
             try:
                 perform(self.store, self.queue[0])
@@ -195,7 +194,7 @@ class Hosted:
         self.feed(Barrier(self._next_token))
 
     def _sure(self, then: Callable[[], None], answer: Answer) -> None:
-        """Does it once it is sure that what is applied here is the newest."""
+        """Call `then` once the applied state is known to be current, by lease or by barrier."""
 
         def settled(end: Settle) -> None:
             if end.error is not None:
@@ -209,7 +208,7 @@ class Hosted:
             self._barrier(settled)
 
     def handle(self, request: Request, answer: Answer) -> None:
-        """A client's request."""
+        """Handle a client's request."""
         if not self.machine.is_serving:
             answer(Reply(error=NotPrimary("not primary", self.machine.primary_id)))
         elif not request.is_write:
@@ -267,7 +266,7 @@ class Hosted:
 
 
 class Worker:
-    """One worker through all its lives."""
+    """One worker and its successive processes."""
 
     def __init__(self, world: World, name: str, rng: random.Random) -> None:
         self.world = world
@@ -290,25 +289,25 @@ class Worker:
     # Time
 
     def clock(self) -> Monotonic:
-        """Its monotonic clock."""
+        """Return the worker's monotonic time."""
         return Monotonic(self._offset_s + self.rate * self.world.now_s)
 
     def world_time(self, moment: Monotonic) -> float:
-        """When its clock will show that."""
+        """Convert a time on the worker's clock to true time."""
         return (moment - self._offset_s) / self.rate
 
     def has_session(self, now: Monotonic) -> bool:
-        """Its session lease."""
+        """Return whether the session lease is valid."""
         return now < self._lease_until
 
     def disk_delay_s(self, operation: StoreOperation) -> float:
-        """How long the store takes."""
+        """Return a random duration for a store operation."""
         if isinstance(operation, ApplyLog | ReadLog | ReadChunk):
             return 0.000_1 + 0.1 * self.sync_s_max * self._rng.random() ** 2
         return 0.000_2 + self.sync_s_max * self._rng.random() ** 2
 
     def enqueue(self, action: Callable[[Worker], None]) -> None:
-        """Something happens at its process, now or when it runs again."""
+        """Run `action` now, or after a pause ends. Drop it if the worker is down."""
         if not self.is_up:
             return
         if self.is_paused:
@@ -316,10 +315,10 @@ class Worker:
         else:
             action(self)
 
-    # Lives
+    # Lifecycle
 
     def start(self) -> None:
-        """A new process."""
+        """Start a new process."""
         self.life += 1
         self.is_up, self.is_paused = True, False
         self._backlog.clear()
@@ -343,7 +342,7 @@ class Worker:
             self.world.after(self.world.plan.times.tick_s, lambda: self.enqueue(lambda _: self._renew_leases(life)))
 
     def crash(self, *, is_silent: bool) -> None:
-        """The process ends."""
+        """End the process."""
         if not self.is_up:
             return
         self.is_up = False
@@ -356,11 +355,11 @@ class Worker:
         self.world.net.drop_of(self.name, is_silent=is_silent)
 
     def pause(self) -> None:
-        """The process stands still."""
+        """Freeze the process."""
         self.is_paused = True
 
     def resume(self) -> None:
-        """It goes on, with everything that happened meanwhile."""
+        """Resume the process and run the deferred events."""
         if not self.is_paused:
             return
         self.is_paused = False
@@ -370,7 +369,7 @@ class Worker:
     # Streams
 
     def connected(self, stream: Stream) -> None:
-        """A stream of its own is open."""
+        """Handle a new outgoing stream."""
         if stream.is_open:
             self.outgoing[stream.other] = stream
             self.idle.on_connected(stream.other)
@@ -378,21 +377,21 @@ class Worker:
                 hosted.feed(PeerConnected(stream.other))
 
     def disconnected(self, stream: Stream) -> None:
-        """A stream of its own has ended."""
+        """Handle the end of an outgoing stream."""
         if self.outgoing.get(stream.other) is stream:
             del self.outgoing[stream.other]
             for hosted in list(self.hosted.values()):
                 hosted.feed(PeerLost(stream.other))
 
     def send(self, action: SendToPeer) -> None:
-        """A message of a machine."""
+        """Send a replica machine's message, if its stream is open."""
         key = (action.node_id, self.name) if action.is_response else (self.name, action.node_id)
         stream = self.world.net.streams.get(key)
         if stream is not None and stream.is_open and (action.is_response or self.outgoing.get(key[1]) is stream):
             stream.send(self.name, action.message)
 
     def take(self, stream: Stream, sender: str, message: replication_pb2.ShardMessage, is_response: bool) -> None:
-        """A message came in."""
+        """Handle an incoming message."""
         if not stream.is_open or (is_response and self.outgoing.get(sender) is not stream):
             return
         hosted = self.hosted.get(message.shard_id)
@@ -416,24 +415,24 @@ class Worker:
             self.world.after(HEARTBEAT_S, lambda: self._beat_on(life))
 
     def report(self, hosted: Hosted) -> None:
-        """Something is to be reported."""
+        """Schedule an early heartbeat to carry a new report."""
         if not self._is_beating:
             self._is_beating = True
             self.world.after(0.001, lambda: self.enqueue(lambda worker: worker.beat()))
 
     def beat(self) -> None:
-        """A heartbeat with all reports."""
+        """Send a heartbeat with all reports."""
         self._is_beating = False
         reports = {shard_id: hosted.report for shard_id, hosted in self.hosted.items() if hosted.report is not None}
         self.world.master.hear(self.name, self.life, self.generation, reports, self.clock())
 
     def granted(self, life: int, sent_at: Monotonic) -> None:
-        """The master has answered a heartbeat."""
+        """Extend the session lease after the master responds to a heartbeat."""
         if life == self.life:
             self._lease_until = max(self._lease_until, sent_at + SESSION_S)
 
     def heard(self, life: int, generation: int, views: list[ShardView]) -> None:
-        """An assignment has come. It is in force once it is on disk; its new epochs go there meanwhile."""
+        """Handle an assignment. It takes effect once it is on disk, and its new epochs are persisted in parallel."""
         if life != self.life or generation <= self.generation:
             return
         for view in views:
@@ -445,7 +444,7 @@ class Worker:
         self.world.after(delay_s, lambda: self.enqueue(lambda worker: worker.assigned(life, generation, views)))
 
     def assigned(self, life: int, generation: int, views: list[ShardView]) -> None:
-        """Everything that it shall hold."""
+        """Apply an assignment, which lists every shard that the worker must hold."""
         if life != self.life or generation <= self.generation:
             return
         self.generation = generation

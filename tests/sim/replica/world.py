@@ -1,10 +1,12 @@
-"""One to three shards on three to five workers in one thread, where one seed decides everything.
+"""One to three shards on three to five workers in one thread, with one seed deciding everything.
 
-Real: the replica machines. Played: stores in memory that lose what was not durable (store.py), hosts with
-clocks of their own (worker.py), streams (net.py), the masters' decisions (master.py), clients
-(clients.py), faults (faults.py). What must hold is checked here, at every step and at the end: at most
-one worker may answer for a shard, applied prefixes agree, nothing acknowledged is lost, histories are linearizable,
-replicas are equal and whole again within RESTORED_S_MAX after the last fault.
+Only the replica machines are real. The rest is simulated: in-memory stores that lose unsynced data (store.py), hosts
+with their own clocks (worker.py), streams (net.py), the masters' decisions (master.py), clients (clients.py) and faults
+(faults.py). This module checks the invariants, at every step and at the end:
+
+- At most one worker may answer for a shard, and applied prefixes agree.
+- No acknowledged write is lost, and histories are linearizable.
+- The shards recover within RESTORED_S_MAX after the last fault, and their replicas converge.
 """
 
 from __future__ import annotations
@@ -33,27 +35,27 @@ if TYPE_CHECKING:
 
 INITIALIZED_S_MAX = 5.0
 RESTORED_S_MAX = 20.0
-"""After the last fault: every shard serves with its count of replicas, nothing moves."""
+"""Time limit after the last fault for every shard to serve with all its replicas and no move."""
 EQUAL_S_MAX = 3.0
 TRACE_LINES = 250
 
 
 class Violation(AssertionError):
-    """Something that must hold does not."""
+    """An invariant was violated."""
 
 
 class Checks:
-    """What must hold at every step."""
+    """Checks the invariants that hold at every step."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self.committed: dict[tuple[int, int], LogRecord] = {}
         self.counts: Counter[str] = Counter()
         self._acknowledged: defaultdict[int, list[tuple[float, int]]] = defaultdict(list)
-        """By shard, when something was acknowledged, and the highest sequence until then."""
+        """For each shard, the time of each acknowledgment and the highest sequence acknowledged by then."""
 
     def stepped(self, hosted: Hosted) -> None:
-        """A machine has moved."""
+        """Check a replica machine after a step."""
         hosted.machine.validate()
         now = hosted.worker.clock()
         self._check_age(hosted, hosted.machine.age_s(now))
@@ -71,9 +73,9 @@ class Checks:
                 )
 
     def _check_age(self, hosted: Hosted, age_s: float) -> None:
-        """What it says of its age: it has applied everything that was acknowledged before."""
+        """Check that a replica has applied every write that was acknowledged more than `age_s` ago."""
         acknowledged = self._acknowledged[hosted.shard_id]
-        # As old as its clock says, or older where that goes slowly.
+        # The true age is greater if the replica's clock runs slow.
         until_s = self._world.now_s - age_s / (1.0 - self._world.plan.drift)
         place = bisect_right(acknowledged, (until_s, 0))
         applied = hosted.store.position().applied
@@ -84,13 +86,13 @@ class Checks:
             )
 
     def applied(self, worker: Worker, shard_id: int, record: LogRecord) -> None:
-        """A store applies a record."""
+        """Check a record that a store applies."""
         known = self.committed.setdefault((shard_id, record.sequence), record)
         if known != record:
             raise Violation(f"{worker.name} applies {record} of shard {shard_id}, where another one applied {known}")
 
     def acknowledged(self, shard_id: int, sequence: int, request_id: str) -> None:
-        """A host tells a client that its write is done."""
+        """Check a write that a host reports as successful."""
         record = self.committed.get((shard_id, sequence))
         if record is None or request_of(record) != request_id:
             raise Violation(f"{request_id} is acknowledged at {sequence} of shard {shard_id}, where there is {record}")
@@ -99,12 +101,12 @@ class Checks:
         acknowledged.append((self._world.now_s, max(latest, sequence)))
 
     def reported(self, hosted: Hosted, report: ReportReplica) -> None:
-        """A machine tells the leader something."""
+        """Record a replica's report to the leader."""
         if report.lagging:
             self.counts["lagging"] += 1
 
     def handed_off(self, shard: Config, move: Move) -> None:
-        """The master takes it that a primary has handed off."""
+        """Record a handoff that the master accepts. For a seal, check that all logs end at the same sequence."""
         self.counts[f"handed off {move.kind}"] += 1
         if move.kind == "seal":
             whole = [name for name in shard.in_sync if (shard.shard_id, name) not in self._world.master.corrupted]
@@ -115,7 +117,7 @@ class Checks:
 
 
 class World:
-    """Workers, master, clients, and their time."""
+    """The workers, master, clients and virtual time of one run."""
 
     def __init__(self, seed: int, plan: Plan, protections: Protections) -> None:
         self.seed = seed
@@ -136,20 +138,20 @@ class World:
         self.restored_s = 0.0
 
     def note(self, line: str) -> None:
-        """Remembers a line for whoever replays this seed."""
+        """Add a line to the event log."""
         self.trace.append(f"{self.now_s:9.4f}  {line}")
 
     def at(self, time_s: float, action: Callable[[], object]) -> None:
-        """Has something done at a time."""
+        """Schedule `action` at a time."""
         self._sequence += 1
         heapq.heappush(self._queue, (max(time_s, self.now_s), self._sequence, action))
 
     def after(self, seconds: float, action: Callable[[], object]) -> None:
-        """Has something done after a while."""
+        """Schedule `action` after a delay."""
         self.at(self.now_s + seconds, action)
 
     def run_until(self, end_s: float, condition: Callable[[], object] | None = None) -> bool:
-        """Lets time pass until then, or until the condition holds (looked at a hundred times a second)."""
+        """Advance time until `end_s` or until the condition, polled every 10 ms, holds. Return whether it holds."""
         look_s = self.now_s
         while self._queue and self._queue[0][0] <= end_s:
             if condition is not None and self._queue[0][0] >= look_s:
@@ -162,10 +164,10 @@ class World:
         self.now_s = end_s
         return condition is not None and bool(condition())
 
-    # One life
+    # Running
 
     def play(self) -> None:
-        """Sets up, plays, heals, checks."""
+        """Set up the shards, inject faults, heal them, and check the result."""
         for worker in self.workers.values():
             worker.start()
         self.master.start()
@@ -179,7 +181,7 @@ class World:
         faults.play()
         self.note("everything is healed")
         faults.heal()
-        # Faults that were to end by themselves end now and then still; they find nothing to do.
+        # The timers that end temporary faults may still fire, but have nothing left to do.
         healed_s = self.now_s
         if not self.run_until(healed_s + RESTORED_S_MAX, self._is_whole):
             raise Violation(f"the shards are not whole within {RESTORED_S_MAX:g} s: {self._show()}")
@@ -249,7 +251,7 @@ class World:
 
 
 def run_seed(seed: int, plan: Plan | None = None, protections: Protections | None = None) -> World:
-    """Plays one seed. Raises SeedFailed with its event log and with the command that plays it again."""
+    """Run one seed. Raise SeedFailed with the event log and the replay command on failure."""
     plan = plan or Plan.of_seed(seed)
     world = World(seed, plan, protections or Protections())
     try:

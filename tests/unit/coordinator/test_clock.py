@@ -1,4 +1,4 @@
-"""The clock that leases are counted on."""
+"""The clock used for leases."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ sys.stdout.write(f"{now_s() - time.monotonic()} {SystemClock().monotonic() - tim
 
 
 def test_leases_count_the_time_that_the_machine_slept() -> None:
-    """In a time namespace of a machine that slept for 1,000 s, consensus and daemons read a clock that has them."""
+    """In a time namespace that simulates 1,000 s of suspend, the Raft and daemon clocks include that time."""
     if not sys.platform.startswith("linux") or shutil.which("unshare") is None:
         pytest.skip("needs Linux with `unshare`")
     asleep = ["unshare", "--time", "--boottime", str(SLEPT_S), "--fork"]

@@ -1,4 +1,4 @@
-"""cluster.toml: what is read, what is refused, and how a person is told."""
+"""cluster.toml: parsing, validation and error messages."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ http_address = "127.0.0.1:7201"
 
 
 def problems_of(text: str) -> list[str]:
-    """What is wrong with a text; empty when it is accepted."""
+    """Return the problems in a configuration text, or an empty list if it is valid."""
     try:
         parse(text, "cluster.toml")
     except ConfigError as error:
@@ -53,7 +53,7 @@ def problems_of(text: str) -> list[str]:
 
 
 def valid_config() -> ClusterConfig:
-    """A configuration built in code that keeps all rules."""
+    """Return a minimal valid configuration."""
     return parse(MASTER, "cluster.toml")
 
 
@@ -67,7 +67,7 @@ def test_reference_names_every_option_with_its_default() -> None:
 
 
 def test_http_listens_on_loopback_unless_told_otherwise() -> None:
-    """Health and metrics are plain text for everybody who reaches them: the defaults let nobody else in."""
+    """Health and metrics are unauthenticated plaintext, so they listen only on loopback by default."""
     reference = parse(REFERENCE.read_text(), "cluster.toml")
     made = make_config(5, 3)
     for config in (reference, made):
@@ -210,7 +210,7 @@ CONFLICTS = [
 
 @pytest.mark.parametrize(("text", "expected"), CONFLICTS)
 def test_conflicts_name_both_values(text: str, expected: str) -> None:
-    """Options that do not fit together are refused with the line, both values, and what would be right."""
+    """Conflicting options are refused with the line, both values, and the accepted range."""
     problems = problems_of(MASTER + text)
     assert len(problems) == 1, problems
     assert expected in problems[0]
@@ -248,7 +248,7 @@ SINGLE_FAULTS = [
 
 @pytest.mark.parametrize(("text", "expected"), SINGLE_FAULTS)
 def test_faults_of_one_option_are_told(text: str, expected: str) -> None:
-    """One fault gives one line that names the key, the value and what would be right."""
+    """One invalid option gives one line with the key, the value and the accepted values."""
     # Keys of the root have to come before the first table.
     problems = problems_of(text + "\n" + MASTER if text.startswith("raft =") else MASTER + text)
     assert len(problems) == 1, problems
@@ -290,7 +290,7 @@ JOB_FAULTS = [
 
 @pytest.mark.parametrize(("changes", "expected"), JOB_FAULTS)
 def test_job_faults_are_told_to_the_api_too(changes: dict[str, object], expected: str) -> None:
-    """`check_job_spec` holds a job that came in through the API to the rules of the file."""
+    """`check_job_spec` applies the file's rules to a job from the API."""
     spec = CronJobSpec(id="job", schedule="*/5 * * * *", python="package.module:function")
     assert check_job_spec(spec) == []
     problems = check_job_spec(dataclasses.replace(spec, **changes))  # type: ignore[arg-type]
@@ -299,7 +299,7 @@ def test_job_faults_are_told_to_the_api_too(changes: dict[str, object], expected
 
 
 def test_job_of_the_file_takes_every_option() -> None:
-    """Words of a job become the enums and classes of the model; six fields of a schedule are accepted."""
+    """A job's strings become the model's enums and classes, and a six-field schedule is accepted."""
     text = """
 [[cron.jobs]]
 id = "job"
@@ -368,7 +368,7 @@ def test_syntax_errors_name_the_line(text: str, line: int) -> None:
 
 
 def test_unreadable_files_are_told(tmp_path: Path) -> None:
-    """A missing file, a directory and bytes that are no text are refused in one line each."""
+    """A missing file, a directory and invalid UTF-8 each give a one-line error."""
     bad = tmp_path / "bad.toml"
     bad.write_bytes(b"[cluster]\nname = '\xff'\n")
     for path, expected in (
@@ -382,7 +382,7 @@ def test_unreadable_files_are_told(tmp_path: Path) -> None:
 
 
 def test_load_resolves_the_folder_and_hides_the_token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A relative data folder is beside the file; the token comes from the environment first and is never shown."""
+    """A relative data directory is resolved next to the file; the environment's token wins and is never shown."""
     path = tmp_path / "cluster.toml"
     path.write_text(f'\ufeff{MASTER}[discovery.consul]\ntoken = "from-the-file"\n', encoding="utf-8")
     monkeypatch.delenv("CONSUL_HTTP_TOKEN", raising=False)
@@ -513,7 +513,7 @@ def test_rendered_text_reads_back(complete: bool) -> None:
 
 
 def test_the_digest_is_of_what_masters_must_share() -> None:
-    """Order, folders, logs, workers and addresses leave it as it is; a job, a deadline or a further master does not."""
+    """The digest ignores order, directories, logging, workers and addresses, but not jobs, timeouts or masters."""
     config = load(REFERENCE)
     digest = shared_digest(config)
     cron, moved = config.cron, dataclasses.replace(config.masters[0], peer_address="10.0.0.7:7151")

@@ -1,4 +1,4 @@
-"""The contract in proto/ explains itself."""
+"""The API contract in proto/ is fully commented."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ NEEDS_A_COMMENT = re.compile(r"(message|enum|service|rpc|oneof) |[A-Z][A-Z0-9_]*
 
 @pytest.mark.parametrize("path", sorted(PROTO.glob("*.proto")), ids=lambda path: path.stem)
 def test_everything_has_a_comment(path: Path) -> None:
-    """Shows that each message, field, value, service and call is explained in the line above it."""
+    """Each message, field, value, service and call is explained in the line above it."""
     lines = [line.strip() for line in path.read_text(encoding="utf-8").splitlines()]
     bare = [
         f"{path.name}:{number}: {line}"

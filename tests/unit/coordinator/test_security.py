@@ -51,7 +51,7 @@ NOW = datetime.datetime.now(datetime.UTC)
 
 
 def handshake(server: CertificateFiles, client: CertificateFiles, name: str) -> tuple[ssl.SSLObject, ssl.SSLObject]:
-    """Shakes hands in memory; raises ssl.SSLError when either side refuses the other."""
+    """Run a TLS handshake in memory; raise ssl.SSLError if either side rejects the other."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     one = tls.client_context(client).wrap_bio(to_client, to_server, server_hostname=name)
     two = tls.server_context(server).wrap_bio(to_server, to_client, server_side=True)
@@ -72,7 +72,7 @@ def handshake(server: CertificateFiles, client: CertificateFiles, name: str) -> 
 
 
 def test_two_masters_recognise_each_other(tmp_path: Path) -> None:
-    """Shows that leaf certificates of one authority make a mutual connection, with both identities readable."""
+    """Leaf certificates of one CA make a mutual connection, and each side can read the other's identity."""
     create_ca(tmp_path, "fleet", NOW)
     m1, m2 = (Identity("fleet", Role.MASTER, name) for name in ("m1", "m2"))
     client, server = handshake(issue(tmp_path, m1, NOW), issue(tmp_path, m2, NOW), id_dns_name(m1))
@@ -81,7 +81,7 @@ def test_two_masters_recognise_each_other(tmp_path: Path) -> None:
 
 
 def test_a_wrong_name_is_refused(tmp_path: Path) -> None:
-    """Shows that a master that answers under another's name is refused by who dials."""
+    """The client rejects a master that presents another master's name."""
     create_ca(tmp_path, "fleet", NOW)
     m1, m2 = (Identity("fleet", Role.MASTER, name) for name in ("m1", "m2"))
     with pytest.raises(ssl.SSLCertVerificationError):
@@ -89,7 +89,7 @@ def test_a_wrong_name_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_foreign_authority_is_refused_on_both_sides(tmp_path: Path) -> None:
-    """Shows that a certificate of another authority is refused, whoever shows it."""
+    """A certificate from another CA is rejected, whichever side presents it."""
     m1 = Identity("fleet", Role.MASTER, "m1")
     files = []
     for name in ("ours", "theirs"):
@@ -101,7 +101,7 @@ def test_a_foreign_authority_is_refused_on_both_sides(tmp_path: Path) -> None:
 
 
 def test_an_expired_certificate_is_refused(tmp_path: Path) -> None:
-    """Shows that a certificate whose time is over makes no connection."""
+    """An expired certificate fails the handshake."""
     create_ca(tmp_path, "fleet", NOW)
     m1, m2 = (Identity("fleet", Role.MASTER, name) for name in ("m1", "m2"))
     old = issue(tmp_path, m1, NOW - datetime.timedelta(days=10), days=5)
@@ -110,7 +110,7 @@ def test_an_expired_certificate_is_refused(tmp_path: Path) -> None:
 
 
 def test_only_daemons_may_serve(tmp_path: Path) -> None:
-    """Shows that an operator's certificate cannot pose as a master's server."""
+    """An operator's certificate cannot pose as a master's server."""
     create_ca(tmp_path, "fleet", NOW)
     operator = issue(tmp_path, Identity("fleet", Role.OPERATOR, "ann"), NOW)
     m1 = issue(tmp_path, Identity("fleet", Role.MASTER, "m1"), NOW)
@@ -119,7 +119,7 @@ def test_only_daemons_may_serve(tmp_path: Path) -> None:
 
 
 def test_keys_are_private_and_authorities_are_not_overwritten(tmp_path: Path) -> None:
-    """Shows that keys have mode 0600, that nothing is left over, and that a second authority is refused."""
+    """Keys have mode 0600, no temporary file remains, and a second CA is refused."""
     create_ca(tmp_path, "fleet", NOW)
     files = issue(tmp_path, Identity("fleet", Role.WORKER, "w1"), NOW)
     issue(tmp_path, Identity("fleet", Role.WORKER, "w1"), NOW)
@@ -134,7 +134,7 @@ def test_keys_are_private_and_authorities_are_not_overwritten(tmp_path: Path) ->
 
 @pytest.mark.parametrize("cluster", ["fleet", "Fleet 2/β", "a_b.c"])
 def test_identities_round_trip(cluster: str) -> None:
-    """Shows that any cluster name and id survive the way through the certificate's URI."""
+    """Any cluster name and id round-trip through the certificate's URI."""
     identity = Identity(cluster, Role.SERVICE, "x/y z")
     assert parse_identity(identity.uri) == identity
 
@@ -153,12 +153,12 @@ def test_identities_round_trip(cluster: str) -> None:
     ],
 )
 def test_foreign_uris_are_no_identity(uri: str) -> None:
-    """Shows that a URI of another kind or with an unknown role names nobody."""
+    """A malformed URI, or one with another scheme or an unknown role, is not an identity."""
     assert parse_identity(uri) is None
 
 
 def test_channels_are_opened_without_the_files(tmp_path: Path) -> None:
-    """Shows that files are read when a party starts: later they may be away, or behind another relative path."""
+    """Certificate files are read at startup, so they may later be removed or the working directory changed."""
     create_ca(tmp_path, "fleet", NOW)
     files = issue(tmp_path, Identity("fleet", Role.OPERATOR, "ann"), NOW)
     loaded = credentials.load(files)
@@ -168,7 +168,7 @@ def test_channels_are_opened_without_the_files(tmp_path: Path) -> None:
 
 
 def test_a_certificate_for_somebody_else_is_refused_at_start(tmp_path: Path) -> None:
-    """Shows that a daemon with the certificate of another daemon, or none, is told so in one line."""
+    """A daemon with another daemon's certificate, or an invalid one, gets a clear error."""
     create_ca(tmp_path, "fleet", NOW)
     files = issue(tmp_path, Identity("fleet", Role.MASTER, "m1"), NOW)
     with pytest.raises(ConfigError, match="issued to coordinator://fleet/master/m1"):
@@ -180,7 +180,7 @@ def test_a_certificate_for_somebody_else_is_refused_at_start(tmp_path: Path) -> 
 
 @pytest.mark.parametrize("names", [("m1", "M1"), ("a.b", "a_b"), ("x" * 63, "x" * 62 + "y"), ("h-a", "h-b")])
 def test_dns_names_are_labels_and_distinct(names: tuple[str, str]) -> None:
-    """Shows that any two ids have different names, each of them one that TLS can check."""
+    """Any two ids have different names, each of them one that TLS can check."""
     made = [id_dns_name(Identity("Fleet_2" * 9, Role.MASTER, name)) for name in names]
     assert len(set(made)) == 2
     assert all(name.encode("idna").decode() == name for name in made)
@@ -207,13 +207,13 @@ def services() -> list[ServiceDescriptor]:
 
 
 def test_the_table_names_every_call_and_no_other() -> None:
-    """Shows that each method that a daemon serves stands in the table of roles, and nothing else does."""
+    """The role table lists exactly the methods that daemons serve."""
     methods = {f"/{service.full_name}/{method.name}" for service in services() for method in service.methods}
     assert methods == set(authorization.allowed_roles())
 
 
 def test_the_whole_table() -> None:
-    """Shows for every role and every call whether it is allowed, against the rule in words."""
+    """For every role and method, the table agrees with the rules spelled out here."""
     changes = {"DrainNode", "UndrainNode", "RemoveNode", "SetNodeWeight", "SplitShard", "MergeShards"}
     changes |= {"CreateJoinToken", "ListJoinTokens", "RevokeJoinToken", "ReplaceInstance"}
     changes |= {"ReleaseShard", "DiscardCopies", "RecoverShard", "ReadOutput", "SetQuota", "GetLatestFrames"}

@@ -1,4 +1,4 @@
-"""The Raft benchmark's own parts: etcd's messages, what is reported, which names are benchmarks."""
+"""The Raft benchmark's helpers: etcd's messages, the write pattern and the reported quantiles."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tools.benchmarks.result import Params, emit_quantiles
 
 
 def test_etcd_messages_have_the_numbers_of_its_rpc_proto() -> None:
-    """Shows the bytes on the wire, worked out by hand from etcd's rpc.proto."""
+    """The messages match wire bytes derived by hand from etcd's rpc.proto."""
     put = _CLASSES["PutRequest"](key=b"a", value=b"b")
     assert put.SerializeToString() == b"\n\x01a\x12\x01b"
     transaction = _CLASSES["TxnRequest"](success=[_CLASSES["RequestOp"](request_put=put)])
@@ -18,7 +18,7 @@ def test_etcd_messages_have_the_numbers_of_its_rpc_proto() -> None:
 
 
 def test_every_write_changes_its_job() -> None:
-    """Shows that two writes in a row to one job never ask for the same."""
+    """Consecutive writes to one job always request different states."""
     latest: dict[str, bool] = {}
     for number in range(1, 4 * JOBS):
         assert latest.get(job_id(number)) is not is_pause(number)
@@ -26,7 +26,7 @@ def test_every_write_changes_its_job() -> None:
 
 
 def test_quantiles_are_two_results_with_all_samples() -> None:
-    """Shows which values stand for the samples."""
+    """The p50 and p99 are emitted as separate results, each with all samples."""
     seen: list[tuple[str, float, Params, int]] = []
 
     def emit(system: str, metric: str, value: float, unit: str, params: Params, samples: object = ()) -> None:

@@ -1,4 +1,4 @@
-"""What the benchmarks of users' state have that needs no server: values, ledger, timetable, Redis's tables."""
+"""The parts of the user state benchmarks that need no server: values, the ledger, load loops and Redis parsing."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ c3 127.0.0.1:7002@17002,host slave,fail? a1 0 0 1 connected
 
 
 class FakeStore:
-    """Keeps values in memory; forgets or refuses some writes when told."""
+    """An in-memory store that can be made to lose or refuse writes."""
 
     def __init__(self) -> None:
         self.values: dict[int, bytes] = {}
@@ -50,12 +50,12 @@ class FakeStore:
         self.is_down = False
         self.delay_s = 0.0
         self.at_once = 0
-        """Most writes of one number on their way at once."""
+        """The peak number of concurrent writes to one number."""
         self._running: list[int] = []
         self._ended = asyncio.Semaphore(0)
 
     async def written(self, count: int) -> None:
-        """Waits for so many writes to end."""
+        """Wait until `count` writes have finished."""
         for _ in range(count):
             await self._ended.acquire()
 
@@ -85,14 +85,14 @@ class FakeStore:
 
 
 def test_values_have_their_size_and_their_counter() -> None:
-    """Shows that what is read back names the write that it is of."""
+    """A value has the configured size and identifies the write that produced it."""
     for counter in (0, 1, 123_456_789):
         assert len(value_of(counter)) == VALUE_BYTES
         assert counter_of(value_of(counter)) == counter
 
 
 def test_numbers_become_users_and_keys_each_once() -> None:
-    """Shows that two numbers never share a key, here or at the peer."""
+    """Two numbers never share a key, in our system or in Redis."""
     places = {(user_of(number), key_of(number)) for number in range(1_000)}
     assert len(places) == 1_000
     assert len({user for user, _ in places}) == 1_000 // KEYS_PER_USER
@@ -100,7 +100,7 @@ def test_numbers_become_users_and_keys_each_once() -> None:
 
 
 async def test_the_ledger_finds_what_was_lost() -> None:
-    """Shows that older and missing values count as lost, later ones of unknown outcome do not."""
+    """Older and missing values count as lost. Later values from writes with an unknown outcome do not."""
     store, ledger = FakeStore(), Ledger()
     await fill(store, ledger, 1_200)
     assert ledger.lost(await read_all(store, 1_200)) == 0
@@ -112,7 +112,7 @@ async def test_the_ledger_finds_what_was_lost() -> None:
 
 
 async def test_a_timetable_goes_on_while_writes_hang() -> None:
-    """Shows that slow writes delay no others, that none overlaps one of its own number, and that all are waited for."""
+    """Slow writes delay no others, writes to one number never overlap, and exit waits for all of them."""
     store, ledger = FakeStore(), Ledger()
     store.delay_s = 0.2
     begin_s = time.perf_counter()
@@ -127,7 +127,7 @@ async def test_a_timetable_goes_on_while_writes_hang() -> None:
 
 @pytest.mark.parametrize("fault", ["forgetful", "down"])
 async def test_a_timetable_tells_failed_from_lost(fault: str) -> None:
-    """Shows that a write that was refused is not lost, and one that was acknowledged and forgotten is."""
+    """A refused write is not counted as lost, but an acknowledged write that disappears is."""
     store, ledger = FakeStore(), Ledger()
     await fill(store, ledger, 10)
     store.is_forgetful, store.is_down = fault == "forgetful", fault == "down"
@@ -139,7 +139,7 @@ async def test_a_timetable_tells_failed_from_lost(fault: str) -> None:
 
 
 async def test_a_closed_loop_counts_what_was_done_in_its_time() -> None:
-    """Shows that the rate and the latencies leave out the warming up."""
+    """The rate and the latencies exclude the warm-up."""
     rng = random.Random(3)
 
     async def work() -> int:
@@ -153,7 +153,7 @@ async def test_a_closed_loop_counts_what_was_done_in_its_time() -> None:
 
 
 async def test_a_closed_loop_waits_for_a_call_that_takes_longer() -> None:
-    """Shows that there is a stat however slow the machine is."""
+    """There is a result even if a call takes longer than the measurement window."""
 
     async def work() -> int:
         await asyncio.sleep(0.1)
@@ -165,7 +165,7 @@ async def test_a_closed_loop_waits_for_a_call_that_takes_longer() -> None:
 
 
 class FakeCluster:
-    """A leader whose one move is in a phase that the test sets, and users' state whose reads take as long."""
+    """A fake leader with one move, and fake user state. The test sets the move's phase and the read latency."""
 
     def __init__(self) -> None:
         self.shards = SimpleNamespace(list=self.list_shards)
@@ -187,7 +187,7 @@ class FakeCluster:
 
 @pytest.mark.parametrize("end", [types_pb2.MOVE_PHASE_DONE, types_pb2.MOVE_PHASE_ABORTED])
 async def test_a_pause_is_what_a_cutover_held_up(end: types_pb2.MovePhase.ValueType) -> None:
-    """Shows that slow reads while the target copies are no pause, and that a move that was rolled back has none."""
+    """Slow reads during the copy do not count as a pause, and a rolled-back move has no pause."""
     cluster = FakeCluster()
     watch = PauseWatch(cast("AsyncClusterClient", cluster), cast("AsyncStateClient", cluster), {1: "ann"})
     async with watch:
@@ -204,7 +204,7 @@ async def test_a_pause_is_what_a_cutover_held_up(end: types_pb2.MovePhase.ValueT
 
 
 def test_the_table_of_a_redis_cluster() -> None:
-    """Shows ports, roles and slots; a slot that is on its way is no part of it."""
+    """Ports, roles and slots are parsed from CLUSTER NODES, ignoring slot migration markers."""
     first, second, third = redis_cluster.parse_nodes(NODES)
     assert (first.id, first.port, first.slots) == ("a1", 7000, [range(5461), range(9000, 9001)])
     assert "master" in first.flags
@@ -213,14 +213,14 @@ def test_the_table_of_a_redis_cluster() -> None:
 
 
 def test_ports_leave_room_for_the_cluster_bus() -> None:
-    """Shows that each port's bus is a port too, and that none is given twice."""
+    """The ports are distinct, and each one's cluster bus port is valid."""
     ports = redis_cluster.bus_ports(6)
     assert len(set(ports)) == 6
     assert all(0 < port and port + redis_cluster.BUS_PORT_OFFSET <= 65_535 for port in ports)
 
 
 def test_the_fast_setting_is_the_documented_one() -> None:
-    """Shows that what is measured is what cluster.toml recommends, and that the rest stays."""
+    """The fast settings match those recommended in cluster.toml and leave the other sections unchanged."""
     root = Path(__file__).resolve().parents[3]
     text = (root / "cluster.toml").read_text(encoding="utf-8")
     documented = re.findall(r"\w+\.\w+ = \d+\.\d+", text)

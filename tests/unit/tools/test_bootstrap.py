@@ -1,4 +1,4 @@
-"""tools/dev/bootstrap.py: environments are keyed by what they are made from, and a half-made one is made again."""
+"""tools/dev/bootstrap.py: environments are keyed by their inputs, and incomplete ones are rebuilt."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ def checkout(tmp_path: Path) -> Path:
 
 
 def bare_environment(root: Path, environment: Path, develop: bool) -> None:
-    """Makes a real virtual environment, without pip, which would need a registry."""
+    """Create a real virtual environment without pip, which would need a registry."""
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", str(environment)], check=True)
 
 
 def test_environment_is_used_again(checkout: Path, tmp_path: Path) -> None:
-    """Shows that an unchanged checkout gets the environment that was made before, and that its Python runs."""
+    """An unchanged checkout reuses its environment, and that environment's Python runs."""
     made: list[Path] = []
 
     def make(root: Path, environment: Path, develop: bool) -> None:
@@ -53,28 +53,28 @@ def test_environment_is_used_again(checkout: Path, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["pyproject.toml", "requirements.lock", "coordinator/main.py"])
 def test_each_input_changes_the_name(checkout: Path, name: str) -> None:
-    """Shows that a change of the sources or of the lock asks for another environment."""
+    """Changing the sources, the project file or the lock file selects a different environment."""
     before = environments.environment_name(checkout, develop=False)
     (checkout / name).write_text("# changed\n")
     assert environments.environment_name(checkout, develop=False) != before
 
 
 def test_compiled_files_do_not_change_the_name(checkout: Path) -> None:
-    """Shows that what Python leaves beside the sources does not ask for another environment."""
+    """Bytecode files do not affect the environment's name."""
     before = environments.environment_name(checkout, develop=False)
     (checkout / "coordinator" / "__pycache__" / "main.pyc").write_bytes(b"other")
     assert environments.environment_name(checkout, develop=False) == before
 
 
 def test_development_environment_ignores_sources(checkout: Path) -> None:
-    """Shows that an edit of the sources keeps the environment of development, which uses them in place."""
+    """Editing the sources keeps the development environment, which uses them in place."""
     before = environments.environment_name(checkout, develop=True)
     (checkout / "coordinator" / "main.py").write_text("VALUE = 2\n")
     assert environments.environment_name(checkout, develop=True) == before
 
 
 def test_half_made_environment_is_made_again(checkout: Path, tmp_path: Path) -> None:
-    """Shows that an environment whose making was cut off is noticed, removed and made again."""
+    """An environment whose creation was interrupted is removed and rebuilt."""
 
     def cut_off(root: Path, environment: Path, develop: bool) -> None:
         environment.mkdir()
@@ -89,7 +89,7 @@ def test_half_made_environment_is_made_again(checkout: Path, tmp_path: Path) -> 
 
 
 def test_two_starts_make_one_environment(checkout: Path, tmp_path: Path) -> None:
-    """Shows that tools started at the same time do not make the same environment twice."""
+    """Tools that start concurrently create the environment only once."""
     made: list[Path] = []
 
     def make(root: Path, environment: Path, develop: bool) -> None:
@@ -108,7 +108,7 @@ def test_two_starts_make_one_environment(checkout: Path, tmp_path: Path) -> None
 
 
 def test_unused_environments_are_removed(checkout: Path, tmp_path: Path) -> None:
-    """Shows that making a new environment removes those that nobody has used for long, and only those."""
+    """Creating an environment removes only those that have been unused for a long time."""
     cache = tmp_path / "cache"
     for name, age_s in (("old", 40 * 86_400), ("recent", 60)):
         (cache / name).mkdir(parents=True)
@@ -124,7 +124,7 @@ def test_unused_environments_are_removed(checkout: Path, tmp_path: Path) -> None
 def test_an_environment_in_use_is_never_removed(
     checkout: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_proc: bool
 ) -> None:
-    """Shows that an environment stays while a process runs from it, however long ago a tool used it."""
+    """An environment is kept while a process runs from it, however old its last-use stamp is."""
     if not has_proc:
         if shutil.which("ps") is None:
             pytest.skip("needs ps")
@@ -146,7 +146,7 @@ def test_an_environment_in_use_is_never_removed(
 
 
 def test_failed_installation_is_one_clear_line(tmp_path: Path) -> None:
-    """Shows that a program that fails is reported with the last error that it printed."""
+    """A failed program is reported with the last error that it printed."""
     script = "import sys; print('working'); print('ERROR: no such package: nosuch'); sys.exit(3)"
     with pytest.raises(
         environments.InstallError, match=r"^installing failed \(exit status 3\): ERROR: no such package"
@@ -155,14 +155,14 @@ def test_failed_installation_is_one_clear_line(tmp_path: Path) -> None:
 
 
 def test_unwritable_cache_is_one_clear_line(checkout: Path, tmp_path: Path) -> None:
-    """Shows what a cache directory that cannot be made is answered with."""
+    """If the cache directory cannot be created, the error suggests setting XDG_CACHE_HOME."""
     (tmp_path / "file").write_text("")
     with pytest.raises(environments.InstallError, match="set XDG_CACHE_HOME"):
         environments.ensure_environment(checkout, tmp_path / "file" / "cache", make=bare_environment)
 
 
 def test_missing_python_is_one_clear_line(tmp_path: Path) -> None:
-    """Shows that a machine without Python gets one line that says what to do, and exit status 1."""
+    """Without Python, the tool prints one line of advice and exits with status 1."""
     for program in ("dirname", "sh"):
         found = next(path for folder in ("/bin", "/usr/bin") if (path := Path(folder) / program).exists())
         (tmp_path / program).symlink_to(found)
@@ -175,7 +175,7 @@ def test_missing_python_is_one_clear_line(tmp_path: Path) -> None:
 
 
 def test_unknown_tool_is_a_usage_error() -> None:
-    """Shows that a name that is no tool exits with 2 and lists the tools."""
+    """An unknown tool name lists the tools and exits with status 2."""
     script = ROOT / "tools" / "dev" / "bootstrap.py"
     done = subprocess.run([sys.executable, script, "nosuch"], capture_output=True, text=True, check=False)
     assert done.returncode == 2
@@ -215,7 +215,7 @@ def test_uv_uses_the_settings_of_pip(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 def test_the_lock_pins_every_dependency() -> None:
-    """Shows that requirements.lock names a version for everything that pyproject.toml asks for."""
+    """requirements.lock pins every dependency in pyproject.toml."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
     own_extras, *wanted = extras["dev"] + project["dependencies"]

@@ -1,4 +1,4 @@
-"""Where the mirror for Consul comes from, and what is said when there is none."""
+"""Finding Consul or a Debian mirror to install it from, and the error when neither is available."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ deb http://mirror.example/debian trixie-updates main
 
 
 def test_deb822_sources() -> None:
-    """Stanzas give one source per address, with a key that stands in the stanza; disabled ones give none."""
+    """A stanza yields one source per URI and keeps its inline key. Disabled stanzas yield none."""
     sources = parse_deb822(DEB822)
     assert [source.uri for source in sources] == [
         "http://mirror.example/debian",
@@ -58,7 +58,7 @@ def test_deb822_sources() -> None:
 
 
 def test_one_line_sources() -> None:
-    """Lines give their options; what is no binary archive, or not Debian's main one, is left out."""
+    """Options are parsed, comments and deb-src lines are skipped, and only Debian's main archive is a candidate."""
     sources = parse_one_line(ONE_LINE)
     assert [(source.uri, source.signed_by, source.trusted) for source in sources] == [
         ("https://vendor.example/apt", "/etc/keys/vendor.gpg", False),
@@ -69,7 +69,7 @@ def test_one_line_sources() -> None:
 
 
 def test_machine_sources_are_read_once_each(tmp_path: Path) -> None:
-    """Both formats are read, files with other endings are not, and a mirror that is named twice counts once."""
+    """Both formats are read, other file extensions are ignored, and duplicate mirrors count once."""
     (tmp_path / "sources.list").write_text(ONE_LINE)
     (tmp_path / "sources.list.d").mkdir()
     (tmp_path / "sources.list.d" / "debian.sources").write_text(DEB822)
@@ -80,7 +80,7 @@ def test_machine_sources_are_read_once_each(tmp_path: Path) -> None:
 
 
 def test_consul_is_found_on_the_path_and_in_the_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A Consul on the PATH comes first, then the one in the cache; otherwise there is none."""
+    """Consul on the PATH takes precedence over the cached copy. With neither, none is found."""
     monkeypatch.setenv("PATH", str(tmp_path / "bin"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     assert find(CONSUL) is None
@@ -97,7 +97,7 @@ def test_consul_is_found_on_the_path_and_in_the_cache(tmp_path: Path, monkeypatc
 def test_without_apt_one_line_says_what_to_do(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """On a machine without apt the tool fails in one line, and writes nothing."""
+    """Without apt, the tool fails with a one-line error and writes nothing."""
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     with pytest.raises(PackageError):

@@ -1,4 +1,4 @@
-"""The evaluate of the cron chaos tests: what it lets pass, and what it finds."""
+"""The checker used by the cron chaos tests: what it accepts and what it reports."""
 
 from __future__ import annotations
 
@@ -13,26 +13,26 @@ SUCCEEDED, LOST = types_pb2.LAUNCH_STATE_SUCCEEDED, types_pb2.LAUNCH_STATE_LOST
 
 
 def launch(state: types_pb2.LaunchState.ValueType, attempt: int = 1, reason: str = "") -> types_pb2.Launch:
-    """A launch at second 5 on w1."""
+    """Build a launch for second 5 on w1."""
     return types_pb2.Launch(
         job_id="tick", scheduled_at_unix_ms=5_000, attempt=attempt, worker="w1", state=state, reason=reason
     )
 
 
 def lines(*texts: str) -> str:
-    """Lines of the sink, of second 5: verb, attempt, worker."""
+    """Build sink lines for second 5 from "verb attempt worker" strings."""
     parts = [text.split() for text in texts]
     return "".join(f"{verb} tick/5000/{attempt} {worker}\n" for verb, attempt, worker in parts)
 
 
 def test_one_run_with_its_effect_is_right() -> None:
-    """Shows what every second looks like without faults."""
+    """A single successful run with its effect passes."""
     sink = read_sink(lines("begin 1 w1", "effect 1 w1"))
     assert check([NEVER], [launch(SUCCEEDED)], sink, 5, 6) == []
 
 
 def test_an_attempt_that_was_given_up_is_fenced() -> None:
-    """Shows that a stale run cannot have an effect, and that this alone is no fault."""
+    """A superseded attempt's effect is fenced. That is a violation only if the job must never be retried."""
     sink = read_sink(lines("begin 1 w2", "begin 2 w1", "effect 1 w2", "effect 2 w1"))
     assert (sink.effects, sink.fenced) == ({("tick", 5_000): 2}, ["tick/5000/1"])
     assert check([AGAIN], [launch(SUCCEEDED, attempt=2)], sink, 5, 6) == []
@@ -42,7 +42,7 @@ def test_an_attempt_that_was_given_up_is_fenced() -> None:
 
 
 def test_of_a_whole_job_no_time_may_be_missed() -> None:
-    """Shows that a reason is no excuse for a job that is to run whatever happens."""
+    """A job that must always run may not miss a time, even with a recorded reason."""
     whole = Expected("tick", never=False, is_whole=True)
     missed = launch(types_pb2.LAUNCH_STATE_MISSED, reason="no leader")
     assert check([AGAIN], [missed], read_sink(""), 5, 6) == []
@@ -54,7 +54,7 @@ def test_of_a_whole_job_no_time_may_be_missed() -> None:
 
 
 def test_an_effect_counts_once() -> None:
-    """Shows that a later attempt finds the effect of the one before."""
+    """A later attempt is fenced if an earlier one already had its effect."""
     sink = read_sink(lines("begin 1 w2", "effect 1 w2", "begin 2 w1", "effect 2 w1"))
     assert (sink.effects, sink.fenced) == ({("tick", 5_000): 1}, ["tick/5000/2"])
 
@@ -77,11 +77,11 @@ def test_an_effect_counts_once() -> None:
     ],
 )
 def test_what_is_wrong_is_found(entries: list[types_pb2.Launch], sink: str, problem: str) -> None:
-    """Shows every kind of fault by itself."""
+    """Each kind of violation is reported."""
     assert any(problem in found for found in check([AGAIN], entries, read_sink(sink), 5, 6))
 
 
 def test_a_run_that_the_history_does_not_know_is_found() -> None:
-    """Shows that a start outside of the time that is accounted for must be in the history too."""
+    """A run outside the checked window must also appear in the history."""
     sink = read_sink(lines("begin 1 w1"))
     assert check([AGAIN], [], sink, 6, 6) == ["tick at 5.000 began and is not in the history"]

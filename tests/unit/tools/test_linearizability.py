@@ -1,4 +1,4 @@
-"""The checker of histories, on histories whose answer is known."""
+"""The linearizability checker, tested on histories with known answers."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ GOOD = [
     [write(1, 0, 10), read(None, 1, 2), read(1, 3, 4)],
     # Two concurrent writes in the order in which the readers saw them.
     [write(1, 0, 10), write(2, 0, 10), read(2, 1, 2), read(1, 3, 4), read(1, 11, 12)],
-    # A write that never answered took effect late.
+    # A write with no response took effect late.
     [write(1, 0), read(None, 5, 6), read(1, 100, 101)],
-    # A write that never answered never took effect.
+    # A write with no response never took effect.
     [write(1, 0), write(2, 1, 2), read(2, 50, 51)],
     [write(1, 0, 1, "x"), read(None, 2, 3, "y")],
 ]
@@ -49,18 +49,18 @@ BAD = [
 
 @pytest.mark.parametrize("history", GOOD)
 def test_good_histories_pass(history: list[Operation]) -> None:
-    """Shows that the checker accepts histories that some order explains."""
+    """Linearizable histories are accepted."""
     assert find_violation(history) is None
 
 
 @pytest.mark.parametrize("history", BAD)
 def test_bad_histories_are_caught(history: list[Operation]) -> None:
-    """Shows that the checker refuses histories that no order explains."""
+    """Non-linearizable histories are rejected."""
     assert find_violation(history)
 
 
 def test_a_long_history_is_checked_quickly() -> None:
-    """Shows that a thousand operations with some overlap are decided without trying every order."""
+    """A history of 1,000 overlapping operations is checked without trying every order."""
     history = []
     for number in range(500):
         history.append(write(number, number, number + 2.5))
@@ -70,7 +70,7 @@ def test_a_long_history_is_checked_quickly() -> None:
 
 
 def explained_by_brute_force(history: list[Operation]) -> bool:
-    """Every order of every choice of unanswered writes, tried."""
+    """Check linearizability by trying every order with every subset of the unanswered writes."""
     unanswered = [one for one in history if one.returned == math.inf]
     answered = [one for one in history if one.returned < math.inf]
     for count in range(len(unanswered) + 1):
@@ -89,7 +89,7 @@ def explained_by_brute_force(history: list[Operation]) -> bool:
 
 
 def test_the_short_search_finds_what_a_full_one_finds() -> None:
-    """Random small histories, with unanswered writes and values that are written twice: the same answer each time."""
+    """The checker agrees with brute force on small random histories with unanswered writes and repeated values."""
     rng = random.Random(1)
     answers = set()
     for _ in range(600):

@@ -28,14 +28,14 @@ def python_in_background(code: str) -> Iterator[tuple[subprocess.Popen[bytes], s
 
 
 def test_it_yields_to_everything_else() -> None:
-    """It is as nice as can be, and in a session of its own, which may be so too."""
+    """The process has the highest nice value, and its own session so that the session can be niced too."""
     with python_in_background(SAYS) as (process, said):
         assert said.split() == [str(NICE), str(process.pid)]
         assert process.wait() == 0
 
 
 def test_it_ends_with_its_block() -> None:
-    """Whoever interrupts the tests in front leaves nothing behind that goes on."""
+    """Interrupting the foreground tests also ends the background process."""
 
     def interrupted() -> None:
         with python_in_background(SAYS + STAYS) as (process, _):
@@ -49,7 +49,7 @@ def test_it_ends_with_its_block() -> None:
 
 
 def test_its_output_is_kept() -> None:
-    """What it says is in the file, for those who read it in the end."""
+    """The process's output stays in the file after it exits."""
     with tempfile.TemporaryFile() as output:
         with in_background([sys.executable, "-I", "-S", "-c", SAYS], output) as process:
             assert process.wait() == 0

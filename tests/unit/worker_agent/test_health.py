@@ -1,4 +1,4 @@
-"""How a worker shows itself: stats from readings, the health document, the metrics, and the files it keeps."""
+"""A worker's heartbeat stats, health document, Prometheus metrics and durable file writes."""
 
 from __future__ import annotations
 
@@ -72,13 +72,13 @@ def test_the_health_document_has_the_form_of_the_specification() -> None:
     ],
 )
 def test_the_status_follows_the_table(view: WorkerStatus, status: int, word: str) -> None:
-    """Each row of the table in telemetry/health.py."""
+    """The status matches each row of the table in telemetry/health.py."""
     got, document = health_document(view, WallMs(0))
     assert (got, document["status"]) == (status, word)
 
 
 def test_shards_that_take_no_writes_are_said_with_the_reason() -> None:
-    """Whoever looks at a degraded worker reads what fails, and not only that something does."""
+    """The health document of a degraded worker includes the cause of the write failures."""
     full = replace(VIEW, metrics=session_pb2.NodeMetrics(unwritable_shards=2), write_problem="shard 3: no space left")
     _, document = health_document(full, WallMs(0))
     assert document["status"] == "degraded"
@@ -86,7 +86,7 @@ def test_shards_that_take_no_writes_are_said_with_the_reason() -> None:
 
 
 def test_metrics_are_made_of_the_view() -> None:
-    """What the view says is what Prometheus reads; a lease that does not hold is 0 and not negative."""
+    """The metrics mirror the worker's status. An expired lease is exported as 0, not as a negative value."""
     text = generate_latest(make_registry(lambda: replace(VIEW, lease_left_s=float("-inf")))).decode()
     for line in (
         'coordinator_worker_build_info{id="w1",version="0.1.0",zone="z1"} 1.0',
@@ -105,7 +105,7 @@ def test_metrics_are_made_of_the_view() -> None:
 
 
 def test_a_handover_lasts_until_the_next_primary_speaks() -> None:
-    """Also one that comes back counts; not what is closed, or never stopped."""
+    """A handoff that returns to this worker also counts. A shard that is reopened or never paused does not."""
     times = HandoffTimes()
     for now_s, shard_id, state in (
         (1.0, 1, "serving"), (2.0, 1, "handing_off"), (2.01, 1, "handed_off"), (2.02, 1, "following"),
@@ -149,7 +149,7 @@ def test_this_machine_can_be_read() -> None:
 
 
 def test_a_file_is_replaced_whole(tmp_path: Path) -> None:
-    """A write leaves the new content and nothing else; a file that is not there reads as None."""
+    """A write leaves the new content and no temporary file. A missing file reads as None."""
     path = tmp_path / "assignment.bin"
     assert read_if_exists(path) is None
     write_durably(path, b"one")

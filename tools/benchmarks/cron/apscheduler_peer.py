@@ -1,7 +1,7 @@
-"""APScheduler as a peer: its asyncio scheduler with its memory, in one process of its own, jobs of coroutines.
+"""APScheduler as a peer: its asyncio scheduler in a separate process, with the in-memory store and coroutine jobs.
 
-With the cron trigger every job is due at second zero; to spread them its own `jitter` is used, which is another amount
-each time, and which counts as the due time. With the interval trigger each job has a start of its own.
+With the cron trigger, all jobs are due at the start of each second. APScheduler's `jitter` spreads them; it differs for
+each run and is part of the due time. With the interval trigger, each job has its own start time.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ ENDING_S = 2.0
 
 
 def measure(trigger: str, start: str, jobs: int, seconds: float) -> list[Run]:
-    """The runs of that many jobs of every second; starting takes some seconds more."""
+    """Schedule `jobs` once-per-second jobs for `seconds` and return their runs. Startup adds a few seconds."""
     module = [sys.executable, "-m", "tools.benchmarks.cron.apscheduler_peer"]
     done = subprocess.run(
         [*module, trigger, start, str(jobs), str(seconds)],
@@ -40,7 +40,7 @@ def measure(trigger: str, start: str, jobs: int, seconds: float) -> list[Run]:
 
 
 class Scheduled:
-    """The scheduler and what its jobs did."""
+    """The scheduler and a record of its runs."""
 
     def __init__(self) -> None:
         self.lines: list[str] = []
@@ -52,12 +52,12 @@ class Scheduled:
         self._started_ns[job] = time.time_ns()
 
     def _on_executed(self, event: JobExecutionEvent) -> None:
-        # The job itself is not told which of its times this is.
+        # APScheduler does not pass the scheduled time to the job.
         due_ns = round(event.scheduled_run_time.timestamp() * 1_000_000) * 1_000
         self.lines.append(f"{event.job_id} {due_ns} {self._started_ns[event.job_id]}")
 
     async def run(self, trigger: str, start: str, jobs: int, seconds: float) -> None:
-        """Until the time is over."""
+        """Schedule the jobs and run them for `seconds`, plus a margin at both ends."""
         begin_s = float(int(time.time()) + 1)
         for number in range(jobs):
             job = f"job-{number}"
@@ -73,18 +73,18 @@ class Scheduled:
         self._scheduler.start()
         await asyncio.sleep(SETTLE_S + seconds + ENDING_S)
         self._scheduler.pause()
-        await asyncio.sleep(ENDING_S / 10)  # A shutdown would complain of what runs.
+        await asyncio.sleep(ENDING_S / 10)  # Shutdown complains about jobs that are still running.
         self._scheduler.shutdown(wait=False)
 
 
 def window_of(runs: list[Run], seconds: int) -> tuple[int, int]:
-    """The seconds that are looked at: whole ones, once all have started."""
+    """Return the measurement window in whole seconds, beginning after all jobs have started."""
     from_s = min((run.start_ns for run in runs), default=0) // NS_PER_S + 2
     return from_s, from_s + seconds
 
 
 def main(arguments: list[str]) -> int:
-    """`cron|interval spread|burst JOBS SECONDS`."""
+    """Run the scheduler and print its runs. Usage: `cron|interval spread|burst JOBS SECONDS`."""
     trigger, start, jobs, seconds = arguments
     scheduled = Scheduled()
     asyncio.run(scheduled.run(trigger, start, int(jobs), float(seconds)))

@@ -1,22 +1,21 @@
-"""Jobs of every second: how late they start, what is missed or doubled, how many start, what a killed leader costs.
+"""Once-per-second cron jobs: lateness, missed and duplicate runs, throughput and leader failover.
 
-Ours is a cluster at default settings: three masters commit the intent, another process, the worker, starts the run. The
-peers are APScheduler, in one process and with its memory only, and Celery beat with a worker and a Redis. Their jobs
-call a function in a process that is there; ours start a process, as cheap as can be (ours.py). All tell the time
-themselves when they begin.
+Our cluster uses the default settings: three masters commit the launch, and a worker starts the run. The peers are
+APScheduler (one process, in memory) and Celery beat with a worker and Redis. Their jobs call a function in an existing
+process; ours start a minimal process (ours.py). Every run records its own start time.
 
-- `lateness_ms`: from the due time until the run's own first instruction; 100 jobs of every second. `spread`: their due
-  times lie all over the second (`jitter_s` = 1); `burst`: all at second zero. `killed`: kill -9 of the leader at half
-  time; no peer has a second one.
-- `recorded_lateness_ms`: the same by the history, which does not know how long a process takes to begin.
-- `missed`, `doubled`: due times of these windows without a start, and starts beyond the first.
-- `launches_per_s`: the most starts, with more and more jobs of every second until a system does not keep up. `played`:
-  workers that only report, so that the leader is what limits; orders that left it, after the commit.
-- `processor_ms_per_launch`: of each side, ours only, above what it uses without jobs.
-- `first_launch_after_failover_s`: from kill -9 of the leader until the first run starts that its successor committed.
-  What the dead one had committed ahead starts on time meanwhile, so runs are late only beyond that half second.
+- `lateness_ms`: time from the due time to the run's first instruction, with 100 jobs. `spread`: due times are spread
+  over the second (`jitter_s` = 1). `burst`: all are at the start of the second. `killed`: the leader gets kill -9
+  halfway through; the peers have no standby scheduler.
+- `recorded_lateness_ms`: the same according to the launch history, which excludes process startup.
+- `missed`, `doubled`: due times in these windows with no start, and duplicate starts.
+- `launches_per_s`: the peak start rate, adding jobs until the system falls behind. `played`: fake workers only report,
+  so the leader is the bottleneck; the rate counts dispatches sent after the commit.
+- `processor_ms_per_launch`: CPU time of the leader, followers and workers above their idle usage (ours only).
+- `first_launch_after_failover_s`: time from kill -9 of the leader to the first start that its successor committed.
+  Launches that the old leader committed in advance still start on time, so only runs beyond that half second are late.
 
-Systems are measured one after the other. Lateness of Celery beat: see celery_peer.py.
+Systems are measured one at a time. See celery_peer.py for how Celery beat's lateness is defined.
 """
 
 from __future__ import annotations
@@ -40,23 +39,23 @@ from tools.dev.debian_package import PackageError
 
 STARTS = ("spread", "burst")
 DOWN_S = 3.0
-"""How long a killed leader stays away."""
+"""How long a killed leader stays down."""
 ENDING_S = 2.0
-"""For what was due at the end of a window to start."""
+"""Time allowed for runs due at the end of a window to start."""
 OVERDUE_S_MAX = 60.0
-"""For what did not: a system that is behind misses nothing as long as it comes to it."""
+"""Time allowed for overdue runs. A run that starts late does not count as missed."""
 RATE_WARM_UP_S = 3.0
 IDLE_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
 class Size:
-    """How much is measured."""
+    """Workload size."""
 
     jobs: int = 100
     seconds: int = 60
     rates: tuple[int, ...] = (100, 150, 200, 300, 400, 600, 800, 1_200, 1_600, 2_400)
-    """How many jobs of every second are tried, until a system does not keep up."""
+    """Job counts to try in order, until the system falls behind."""
     rate_s: float = 6.0
     kills: int = 10
 
@@ -65,7 +64,7 @@ QUICK = Size(seconds=8, rates=(100, 400, 1_600), rate_s=4.0, kills=2)
 
 
 def run(emit: Emit, size: Size | None = None) -> None:
-    """Measures everything; about fourteen minutes."""
+    """Run the full benchmark (about fourteen minutes)."""
     size = size or Size()
     _ours(emit, size)
     _apscheduler(emit, size)
@@ -76,7 +75,7 @@ def run(emit: Emit, size: Size | None = None) -> None:
 
 
 def run_quick(emit: Emit) -> None:
-    """Measures everything briefly, in about four minutes."""
+    """Run a short version (about four minutes)."""
     run(emit, QUICK)
 
 
@@ -105,7 +104,7 @@ def _ours(emit: Emit, size: Size) -> None:
 
 
 def _begin(system: OurCron, size: Size, start: str) -> dict[str, float]:
-    """Jobs run; the CPU seconds per second that each daemon used before there were any."""
+    """Start the cluster and the jobs. Return each daemon's idle CPU usage in seconds per second."""
     system.start()
     used_s = system.cpu_s()
     time.sleep(IDLE_S)
@@ -148,7 +147,7 @@ def _our_lateness(emit: Emit, size: Size, start: str, directory: Path) -> None:
 def _emit_cpu(
     emit: Emit, size: Size, start: str, system: OurCron, used_before_s: dict[str, float], idle_share: dict[str, float]
 ) -> None:
-    """What one launch costs the daemons, above what they use without; the runs' own processes are not in it."""
+    """Emit the daemons' CPU time per launch above idle usage, excluding the launched processes."""
     leader = system.cluster.wait_leader()
     used_s = {
         daemon_id: used - used_before_s[daemon_id] - idle_share[daemon_id] * size.seconds
@@ -183,7 +182,7 @@ def _our_failovers(emit: Emit, size: Size, directory: Path) -> None:
 
 
 def _our_rate(emit: Emit, size: Size, directory: Path) -> None:
-    """Real workers; jobs are added until they do not keep up."""
+    """Add jobs until a cluster with real workers falls behind."""
     with OurCron(directory) as system:
         system.start()
         command, made = system.telling_command(), 0
@@ -201,7 +200,7 @@ def _our_rate(emit: Emit, size: Size, directory: Path) -> None:
 
 
 async def _played_rate(emit: Emit, size: Size, directory: Path) -> None:
-    """Workers that are played; jobs are added until the leader does not keep up."""
+    """Add jobs until the leader falls behind, using fake workers."""
     with OurCron(directory, change=small) as system:
         system.cluster.start(system.cluster.master_ids)
         await asyncio.to_thread(system.cluster.wait_leader)
@@ -238,7 +237,7 @@ def _apscheduler(emit: Emit, size: Size) -> None:
 
 
 def _rate_of(measure: Callable[[str, int, float], list[Run]], jobs: int, seconds: float) -> float:
-    """Starts per second of that many jobs that are due every second."""
+    """Return the starts per second with `jobs` once-per-second jobs."""
     runs = measure("spread", jobs, seconds)
     first_s, last_s = apscheduler_peer.window_of(runs, round(seconds))
     return per_s(runs, first_s * NS_PER_S, last_s * NS_PER_S)

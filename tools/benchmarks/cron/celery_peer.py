@@ -1,7 +1,7 @@
-"""Celery as a peer: beat, a worker with two processes, and a Redis between them, all with their own settings.
+"""Celery as a peer: beat, a worker with two processes, and a Redis broker, all with default settings.
 
-Beat knows no absolute times for jobs of every second: a run is due one second after beat sent the one before. So its
-lateness does not add up, but it makes fewer runs than there are seconds, and `missed` says how many.
+Beat has no absolute schedule for once-per-second jobs: a run is due one second after beat sent the previous one.
+Lateness therefore does not accumulate, but there are fewer runs than seconds. `missed` reports the shortfall.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ READY_TIMEOUT_S = 60.0
 
 
 class _Celery(Daemon):
-    """One of Celery's programs; Daemon's methods start and end it."""
+    """A Celery process, started and stopped through Daemon."""
 
     def __init__(self, name: str, arguments: list[str], environment: dict[str, str], log: Path) -> None:
         super().__init__("celery", name, log, log)
@@ -35,12 +35,12 @@ class _Celery(Daemon):
     @property
     def command(self) -> list[str]:
         variables = [f"{name}={value}" for name, value in self._environment.items()]
-        # `env` gives way to the program, so signals reach that.
+        # `env` execs the program, so signals reach it directly.
         return ["env", *variables, sys.executable, "-m", "celery", "-A", APP, *self._arguments]
 
 
 class CelerySystem:
-    """Broker, worker and beat in a directory. Raises PackageError when Redis cannot be had."""
+    """Broker, worker and beat in one directory. Raises PackageError if Redis is unavailable."""
 
     def __init__(self, directory: Path, start: str, jobs: int) -> None:
         program = debian_package.install(REDIS)
@@ -62,14 +62,14 @@ class CelerySystem:
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        """Everything runs, and the first jobs have."""
+        """Start all processes and wait for the first runs. Stop the processes on exit."""
         try:
             for process in (self._broker, self._worker, self._beat):
                 process.start()
             wait_until(lambda: self._lives() and len(self.runs()) > 0, READY_TIMEOUT_S, "Celery runs its jobs")
             yield
         finally:
-            # The worker's processes end with it only when it is asked to.
+            # The worker stops its child processes only on a graceful shutdown.
             for process in (self._beat, self._worker, self._broker):
                 process.stop()
 
@@ -80,7 +80,7 @@ class CelerySystem:
         return True
 
     def runs(self) -> list[Run]:
-        """What ran until now."""
+        """Return the runs so far."""
         if not os.path.exists(self._sink):
             return []
         return parse_relative(self._sink.read_text())

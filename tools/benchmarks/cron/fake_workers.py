@@ -1,6 +1,6 @@
-"""Workers that are played: they take orders and report at once, without a process, so that the leader is what limits.
+"""Fake workers that report each dispatch as finished without starting a process, making the leader the bottleneck.
 
-They speak the sessions' protocol from this process, with real certificates; shards are accepted and kept nowhere.
+They run in this process and speak the session protocol with real certificates. They accept shards but store nothing.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ RETRY_S = 0.1
 
 
 class PlayedWorker:
-    """One worker; `orders_ns` has when each order came."""
+    """A fake worker. `orders_ns` records the arrival time of each dispatch."""
 
     def __init__(self, config: ClusterConfig, worker_id: str) -> None:
         self.orders_ns: list[int] = []
@@ -34,14 +34,14 @@ class PlayedWorker:
         self._task = asyncio.create_task(self._run())
 
     async def close(self) -> None:
-        """Ends its session."""
+        """Close the session."""
         self._task.cancel()
         await asyncio.gather(self._task, return_exceptions=True)
         if self._stream is not None:
             await self._stream.close()
 
     async def _run(self) -> None:
-        """Goes from master to master until one welcomes it, and says that it lives."""
+        """Try each master until one accepts the session, then send heartbeats."""
         while True:
             for master in self._config.masters:
                 ended = asyncio.Event()
@@ -101,7 +101,7 @@ class PlayedWorker:
 
 
 def _report(entry: session_pb2.ShardAssignment) -> session_pb2.ReplicaReport:
-    """All is well, at once."""
+    """Report the assignment as already complete."""
     report = session_pb2.ReplicaReport(shard_id=entry.shard.id, epoch=entry.shard.epoch)
     report.progress = session_pb2.REPLICA_PROGRESS_ACCEPTED
     if entry.role == session_pb2.REPLICA_ROLE_PRIMARY:
@@ -114,7 +114,7 @@ def _report(entry: session_pb2.ShardAssignment) -> session_pb2.ReplicaReport:
 
 
 class FakeWorkers:
-    """All workers of a configuration; a context manager."""
+    """An async context manager that runs a fake for every worker in a configuration."""
 
     def __init__(self, config: ClusterConfig, certificates: Path) -> None:
         self._config = replace(config, security=replace(config.security, directory=str(certificates)))
@@ -129,6 +129,6 @@ class FakeWorkers:
         await asyncio.gather(*(worker.close() for worker in self._workers))
 
     def orders_per_s(self, from_ns: int, until_ns: int) -> float:
-        """Orders that came in the window."""
+        """Return the dispatches received per second in the window."""
         count = sum(from_ns <= at_ns < until_ns for worker in self._workers for at_ns in worker.orders_ns)
         return count * NS_PER_S / (until_ns - from_ns)

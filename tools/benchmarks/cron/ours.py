@@ -1,7 +1,7 @@
-"""Our side of the cron benchmark: three masters, three workers, default settings, and a sink that the runs write to.
+"""Our side of the cron benchmark: three masters, three workers, default settings, and a sink file for the runs.
 
-A run is `/bin/sh -c 'exec date "+$LAUNCH_TOKEN %s%N" >> SINK'`: the cheapest process that tells by itself when it began
-and with which token. So the stats are not the history's own, but those of the runs.
+A run is `/bin/sh -c 'exec date "+$LAUNCH_TOKEN %s%N" >> SINK'`, the cheapest process that records its own start time
+and launch token. The stats therefore come from the runs, not from the launch history.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ MASTERS, WORKERS = 3, 3
 BATCH = 500
 READY_TIMEOUT_S = 60.0
 DECISION_LAG_S = 2.0
-"""Jobs that were applied launch everything from the next second on; this is for the first owners to be known."""
+"""Time allowed for the first owners to be known. Applied jobs launch every run from the next second on."""
 
 
 def job_id(number: int) -> str:
-    """Ids of the jobs."""
+    """Return the ID of the job with this number."""
     return f"job-{number}"
 
 
 def spec(number: int, command: list[str], jitter_s: float) -> types_pb2.CronJobSpec:
-    """A job of every second, whose runs may overlap: one that starts late after a kill does not skip the next."""
+    """Build a once-per-second job. Runs may overlap, so a late run after a kill does not block the next."""
     return types_pb2.CronJobSpec(
         id=job_id(number),
         schedule="* * * * * *",
@@ -56,7 +56,7 @@ def spec(number: int, command: list[str], jitter_s: float) -> types_pb2.CronJobS
 
 
 class OurCron:
-    """A cluster with jobs."""
+    """A local cluster that runs the benchmark's jobs."""
 
     def __init__(self, directory: Path, change: Callable[[ClusterConfig], ClusterConfig] | None = None) -> None:
         self.sink = directory / "sink"
@@ -69,49 +69,49 @@ class OurCron:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        # Runs end with their workers when these are asked to stop; else they would write on.
+        # Stop the workers gracefully so that they end their runs, which would otherwise keep writing.
         self.cluster.stop(self.cluster.worker_ids)
         self.cluster.close()
 
     @property
     def client(self) -> ClusterClient:
-        """Of all masters."""
+        """A client connected to all masters."""
         if self._client is None:
             self._client = self.cluster.client(timeout_s=30.0)
         return self._client
 
     def start(self) -> None:
-        """Everything runs, and all shards are whole: what a new cluster does at first is not measured."""
+        """Start the cluster and wait until all shards are replicated, so that bootstrap is not measured."""
         self.cluster.start()
         self.cluster.wait_ready(READY_TIMEOUT_S)
 
     def telling_command(self) -> list[str]:
-        """A run that tells the sink."""
+        """Return a command that appends its launch token and start time to the sink."""
         date = shutil.which("date") or "/bin/date"
         return ["/bin/sh", "-c", f'exec {date} "+$LAUNCH_TOKEN %s%N" >> {self.sink}']
 
     def apply(self, specs: list[types_pb2.CronJobSpec]) -> None:
-        """Makes the jobs."""
+        """Create the jobs in batches."""
         for first in range(0, len(specs), BATCH):
             self.client.cron.apply(specs[first : first + BATCH])
 
     def wait_running(self) -> None:
-        """Waits until runs have told the sink."""
+        """Wait until the first runs have written to the sink."""
         wait_until(lambda: self.sink.exists() and self.sink.stat().st_size > 0, READY_TIMEOUT_S, "jobs run")
         time.sleep(DECISION_LAG_S)
 
     def forget(self, jobs: int) -> None:
-        """Deletes the jobs, and empties the sink."""
+        """Delete the jobs and the sink."""
         for number in range(jobs):
             self.client.cron.delete(job_id(number))
         self.sink.unlink(missing_ok=True)
 
     def launches(self, job: str) -> list[types_pb2.Launch]:
-        """What the history keeps of a job."""
+        """Return a job's launch history."""
         return list(self.client.cron.history(job_id=job, latest=10_000).launches)
 
     def runs(self, jobs: int) -> list[Run]:
-        """What the runs told; due times are those of the history."""
+        """Return the runs recorded in the sink, with due times from the launch history."""
         offsets = {}
         for number in range(jobs):
             launches = self.client.cron.history(job_id=job_id(number), latest=1).launches
@@ -121,7 +121,7 @@ class OurCron:
         return parse_ours(self.sink.read_text(), offsets)
 
     def wait_started(self, until_s: int, timeout_s: float) -> None:
-        """Waits until what was due before `until_s` has ended, or was given up; no longer than `timeout_s`."""
+        """Wait up to `timeout_s` until every launch due before `until_s` has finished or been abandoned."""
 
         def is_over() -> bool:
             jobs = self.client.cron.list().jobs
@@ -135,7 +135,7 @@ class OurCron:
             wait_until(is_over, timeout_s, "every launch of the window has ended")
 
     def cpu_s(self) -> dict[str, float]:
-        """CPU time of each daemon that runs, without its children, since it started."""
+        """Return each running daemon's CPU time since it started, excluding child processes."""
         used = {}
         for daemon_id in (*self.cluster.master_ids, *self.cluster.worker_ids):
             process_id = self.cluster.process(daemon_id).process_id
@@ -145,18 +145,18 @@ class OurCron:
         return used
 
     def kill_leader(self) -> tuple[str, int, int]:
-        """kill -9; the leader's id, and the times in ns right before the kill and once the process was gone."""
+        """Kill -9 the leader. Return its ID and the times in ns just before the kill and after the process exited."""
         leader = self.cluster.wait_leader()
         before_ns = time.time_ns()
         self.cluster.kill(leader)
         return leader, before_ns, time.time_ns()
 
     def bring_back(self, master_id: str) -> None:
-        """Starts a master that was killed, and waits until it takes part."""
+        """Restart a killed master and wait until it rejoins."""
         self.cluster.start([master_id])
         self.cluster.wait_rejoined(master_id)
 
 
 def small(config: ClusterConfig) -> ClusterConfig:
-    """As few shards as there can be, for workers that are played and hold none."""
+    """Configure one shard with one replica, since fake workers store nothing."""
     return replace(config, placement=replace(config.placement, shards=1, replicas=1))

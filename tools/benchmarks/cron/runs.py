@@ -1,4 +1,4 @@
-"""Runs of jobs that are due every second: how late they started, which were missed, which ran twice. Pure."""
+"""Pure functions that count late, missed and duplicate runs of once-per-second jobs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 NS_PER_S = 1_000_000_000
 NS_PER_MS = 1_000_000
 KEPT_UP_SHARE = 0.95
-"""A system that starts less than this share of what is due does not keep up."""
+"""A system that starts less than this share of the due runs has fallen behind."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,9 +19,9 @@ class Run:
 
     job: str
     due_ns: int
-    """When it should have started; with the job its identity."""
+    """When the run should have started. Together with `job`, this identifies the run."""
     start_ns: int
-    """When its own first instruction ran, by the clock of the process that it ran in."""
+    """When the run's first instruction executed, by its own process's clock."""
 
     @property
     def lateness_ms(self) -> float:
@@ -31,22 +31,22 @@ class Run:
 
 @dataclass(frozen=True, slots=True)
 class Account:
-    """What became of one window of seconds."""
+    """Stats for one measurement window."""
 
     lateness_ms: Sequence[float]
     missed: int
-    """Due times without a start; where a system has no timetable, how many runs there are too few."""
+    """Due times without a start. For a system with no absolute schedule, the shortfall in runs."""
     doubled: int
-    """Starts beyond the first of a due time."""
+    """Duplicate starts for the same job and due time."""
 
 
 def within(runs: Iterable[Run], from_ns: int, until_ns: int) -> list[Run]:
-    """Those that were due in the window."""
+    """Return the runs that were due in the window."""
     return [run for run in runs if from_ns <= run.due_ns < until_ns]
 
 
 def account(runs: Iterable[Run], jobs: Iterable[str], from_s: int, until_s: int) -> Account:
-    """For jobs that are due once in every second of the window; `from_s` and `until_s` in whole seconds."""
+    """Compute the stats for once-per-second jobs over a window given in whole seconds."""
     inside = within(runs, from_s * NS_PER_S, until_s * NS_PER_S)
     firsts: dict[tuple[str, int], int] = {}
     for run in inside:
@@ -63,13 +63,13 @@ def account(runs: Iterable[Run], jobs: Iterable[str], from_s: int, until_s: int)
 
 
 def per_s(runs: Iterable[Run], from_ns: int, until_ns: int) -> float:
-    """Starts per second in the window, whenever they were due."""
+    """Return the starts per second in the window, regardless of due time."""
     count = sum(from_ns <= run.start_ns < until_ns for run in runs)
     return count * NS_PER_S / (until_ns - from_ns)
 
 
 def most_per_s(jobs: Iterable[int], rate_of: Callable[[int], float]) -> float:
-    """The highest rate that was seen, with more and more jobs until a rate falls short of them."""
+    """Try each job count until the system falls behind, and return the highest rate seen."""
     highest = 0.0
     for count in jobs:
         rate = rate_of(count)
@@ -80,16 +80,16 @@ def most_per_s(jobs: Iterable[int], rate_of: Callable[[int], float]) -> float:
 
 
 def first_after_s(launches: Iterable[tuple[int, int]], killed_ms: int, dead_ms: int) -> float:
-    """Seconds from a kill until the first start that was committed once the process was surely dead.
+    """Return the seconds from a kill to the first start of a launch committed after the leader was dead.
 
-    Each launch is when it was committed and started, in ms. What the dead leader had committed starts without one.
+    Each launch is a (committed, started) pair in ms. Earlier commits are ignored: they start without a leader.
     """
     starts_ms = [started_ms for committed_ms, started_ms in launches if committed_ms > dead_ms]
     return (min(starts_ms) - killed_ms) / 1_000 if starts_ms else math.inf
 
 
 def parse_ours(text: str, offset_ns: dict[str, int]) -> list[Run]:
-    """Lines `job/scheduled_ms/attempt start_ns`; `offset_ns` is how long after its scheduled times each job is due."""
+    """Parse `job/scheduled_ms/attempt start_ns` lines. `offset_ns` is each job's due time minus its scheduled time."""
     runs = []
     for line in text.splitlines():
         token, start = line.split()
@@ -99,12 +99,12 @@ def parse_ours(text: str, offset_ns: dict[str, int]) -> list[Run]:
 
 
 def parse_timed(text: str) -> list[Run]:
-    """Lines `job due_ns start_ns`."""
+    """Parse `job due_ns start_ns` lines."""
     return [Run(job, int(due), int(start)) for job, due, start in map(str.split, text.splitlines())]
 
 
 def parse_relative(text: str) -> list[Run]:
-    """Lines `job sent_ns start_ns` of a scheduler whose runs are due one second after the one before was sent."""
+    """Parse `job sent_ns start_ns` lines, where each run is due one second after the previous one was sent."""
     by_job: dict[str, list[tuple[int, int]]] = {}
     for line in text.splitlines():
         job, sent, start = line.split()

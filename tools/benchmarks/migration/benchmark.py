@@ -1,23 +1,23 @@
-"""Half of 200,000 values of 200 bytes goes to other processes while clients write; beside Redis Cluster's resharding.
+"""Migration of half of 200,000 values of 200 bytes under write load, compared with Redis Cluster's resharding.
 
-Ours: two workers hold every shard; two more stand by with rebalancing paused. The clock runs from the resumption until
-no move is left: then half of all copies are on the two new ones. Redis: three masters, each with a replica;
-`redis-cli --cluster reshard` with its own settings moves half of the slots to one of them, and so to its replica.
+Ours: two workers hold every shard, and two more stand by with rebalancing paused. The time runs from resuming until no
+moves remain, when the new workers hold half of all replicas. The shard count is the default unless a row says
+otherwise; higher counts show the per-shard cost. Redis: three masters with one replica each. `redis-cli --cluster
+reshard` with default settings moves half of the slots to one master, and thus to its replica.
 
-Ours has the default number of shards where no other one is said; more of them show what each costs by itself.
-
-- `keys_per_s`: values that went with both their copies, per second. Ours moves one copy of each, which counts half.
-- `client_ms`: writes on a timetable, the same for both, from when each was due: before, and during the moves.
-- `pause_ms`: ours only, and in runs of their own, whose reads would be load that Redis does not have: of every primary
-  that was moved and watched, the longest read that was on its way during the cutover. With `moves 1` the moves go one
-  at a time, on a small cluster, which shows the cutovers by themselves; `moves many` are as many at once as the default
-  settings let, all of them in want of the same cores. Each without other writes, and with those of the timetable.
-  One rebalancing has too few cutovers for a last percent, so the new workers are drained and filled again in turns,
-  without `move_cooldown_s`; old copies are deleted after a second, beside the cutovers that follow.
-- `unserved_ms`: in the same runs, for how long nobody served each shard that got another primary, as the old one says
-  in `handoff_seconds`: at most so long, by the bounds of that histogram. What its client adds is in `pause_ms`.
-- `longest_before_ms`: the longest of as many reads just before each of these cutovers: what the machine did by itself.
-- `failed_requests`, `lost_writes`: of all writes; lost are acknowledged ones that are not there afterwards.
+- `keys_per_s`: values moved per second with both copies. We move one copy of each value, which counts as half.
+- `client_ms`: latency of fixed-rate writes from their due time, before and during the moves. Both systems get the same
+  load.
+- `pause_ms`: for each watched primary move, the longest read in flight during the cutover. Ours only, and in separate
+  runs, because Redis does not get this read load. `moves 1` runs one move at a time on a small cluster to isolate the
+  cutovers. `moves many` runs as many as the default settings allow, competing for the same cores. Both are measured
+  with and without the fixed-rate writes. One rebalance has too few cutovers for a p99, so the new workers are
+  repeatedly drained and refilled with no `move_cooldown_s`. Old replicas are deleted after one second, concurrently
+  with later cutovers.
+- `unserved_ms`: in the same runs, how long each shard was unavailable during a handoff, from the old primary's
+  `handoff_seconds` histogram. Values are bucket upper bounds. `pause_ms` also includes the client's delay.
+- `longest_before_ms`: the longest of an equal number of reads just before each cutover, as a baseline.
+- `failed_requests`, `lost_writes`: over all writes. A lost write was acknowledged but is missing afterwards.
 """
 
 from __future__ import annotations
@@ -46,44 +46,45 @@ JOINING = ("w3", "w4")
 DEFAULT_SHARDS = PlacementSettings().shards
 MANY_SHARDS = 4 * DEFAULT_SHARDS
 SINGLE_SHARDS = 96
-"""While moves go one at a time: half of them are primaries', each a sample."""
+"""Shard count when moves run one at a time. Half of the moves are primary moves, and each gives one sample."""
 WATCH_USERS = 9_999
-"""Among so many are some of every shard."""
+"""Enough users to cover every shard."""
 POLL_S = 0.5
 QUIET_S = 1.0
-"""Nothing moves for so long: the moves are over."""
+"""The moves are finished once nothing has moved for this long."""
 MOVES_TIMEOUT_S = 600.0
 
 
 @dataclass(frozen=True, slots=True)
 class Size:
-    """How much is measured."""
+    """Workload size."""
 
     numbers: int = 200_000
     loads: tuple[float, ...] = (50.0, 200.0)
-    """Writes per second, each in turn. One of ours costs more of the CPU than one of Redis: beside 200 of them
-    two slow cores have little room for anything else, and moves give way."""
+    """Write rates per second to measure. Our writes cost more CPU than Redis's: at 200 per second, two slow cores have
+    little capacity left, and moves yield to the writes.
+    """
     before_s: float = 10.0
     shards: tuple[int, ...] = (DEFAULT_SHARDS, MANY_SHARDS)
-    """Ours, each in turn; beside more than the first load the first of them only."""
+    """Shard counts to measure for our cluster. Loads after the first use only the first count."""
     single_numbers: int = 20_000
-    """Ours, while moves go one at a time."""
+    """Number of values when moves run one at a time."""
     cutovers: int = 300
-    """So many at least are watched for each row of pauses."""
+    """Minimum number of cutovers to watch for each row of pauses."""
     is_watched: bool = False
-    """The cutovers' pauses are measured, and no speed."""
+    """Measure cutover pauses instead of throughput."""
 
 
 QUICK = Size(numbers=10_000, loads=(50.0,), before_s=3.0, shards=(DEFAULT_SHARDS,), single_numbers=2_000, cutovers=0)
 
 
 def run(emit: Emit, size: Size | None = None) -> None:
-    """Measures everything; about twenty minutes."""
+    """Run the full benchmark (about twenty minutes)."""
     size = size or Size()
     for writes_per_s in size.loads:
         load = _load(writes_per_s)
         for shards in size.shards if writes_per_s == size.loads[0] else size.shards[:1]:
-            # Redis stands beside the first of them, in the same row.
+            # The first shard count shares its row with Redis.
             params = load if shards == size.shards[0] else {"shards": shards, **load}
             _run_ours(emit, size, writes_per_s, params, lambda placement: placement, shards)
         _run_redis(emit, size, writes_per_s, load)
@@ -96,7 +97,7 @@ def run(emit: Emit, size: Size | None = None) -> None:
 
 
 def run_quick(emit: Emit) -> None:
-    """Measures everything once, in about a minute; too little for the last percent of anything."""
+    """Run a short version (about a minute), with too few samples for a meaningful p99."""
     run(emit, QUICK)
 
 
@@ -131,7 +132,7 @@ def _run_ours(
     shards: int,
 ) -> None:
     def changed(config: ClusterConfig) -> ClusterConfig:
-        if size.is_watched:  # Shards go back at once, and find no old copy to catch up from.
+        if size.is_watched:  # Let shards move back immediately, with no old replica to catch up from.
             placement, state = (
                 replace(config.placement, move_cooldown_s=0.0),
                 replace(config.state, delete_delay_s=QUIET_S),
@@ -160,7 +161,7 @@ async def _measure_ours(emit: Emit, system: OurSystem, size: Size, writes_per_s:
         async with AsyncClusterClient(addresses, credentials=system.cluster.credentials()) as client:
             await fill(store, ledger, size.numbers)
             await asyncio.to_thread(system.wait_whole)
-            # Behind the numbers that the ledger knows: the watch's users are its own.
+            # The watch uses its own users, beyond the numbers that the ledger tracks.
             users = await _users_by_shard(client, size.numbers, WATCH_USERS)
             watch = PauseWatch(client, watching.client.state, users)
             async with Timetable(store, ledger, size.numbers, writes_per_s) as timetable:
@@ -192,7 +193,7 @@ async def _measure_ours(emit: Emit, system: OurSystem, size: Size, writes_per_s:
 
 
 async def _move_to_and_fro(client: AsyncClusterClient, watch: PauseWatch, cutovers: int) -> None:
-    """Drains the new workers and fills them again, until so many cutovers were watched."""
+    """Drain and refill the new workers until `cutovers` cutovers have been watched."""
     while (watched := len(watch.pauses_ms)) < cutovers:
         for change in (client.nodes.drain, client.nodes.undrain):
             async with watch:
@@ -204,11 +205,11 @@ async def _move_to_and_fro(client: AsyncClusterClient, watch: PauseWatch, cutove
 
 
 async def _wait_moved(client: AsyncClusterClient) -> float:
-    """When the last move was over, by the masters' record: to ask often enough would be load that Redis has not."""
+    """Wait for the moves and return their end time from the masters' records, since fast polling would add load."""
     begin_s, begin_unix_s = time.perf_counter(), time.time()
     while time.perf_counter() < begin_s + MOVES_TIMEOUT_S:
         await asyncio.sleep(POLL_S)
-        # With a plan and no moves they rest, for the sake of the clients.
+        # A plan with no active moves means that moves are being throttled to protect clients.
         if (await client.moves.list()).moves or (await client.shards.plan_rebalance()).moves:
             continue
         moves = (await client.moves.list(include_ended=True)).moves
@@ -219,7 +220,7 @@ async def _wait_moved(client: AsyncClusterClient) -> float:
 
 
 async def _copies_on(client: AsyncClusterClient, workers: tuple[str, ...], numbers: int) -> int:
-    """Copies of values that these workers have."""
+    """Count the copies of values on these workers."""
     users = [user_of(number) for number in range(0, numbers, KEYS_PER_USER)]
     copies: Counter[str] = Counter()
     for first in range(0, len(users), 5_000):
@@ -229,7 +230,7 @@ async def _copies_on(client: AsyncClusterClient, workers: tuple[str, ...], numbe
 
 
 async def _users_by_shard(client: AsyncClusterClient, first: int, count: int) -> dict[int, str]:
-    """A user of every shard, as far as so many users reach."""
+    """Pick one user for each shard that `count` candidate users cover."""
     users = [user_of(first + KEYS_PER_USER * number) for number in range(count)]
     return {place.shard_id: place.key for place in (await client.shards.locate(users)).locations}
 

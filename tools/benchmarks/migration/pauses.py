@@ -1,12 +1,12 @@
-"""Watches the cutovers of a running cluster from the side of its clients.
+"""Measures the cutover pauses of a running cluster as clients see them.
 
-Which shards move is asked of the leader again and again. While a shard's primary is on the move, one of its users reads
-again and again, each time as soon as the last read was answered: so one is always on its way, and no pause is missed.
-The longest of those that were on their way between the last answer in which the target was copying and the first in
-which it was primary is that cutover's pause: no less than nobody served for. A write would wait as long, and add what
-it costs by itself; more reads than one at a time would measure how busy the machine is.
+The watch polls the leader for moves. While a shard's primary is moving, one of the shard's users reads back to back, so
+a read is always in flight and no pause is missed. The cutover lies between the last poll that showed the target copying
+and the first that showed it as primary. Its pause is the longest read in flight during that interval, which is an upper
+bound on the unavailability. A write would wait equally long and add its own cost. Concurrent reads would mostly measure
+the load on the machine.
 
-As many reads of the same user just before show what the machine does to the longest of so many by itself.
+The longest of an equal number of reads by the same user just before the cutover serves as a baseline.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ HAS_CUT_OVER = (types_pb2.MOVE_PHASE_REMOVING, types_pb2.MOVE_PHASE_DONE)
 
 @dataclass(slots=True)
 class _Watched:
-    """A move with its cutover before it."""
+    """A move that has not cut over yet."""
 
     move_id: int
     user: str
     copying_s: float
-    """When its target was copying for the last time, as far as is known."""
+    """When the target was last known to be copying."""
     is_over: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 def unserved_ms(addresses: Iterable[str]) -> list[float]:
-    """For how long nobody served each shard that a worker has handed to another one: a bound of its histogram each.
+    """Return the unavailability of each shard handoff, as the upper bound of its histogram bucket.
 
-    `addresses` are those of the workers' HTTP servers.
+    `addresses` are the workers' HTTP addresses.
     """
     found: list[float] = []
     for address in addresses:
@@ -58,14 +58,14 @@ def unserved_ms(addresses: Iterable[str]) -> list[float]:
 
 
 class PauseWatch:
-    """An async context manager: cutovers inside it are watched, one for each shard. Entered again, it adds to them."""
+    """An async context manager that watches cutovers, one per shard. Results accumulate when it is re-entered."""
 
     def __init__(self, client: AsyncClusterClient, state: AsyncStateClient, users: Mapping[int, str]) -> None:
-        """`users` has a user of every shard, by shard id."""
+        """Create a watch. `users` maps each shard ID to one of its users."""
         self.pauses_ms: list[float] = []
-        """Of every cutover that was watched."""
+        """The pause of each watched cutover."""
         self.before_ms: list[float] = []
-        """The same of as many reads before the cutover, wherever so many were sent."""
+        """The longest of an equal number of reads before each cutover, where enough reads were sent."""
         self.problems: list[str] = []
         """Reads that failed."""
         self._client = client
@@ -76,7 +76,7 @@ class PauseWatch:
         self._task: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> PauseWatch:
-        # The client has its map and its connections then: what those cost is no cutover's.
+        # Fetch the shard map and open the connections first, so that their cost is not attributed to a cutover.
         for user in self._users.values():
             await self._read(user)
         self._task = asyncio.create_task(self._follow())
@@ -116,12 +116,12 @@ class PauseWatch:
             await asyncio.sleep(POLL_S)
 
     async def _watch(self, watched: _Watched) -> None:
-        """Reads until the target is primary."""
+        """Read until the target is primary, then record the pause."""
         reads: list[tuple[float, float]] = []
         while not reads or not watched.is_over.is_set():
             reads.append(await self._read(watched.user))
         now = (await self._client.moves.list(include_ended=True, move_id=watched.move_id)).moves
-        # Not so when the move was rolled back, or when the watch ended before it.
+        # There is no cutover if the move was rolled back or the watch ended first.
         if any(move.phase in HAS_CUT_OVER for move in now):
             took_ms = [(ended_s - begun_s) * 1_000 for begun_s, ended_s in reads]
             first = next(number for number, (_, ended_s) in enumerate(reads) if ended_s >= watched.copying_s)
@@ -130,7 +130,7 @@ class PauseWatch:
                 self.before_ms.append(max(took_ms[2 * first - len(reads) : first]))
 
     async def _read(self, user: str) -> tuple[float, float]:
-        """When it began and when it ended."""
+        """Read once and return the start and end times."""
         begun_s = time.perf_counter()
         try:
             await self._state.get(user, KEY)

@@ -1,17 +1,17 @@
-"""The consensus beside etcd: three members of each on this machine, real processes, data on one file system, one load.
+"""Consensus compared with etcd: three real processes each, on the same machine and file system, under the same load.
 
-- `commit_ms`: one client, one write after the other, through the leader and through a follower.
-- `commits_per_s`: with 64 and 256 clients at work through the leader; and in calls that carry many commands.
+- `commit_ms`: latency of sequential writes from one client, through the leader and through a follower.
+- `commits_per_s`: throughput with 64 and 256 clients through the leader, and with calls that carry many commands.
   The plain rows make one gRPC call per commit in both systems. With `shared client`, our client library batches the
   concurrent calls, which separate client processes cannot do, and etcd still gets one call per commit.
-- `leader_failover_s`: from kill -9 of the leader to the next acknowledged write.
-- `clean_stop_s`: around SIGTERM of the leader: the longest time without an acknowledged write, and the process' end.
-- `memory_mib`: resident memory of the leader, new and with the log filled.
-- `catch_up_s`: a follower that was killed and missed the fill, from the start of its process until it has applied all.
+- `leader_failover_s`: time from kill -9 of the leader to the next acknowledged write.
+- `clean_stop_s`: on SIGTERM of the leader, the longest gap between acknowledged writes and the time until it exits.
+- `memory_mib`: the leader's resident memory, at startup and after the log is filled.
+- `catch_up_s`: time from restarting a killed follower that missed the fill until it has applied the whole log.
 
-Systems are measured one after the other, as two at a time would share two cores. Writes: ours.py, etcd.py. Where a
-figure is ours alone, `layer raft` is RaftNode without gRPC, servicers and controllers in front: three processes, each
-with its own clients (layer.py).
+Systems are measured one at a time, so that they do not compete for two cores. ours.py and etcd.py define the writes.
+Rows marked `layer raft` (ours only) measure RaftNode without gRPC, servicers or controllers: three processes, each with
+in-process clients (layer.py).
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from tools.dev.debian_package import PackageError
 
 @dataclass(frozen=True, slots=True)
 class Size:
-    """How much is measured."""
+    """Workload size."""
 
     latencies: int = 3_000
     load_s: float = 10.0
@@ -48,7 +48,7 @@ FILL_CLIENTS = 256
 
 
 def run(emit: Emit, size: Size | None = None) -> None:
-    """Measures everything; about ten minutes."""
+    """Run the full benchmark (about ten minutes)."""
     size = size or Size()
     makers: list[Callable[[Path], System]] = [OurCluster, EtcdCluster]
     for make in makers:
@@ -64,7 +64,7 @@ def run(emit: Emit, size: Size | None = None) -> None:
 
 
 def run_quick(emit: Emit) -> None:
-    """Measures everything once, in about a minute and a half; too little for the last percent of anything."""
+    """Run a short version (about 90 seconds), with too few samples for a meaningful p99."""
     run(emit, QUICK)
 
 

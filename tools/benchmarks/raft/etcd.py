@@ -1,8 +1,8 @@
-"""Three etcd members on loopback, as the peer of the Raft benchmark: default settings, except for the addresses.
+"""Three etcd members on loopback, the peer in the Raft benchmark. All settings except addresses are defaults.
 
-etcd comes from Debian's package (3.4.23, the version that this project measured itself against before). Its API is
-spoken through grpc.aio, with the handful of messages declared here: client language, library and concurrency are then
-those of our own side. Field numbers are those of etcd's rpc.proto.
+etcd comes from Debian's package (3.4.23, the version used in this project's earlier measurements). The client uses
+grpc.aio and the few messages declared here, so its language, library and concurrency match our side. Field numbers come
+from etcd's rpc.proto.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tools.dev.debian_package import Package
 
 ETCD = Package("etcd", "etcd-server", "3.4.23", "bookworm", program="etcd", version_argument="--version")
 TXN_PUTS_MAX = 128
-"""etcd's own default limit of operations in one transaction."""
+"""etcd's default limit on operations per transaction."""
 KEYS = 1_000
 STATUS_TIMEOUT_S = 2.0
 
@@ -42,7 +42,7 @@ _MESSAGES: dict[str, tuple[tuple[str, int, int | str, bool], ...]] = {
         ("raft_applied_index", 7, _FIELD.TYPE_UINT64, False),
     ),
 }
-"""Name, number, type (or message) and whether it is repeated, of the fields that are used."""
+"""The fields in use, as (name, number, type or message name, is repeated)."""
 
 
 def _message_classes() -> dict[str, Any]:
@@ -67,7 +67,7 @@ _CLASSES = _message_classes()
 
 
 class _Process(Daemon):
-    """One etcd; Daemon's methods start and end it."""
+    """An etcd process, started and stopped through Daemon."""
 
     def __init__(self, member_id: str, arguments: list[str], log: Path) -> None:
         super().__init__("etcd", member_id, log, log)
@@ -95,12 +95,12 @@ class EtcdMember:
         )
 
     async def write(self, number: int, timeout_s: float) -> None:
-        """Commits one put of 32 bytes."""
+        """Commit one 32-byte put."""
         value = f"{number:032d}".encode()
         await self._put(_CLASSES["PutRequest"](key=f"bench/{number % KEYS}".encode(), value=value), timeout=timeout_s)
 
     async def write_many(self, number: int, timeout_s: float) -> int:
-        """Commits as many puts in one transaction as etcd takes; how many that are."""
+        """Commit the largest transaction of puts that etcd allows, and return the number of puts."""
         put, operation = _CLASSES["PutRequest"], _CLASSES["RequestOp"]
         value = f"{number:032d}".encode()
         operations = [
@@ -110,17 +110,17 @@ class EtcdMember:
         return TXN_PUTS_MAX
 
     async def raft_position(self) -> tuple[bool, int]:
-        """Whether it leads, and the index up to which it has applied the log."""
+        """Return whether the member is the leader, and its applied index."""
         status = await self._status(_CLASSES["StatusRequest"](), timeout=STATUS_TIMEOUT_S)
         return status.leader == status.header.member_id, status.raft_applied_index if status.leader else 0
 
     async def close(self) -> None:
-        """Ends the connection."""
+        """Close the connection."""
         await self._channel.close()
 
 
 class EtcdCluster:
-    """The members of one directory. Raises PackageError when etcd cannot be had."""
+    """An etcd cluster in one directory. Raises PackageError if etcd is unavailable."""
 
     name = "etcd"
 
@@ -148,18 +148,18 @@ class EtcdCluster:
             self._processes[member_id] = _Process(member_id, arguments, directory / f"{member_id}.log")
 
     def process(self, member_id: str) -> Daemon:
-        """A member's process."""
+        """Return a member's process."""
         return self._processes[member_id]
 
     async def connect(self, member_id: str) -> EtcdMember:
-        """A new connection."""
+        """Open a new connection."""
         return EtcdMember(self.addresses[member_id])
 
     async def prepare(self, writer: Writer) -> None:
-        """Nothing: keys need no making."""
+        """Do nothing, since etcd keys need no setup."""
         await asyncio.sleep(0)
 
     def close(self) -> None:
-        """Ends everything, at once."""
+        """Kill all members."""
         for process in self._processes.values():
             process.kill()

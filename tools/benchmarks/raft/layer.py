@@ -1,7 +1,8 @@
-"""RaftNode by itself: three of them in three processes, and clients on the event loop of one.
+"""RaftNode in isolation: three nodes in three processes, with clients on one node's event loop.
 
-`python -m tools.benchmarks.raft.layer DIRECTORY ID` runs one node over the real machine and takes orders as JSON lines:
-{"clients": N, "seconds": S} or {"latencies": N}. It answers each with one line, and before the first with who leads.
+`python -m tools.benchmarks.raft.layer DIRECTORY ID` runs one node with the real state machine. It first prints whether
+it is the leader, then answers each JSON request line with one JSON line. A request's "do" field is "prepare", "load"
+(with "clients" and "seconds") or "latencies" (with "count").
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ READY_TIMEOUT_S = 30.0
 ORDER_TIMEOUT_S = 300.0
 
 
-# The process of one node
+# Node process
 
 
 class _Node:
@@ -51,7 +52,7 @@ class _Node:
         self._number = 0
 
     async def _write(self) -> None:
-        """Commits what OurMember.write has committed."""
+        """Commit the same command as OurMember.write."""
         self._number += 1
         job = tables.JOBS.of(self.raft.state)[job_id(self._number)]
         change = command_pb2.SetJobPaused(job_id=job.id, paused=not job.paused)
@@ -61,14 +62,14 @@ class _Node:
         assert result.HasField("applied"), result
 
     async def prepare(self) -> dict[str, Any]:
-        """Makes the jobs that the commands are about."""
+        """Create the jobs that the commands modify."""
         applies = [command_pb2.ApplyJob(spec=job_spec(number)) for number in range(JOBS)]
         batch = command_pb2.Batch(commands=[command_pb2.Command(apply_job=apply) for apply in applies])
         result = await self.raft.propose(command_pb2.Command(batch=batch))
         return {"done": len(result.applied.results)}
 
     async def load(self, clients: int, seconds: float) -> dict[str, Any]:
-        """So many clients for so long."""
+        """Run `clients` concurrent writers for `seconds`. Return the throughput and CPU time per commit."""
         end_s = time.perf_counter() + seconds
         before = self._number
 
@@ -82,7 +83,7 @@ class _Node:
         return {"per_s": done / spent_s, "cpu_us": (time.process_time() - cpu_s) / done * 1e6}
 
     async def latencies(self, count: int) -> dict[str, Any]:
-        """Of one client."""
+        """Measure the latencies of `count` sequential writes."""
         taken = []
         for _ in range(count):
             begun_s = time.perf_counter()
@@ -121,11 +122,11 @@ def _say(answer: dict[str, Any]) -> None:
     sys.stdout.flush()
 
 
-# The side that measures
+# Benchmark driver
 
 
 async def measure(emit: Emit, directory: Path, latencies: int, load_s: float) -> None:
-    """Emits `commit_ms` and `commits_per_s` of this layer."""
+    """Emit `commit_ms`, `commits_per_s` and `leader_cpu_us` for the Raft layer."""
     ids = ("m1", "m2", "m3")
     ports = free_ports(len(ids))
     peers = {id: f"127.0.0.1:{port}" for id, port in zip(ids, ports, strict=True)}

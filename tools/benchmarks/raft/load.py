@@ -1,7 +1,7 @@
-"""The load of the Raft benchmark, the same for every system: what is sent, how fast, and what is counted.
+"""The Raft benchmark's load generator, shared by all systems.
 
-All of it runs on one event loop in this process, with one gRPC channel per member. Writes that a fault may swallow are
-sent on a timetable, whatever became of those before, so that one that hangs hides nothing.
+It runs on one event loop in this process, with one gRPC channel per member. During faults, writes are sent at a fixed
+rate without waiting for earlier ones, so that a hanging write cannot hide a recovery.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ FAILOVER_TIMEOUT_S = 30.0
 READY_TIMEOUT_S = 60.0
 POLL_S = 0.005
 QUIET_AFTER_S = 0.5
-"""How long after the end of a leader that was stopped its successor is still watched."""
+"""How long to keep observing the successor after a stopped leader exits."""
 WARM_UP_S = 1.0
 
 
@@ -31,16 +31,16 @@ class Writer(Protocol):
     """A client's connection to one member."""
 
     async def write(self, number: int, timeout_s: float) -> None:
-        """Commits one small command; `number` makes it differ from others. Raises AioRpcError."""
+        """Commit one small command, made distinct by `number`. Raises AioRpcError."""
 
     async def write_many(self, number: int, timeout_s: float) -> int:
-        """Commits many in one call; how many."""
+        """Commit many commands in one call and return their count."""
 
     async def raft_position(self) -> tuple[bool, int]:
-        """Whether the member leads, and its applied index; 0 while it knows no leader. Raises AioRpcError."""
+        """Return whether the member leads, and its applied index (0 if it knows no leader). Raises AioRpcError."""
 
     async def close(self) -> None:
-        """Ends the connection."""
+        """Close the connection."""
 
 
 class System(Protocol):
@@ -53,16 +53,16 @@ class System(Protocol):
     def process(self, member_id: str) -> Daemon: ...
 
     async def connect(self, member_id: str) -> Writer:
-        """A new connection to a member that listens."""
+        """Open a new connection to a listening member."""
 
     async def prepare(self, writer: Writer) -> None:
-        """Makes what the writes are about."""
+        """Create the objects that the writes modify."""
 
     def close(self) -> None: ...
 
 
 class Load:
-    """Clients of one system. An async context manager: the system runs inside it."""
+    """The clients of one system. The system runs for the duration of this async context manager."""
 
     def __init__(self, system: System) -> None:
         self.system = system
@@ -89,7 +89,7 @@ class Load:
     # Members
 
     async def reconnect(self, member_id: str) -> None:
-        """Waits until the member takes connections, and makes a new one: an old one may be pausing between attempts."""
+        """Wait until the member listens, then open a new connection, since the old one may be in backoff."""
         if member_id in self._writers:
             await self._writers.pop(member_id).close()
         host, _, port = self.system.addresses[member_id].rpartition(":")
@@ -107,7 +107,7 @@ class Load:
         self._writers[member_id] = await self.system.connect(member_id)
 
     async def leader(self) -> str:
-        """Id of the member that leads; waits for one."""
+        """Wait for a leader and return its ID."""
         give_up_at_s = time.monotonic() + READY_TIMEOUT_S
         while time.monotonic() < give_up_at_s:
             for member_id, writer in list(self._writers.items()):
@@ -121,14 +121,14 @@ class Load:
         raise RuntimeError(f"no member of {self.system.name} leads within {READY_TIMEOUT_S:g} s")
 
     async def applied_index(self, member_id: str) -> int:
-        """Index up to which the member has applied; 0 while it does not answer or knows no leader."""
+        """Return the member's applied index, or 0 if it is unreachable or knows no leader."""
         try:
             return (await self._writers[member_id].raft_position())[1]
         except grpc.aio.AioRpcError:
             return 0
 
     async def wait_applied(self, member_id: str, index: int) -> None:
-        """Waits until the member has applied up to `index`."""
+        """Wait until the member has applied the log up to `index`."""
         give_up_at_s = time.monotonic() + READY_TIMEOUT_S
         while await self.applied_index(member_id) < index:
             if time.monotonic() > give_up_at_s:
@@ -136,12 +136,12 @@ class Load:
             await asyncio.sleep(POLL_S)
 
     async def follower(self) -> str:
-        """Id of a member that does not lead."""
+        """Return the ID of a follower."""
         leader = await self.leader()
         return next(member_id for member_id in self.system.ids if member_id != leader)
 
     async def bring_back(self, member_id: str) -> float:
-        """Starts a member and waits until it has applied what its leader has; seconds that this took."""
+        """Start a member and return the seconds it takes to reach the leader's applied index."""
         leader_index = await self.applied_index(await self.leader())
         begun_s = time.perf_counter()
         self.system.process(member_id).start()
@@ -156,7 +156,7 @@ class Load:
         return self._number
 
     async def latencies_ms(self, member_id: str, count: int) -> list[float]:
-        """Of one client that writes through the member, one write after the other."""
+        """Measure the latencies of sequential writes through the member."""
         writer, taken = self._writers[member_id], []
         for turn in range(count + count // 10):
             begun_s = time.perf_counter()
@@ -166,7 +166,7 @@ class Load:
         return taken
 
     async def commits_per_s(self, member_id: str, clients: int, seconds: float, *, library: bool = False) -> float:
-        """With so many clients at work through the member."""
+        """Measure throughput with `clients` concurrent writers through the member."""
         writer = self._writers[member_id]
         write = getattr(writer, "write_with_library", writer.write) if library else writer.write
 
@@ -177,12 +177,12 @@ class Load:
         return await _rate(one, clients, seconds)
 
     async def batched_per_s(self, member_id: str, clients: int, seconds: float) -> float:
-        """Commands per second, as many in one call as the system takes."""
+        """Measure commands per second, using the largest batches that the system accepts."""
         writer = self._writers[member_id]
         return await _rate(lambda: writer.write_many(self._next(), WRITE_TIMEOUT_S), clients, seconds)
 
     async def fill(self, member_id: str, clients: int, count: int) -> None:
-        """Commits `count` commands."""
+        """Commit `count` commands."""
         writer, until = self._writers[member_id], self._number + count
 
         async def client() -> None:
@@ -194,11 +194,11 @@ class Load:
     # Faults
 
     async def failover_s(self) -> float:
-        """From kill -9 of the leader to the next acknowledged write; then everybody is back."""
+        """Measure the time from kill -9 of the leader to the next acknowledged write, then restart the member."""
         leader = await self.leader()
         survivors = [member_id for member_id in self.system.ids if member_id != leader]
         begun_s = time.perf_counter()
-        # Returns once the process is gone, so nothing that is sent from now on can be acknowledged by it.
+        # kill() waits for the process to exit, so the old leader cannot acknowledge any later write.
         self.system.process(leader).kill()
         attempts = _Attempts(self, survivors)
         try:
@@ -210,7 +210,7 @@ class Load:
         return acknowledged_s - begun_s
 
     async def clean_stop_s(self) -> tuple[float, float]:
-        """Around SIGTERM of the leader: the longest time without an acknowledged write, and the process' end."""
+        """SIGTERM the leader. Return the longest gap between acknowledged writes and the time until it exits."""
         leader = await self.leader()
         process = self.system.process(leader)
         attempts = _Attempts(self, [member_id for member_id in self.system.ids if member_id != leader])
@@ -232,7 +232,7 @@ class Load:
         return gap_s, ended_s - begun_s
 
     async def attempt(self, member_id: str) -> bool:
-        """One write; whether it was acknowledged."""
+        """Send one write and return whether it was acknowledged."""
         try:
             await self._writers[member_id].write(self._next(), ATTEMPT_TIMEOUT_S)
         except grpc.aio.AioRpcError:
@@ -241,7 +241,7 @@ class Load:
 
 
 class _Attempts:
-    """Writes on a timetable, through the members in turn, until it is stopped."""
+    """Sends writes at a fixed rate, round-robin over the members, until stopped."""
 
     def __init__(self, load: Load, member_ids: Sequence[str]) -> None:
         self.acknowledged: list[float] = []
@@ -267,7 +267,7 @@ class _Attempts:
             self._news.set()
 
     async def first(self, since_s: float = 0.0) -> float:
-        """When the first write after `since_s` was acknowledged; waits for it."""
+        """Wait for the first write acknowledged after `since_s` and return the time of the ack."""
         while True:
             for acknowledged_s in self.acknowledged:
                 if acknowledged_s >= since_s:
@@ -276,7 +276,7 @@ class _Attempts:
             await self._news.wait()
 
     async def stop(self) -> None:
-        """Ends what is on its way."""
+        """Stop sending and cancel the writes in flight."""
         tasks = [self._sender, *self._running]
         for task in tasks:
             task.cancel()
@@ -284,7 +284,7 @@ class _Attempts:
 
 
 async def _rate(do: Callable[[], Awaitable[int]], clients: int, seconds: float) -> float:
-    """What `do` says that it did, per second, between the end of the warming up and the end."""
+    """Call `do` from concurrent clients and return the sum of its results per second, excluding the warm-up."""
     begin_s = time.perf_counter() + min(WARM_UP_S, seconds / 4)
     end_s = begin_s + seconds
     done = 0

@@ -1,8 +1,8 @@
-"""Our side of the Raft benchmark: three `coordinator` processes, and the cheapest call that really changes something.
+"""Our side of the Raft benchmark: three `coordinator` processes and the cheapest call that changes state.
 
-That is CronService.SetJobPaused: it passes the interceptors and the servicer, is committed and applied, changes the
-state, adds a line to the event log, is remembered under its request id, and wakes the leader's controllers. Each number
-stands for one of a thousand jobs that are due once a year, paused and resumed in turns.
+That call is CronService.SetJobPaused. It passes through the interceptors and the servicer, is committed and applied,
+appends to the event log, is recorded under its request ID, and wakes the leader's controllers. Each write number maps
+to one of 1,000 yearly jobs, which are alternately paused and resumed.
 """
 
 from __future__ import annotations
@@ -24,24 +24,24 @@ from tools.benchmarks.raft.load import POLL_S, READY_TIMEOUT_S, Writer
 from tools.benchmarks.result import OURS
 
 JOBS = 1_000
-"""As many as etcd's keys. An ApplyJobs changes all of them."""
+"""Matches the number of etcd keys. One ApplyJobs call changes all of them."""
 STATUS_TIMEOUT_S = 2.0
 
 
 def job_spec(number: int, description: str = "") -> types_pb2.CronJobSpec:
-    """The definition of a job that does not run."""
+    """Build a job that is due only once a year, so that it does not run during the benchmark."""
     return job_spec_to_proto(
         CronJobSpec(id=job_id(number), schedule="0 0 1 1 *", command=("true",), description=description)
     )
 
 
 def job_id(number: int) -> str:
-    """Name of the job that a number stands for."""
+    """Return the ID of the job that a write number maps to."""
     return f"bench-{number % JOBS}"
 
 
 def is_pause(number: int) -> bool:
-    """Every write changes its job: the first round over all jobs pauses, the next one resumes."""
+    """Return whether this write pauses its job. Rounds alternate, so every write changes state."""
     return number // JOBS % 2 == 0
 
 
@@ -58,7 +58,7 @@ class OurMember:
         self._cluster = link.cluster
 
     async def write(self, number: int, timeout_s: float) -> None:
-        """Pauses or resumes a job."""
+        """Pause or resume a job."""
         await self._cron.SetJobPaused(_pause_request(number), timeout=timeout_s)
 
     async def write_with_library(self, number: int, timeout_s: float) -> None:
@@ -68,7 +68,7 @@ class OurMember:
         )
 
     async def write_many(self, number: int, timeout_s: float) -> int:
-        """Changes the definition of all jobs in one call."""
+        """Update the definitions of all jobs in one call."""
         request = cron_pb2.ApplyJobsRequest(
             jobs=[job_spec(job, f"version {number}") for job in range(JOBS)], request_id=uuid.uuid4().hex
         )
@@ -76,18 +76,18 @@ class OurMember:
         return len(response.created) + len(response.changed)
 
     async def raft_position(self) -> tuple[bool, int]:
-        """Whether it leads, and the index up to which it has applied the log."""
+        """Return whether the master is the leader, and its applied index."""
         response = await self._cluster.GetMaster(cluster_pb2.GetMasterRequest(), timeout=STATUS_TIMEOUT_S)
         master = response.master
         return master.role == "leader", master.applied_index if master.leader_id else 0
 
     async def close(self) -> None:
-        """Ends the connection."""
+        """Close the connection."""
         await self._masters.close()
 
 
 class OurCluster:
-    """Three masters of one directory."""
+    """Three masters in one directory."""
 
     name = OURS
 
@@ -97,11 +97,11 @@ class OurCluster:
         self.addresses = {master.id: master.grpc_address for master in self._cluster.config.masters}
 
     def process(self, member_id: str) -> Daemon:
-        """A master's process."""
+        """Return a master's process."""
         return self._cluster.process(member_id)
 
     async def connect(self, member_id: str) -> OurMember:
-        """A new connection."""
+        """Open a new connection."""
         give_up_at_s = time.monotonic() + READY_TIMEOUT_S
         while True:
             address, credentials = self.addresses[member_id], self._cluster.credentials()
@@ -109,16 +109,16 @@ class OurCluster:
             try:
                 return OurMember(masters, await masters.connect(address, READY_TIMEOUT_S))
             except Unreachable:
-                # Before gRPC listens, a starting master probes its port for a moment.
+                # A starting master briefly probes its port before gRPC listens on it.
                 await masters.close()
                 if time.monotonic() > give_up_at_s:
                     raise
                 await asyncio.sleep(POLL_S)
 
     async def prepare(self, writer: Writer) -> None:
-        """Makes the jobs; the leader has founded the cluster by then."""
+        """Create the jobs. The leader has bootstrapped the cluster by this point."""
         await writer.write_many(0, READY_TIMEOUT_S)
 
     def close(self) -> None:
-        """Ends everything, at once."""
+        """Kill all masters."""
         self._cluster.close()

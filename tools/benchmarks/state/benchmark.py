@@ -1,14 +1,14 @@
-"""Users' state beside Redis Cluster: single puts and gets of one client and of 64, and batches.
+"""User state compared with Redis Cluster: single puts and gets from 1 and 64 clients, and batches.
 
-- `put_ms`, `get_ms`: each call of one client after the other, and of 64 at once; values of 200 bytes.
-- `puts_per_s`, `gets_per_s`: the same, and with `call batch` 500 operations in one call (a pipeline there).
-- `overload_*`: ours alone, with far more puts than it can take; see overload.py.
-- With `shards`: ours alone at 64 and 1,024 shards. `idle_cpu_percent` (of one core) and `cpu_ms_per_put` are summed
+- `put_ms`, `get_ms`: call latency with one client and with 64 concurrent clients. Values are 200 bytes.
+- `puts_per_s`, `gets_per_s`: throughput of the same runs. `call batch` sends 500 operations per call (Redis: pipeline).
+- `overload_*`: ours only, with far more puts than the cluster can serve; see overload.py.
+- With `shards`: ours only, at 64 and 1,024 shards. `idle_cpu_percent` (of one core) and `cpu_ms_per_put` are summed
   over the three workers; `memory_mib` is the largest worker's resident memory after the load.
 
-Ours is durable: acknowledged means synced on two workers' disks. `redis` acknowledges from the memory of one process;
-`redis-durable` syncs its log at every write and waits for the replica, which is the like of ours. Ours speaks mutual
-TLS, Redis plain text. Clients run in this process and share the machine with the servers.
+We acknowledge a write once it is synced to two workers' disks. `redis` acknowledges from one process's memory.
+`redis-durable` syncs its log on every write and waits for the replica, which is comparable to ours. We use mutual TLS;
+Redis uses plaintext. Clients run in this process and share the machine with the servers.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from tools.dev.debian_package import PackageError
 
 @dataclass(frozen=True, slots=True)
 class Size:
-    """How much is measured."""
+    """Workload size."""
 
     numbers: int = 20_000
     load_s: float = 8.0
@@ -50,7 +50,7 @@ START_TIMEOUT_S = 180.0
 
 
 def run(emit: Emit, size: Size | None = None) -> None:
-    """Measures everything; about five minutes."""
+    """Run the full benchmark (about five minutes)."""
     size = size or Size()
     makers: list[Callable[[Path], System]] = [OurSystem, RedisSystem, partial(RedisSystem, is_durable=True)]
     for make in makers:
@@ -115,7 +115,7 @@ async def _measure_workers(emit: Emit, system: OurSystem, size: Size, params: Pa
 
 
 def run_quick(emit: Emit) -> None:
-    """Measures everything once, in about a minute; too little for the last percent of anything."""
+    """Run a short version (about a minute), with too few samples for a meaningful p99."""
     run(emit, QUICK)
 
 
@@ -163,7 +163,7 @@ async def _measure_batches(emit: Emit, name: str, store: Store, ledger: Ledger, 
     params: Params = {"clients": clients, "call": "batch"}
     for what, work in (("put", put), ("get", get)):
         if what == "get" and "durable" in name:
-            continue  # Reads do not know of it.
+            continue  # Durability does not affect reads.
         rate, taken_ms = await closed_loop(work, clients, size.load_s, size.warm_up_s)
         emit(name, f"{what}s_per_s", rate, "1/s", params)
         emit_quantiles(emit, name, f"{what}_ms", "ms", params, taken_ms)

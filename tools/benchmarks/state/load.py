@@ -1,10 +1,10 @@
-"""The load of the benchmarks of users' state, the same for every system, and the ledger that finds what was lost.
+"""The load generator shared by the user state benchmarks, and the ledger that detects lost writes.
 
-A value begins with a counter. Two writes to one number are never on their way at once, so whoever reads it afterwards
-must find the counter of the last acknowledged write, or a later one whose outcome nobody learnt.
+Each value starts with a counter. Two writes to the same number are never in flight together, so a later read must
+return the counter of the last acknowledged write, or of a later write whose outcome is unknown.
 
-Writes that a fault may swallow are sent on a timetable, whatever became of those before: one that hangs hides nothing,
-and latencies count from the time at which a write was due.
+During faults, writes are sent at a fixed rate without waiting for earlier ones, so that a hanging write hides nothing.
+Latency is measured from the time a write was due.
 """
 
 from __future__ import annotations
@@ -30,30 +30,30 @@ Item = TypeVar("Item")
 
 
 def value_of(counter: int) -> bytes:
-    """The value of the write with this counter."""
+    """Build the value for the write with this counter."""
     return f"{counter:0{COUNTER_BYTES}d}".encode() + PADDING
 
 
 def counter_of(value: bytes) -> int:
-    """The counter of a value."""
+    """Extract the counter from a value."""
     return int(value[:COUNTER_BYTES])
 
 
 @dataclass(slots=True)
 class Ledger:
-    """What was acknowledged."""
+    """A record of acknowledged writes."""
 
     acknowledged: dict[int, int] = field(default_factory=dict)
     """Counter of the latest acknowledged write, by number."""
     counter: int = 0
 
     def next(self) -> int:
-        """The counter of a new write."""
+        """Return the counter for a new write."""
         self.counter += 1
         return self.counter
 
     def lost(self, found: dict[int, bytes | None]) -> int:
-        """How many acknowledged writes are not in what was found: their number has an older value, or none."""
+        """Count the acknowledged writes for which `found` has an older value or none."""
         lost = 0
         for number, counter in self.acknowledged.items():
             value = found.get(number)
@@ -63,21 +63,21 @@ class Ledger:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """One write that ended."""
+    """A finished write."""
 
     due_s: float
     ended_s: float
     problem: str = ""
-    """Why it was not acknowledged; empty when it was."""
+    """The error message, or empty if the write was acknowledged."""
 
     @property
     def latency_ms(self) -> float:
-        """From when it was due."""
+        """Latency measured from the due time."""
         return (self.ended_s - self.due_s) * 1_000
 
 
 class Timetable:
-    """Writes at a steady rate (0: none), over all numbers in a random order; an async context manager."""
+    """An async context manager that writes all numbers in random order at a fixed rate (0 disables writes)."""
 
     def __init__(self, store: Store, ledger: Ledger, numbers: int, per_s: float) -> None:
         self.outcomes: list[Outcome] = []
@@ -94,14 +94,14 @@ class Timetable:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """Waits for what is on its way: it counts too."""
+        """Stop sending and wait for the writes in flight, which also count."""
         if self._sender is not None:
             self._sender.cancel()
             await asyncio.gather(self._sender, return_exceptions=True)
         await asyncio.gather(*self._running.values())
 
     def between(self, begin_s: float, end_s: float) -> list[Outcome]:
-        """The writes that were due in this time."""
+        """Return the writes that were due in this interval."""
         return [outcome for outcome in self.outcomes if begin_s <= outcome.due_s <= end_s]
 
     async def _send(self) -> None:
@@ -126,7 +126,7 @@ class Timetable:
 
 
 async def fill(store: Store, ledger: Ledger, numbers: int) -> None:
-    """Writes every number once."""
+    """Write every number once."""
 
     async def write(part: Sequence[int]) -> None:
         values = [(number, ledger.next()) for number in part]
@@ -137,7 +137,7 @@ async def fill(store: Store, ledger: Ledger, numbers: int) -> None:
 
 
 async def read_all(store: Store, numbers: int) -> dict[int, bytes | None]:
-    """What every number has now."""
+    """Read the current value of every number."""
     found: dict[int, bytes | None] = {}
 
     async def read(part: Sequence[int]) -> None:
@@ -155,7 +155,7 @@ async def read_all(store: Store, numbers: int) -> dict[int, bytes | None]:
 
 
 def batches(items: Sequence[Item]) -> Iterator[Sequence[Item]]:
-    """The items in parts of a batch's size."""
+    """Split the items into batches of BATCH."""
     for first in range(0, len(items), BATCH):
         yield items[first : first + BATCH]
 
@@ -171,9 +171,9 @@ async def _side_by_side(work: Callable[[Sequence[int]], Awaitable[None]], parts:
 async def closed_loop(
     work: Callable[[], Awaitable[int]], clients: int, seconds: float, warm_up_s: float
 ) -> tuple[float, list[float]]:
-    """So many clients, each asking again as soon as it is answered: what was done per second, and every call's ms.
+    """Run closed-loop clients. Return the operations per second and each call's latency in ms.
 
-    Calls count that lie within the time; it is doubled for as long as there is none.
+    Only calls that fall entirely within the window count. If there are none, repeat with a window twice as long.
     """
     begin_s = time.perf_counter() + warm_up_s
     end_s = begin_s + seconds

@@ -1,10 +1,10 @@
-"""Redis Cluster on loopback, as the peer of the benchmarks of users' state: three masters, each with one replica.
+"""Redis Cluster on loopback, the peer in the user state benchmarks: three masters with one replica each.
 
-Redis 7.0 comes from Debian's packages, `redis-cli --cluster` makes the cluster and moves its slots, and the client is
-redis-py with hiredis. Settings are Redis's own, except for addresses, and `cluster-node-timeout` where a benchmark says
-so. By default a write is acknowledged by one process, from its memory; a DURABLE cluster writes its log through to the
-disk (`appendfsync always`), and its clients wait until the replica has the write (`WAIT 1`), which is the nearest that
-Redis 7.0 has to a write on two disks.
+Redis 7.0 comes from Debian's packages. `redis-cli --cluster` creates the cluster and moves slots, and the client is
+redis-py with hiredis. Settings are the defaults, except for addresses and, in some benchmarks, `cluster-node-timeout`.
+
+By default, one process acknowledges a write from memory. A durable cluster syncs its log (`appendfsync always`), and
+its clients wait for the replica (`WAIT 1`). That is the closest Redis 7.0 gets to a write on two disks.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ CLI_TIMEOUT_S = 600.0
 CALL_S = 10.0
 WAIT_MS = 10_000
 ATTEMPT_TIMEOUT_S = 0.5
-# The last one is redis-py's: a connection that is closed while another task opens it.
+# redis-py raises AttributeError when a connection is closed while another task is opening it.
 FAILURES = (
     RedisError,
     RedisClusterException,
@@ -62,7 +62,7 @@ FAILURES = (
 
 
 def redis_key(number: int) -> str:
-    """The key of a number: user and key, as on our side."""
+    """Return the Redis key for a number, built from the same user and key as on our side."""
     return f"{user_of(number)}/{key_of(number)}"
 
 
@@ -73,20 +73,20 @@ def bus_ports(count: int) -> list[int]:
         found += [port for port in free_ports(count) if port + BUS_PORT_OFFSET <= LAST and port not in found]
         if len(found) >= count:
             return found[:count]
-    # The system gives ports from a range of its own; where all of that is too high, any below will do.
+    # If all allocated ports are too high, fall back to fixed lower ones.
     return list(itertools.islice(itertools.count(20_000), count))
 
 
 class RedisProcess(Daemon):
-    """One redis-server; Daemon's methods start and end it."""
+    """A redis-server process, started and stopped through Daemon."""
 
     def __init__(self, program: Path, port: int, folder: Path, options: Mapping[str, object]) -> None:
-        """Its data go to `folder`, its log beside that; `options` are what differs from Redis's own settings."""
+        """Keep the data in `folder` and the log next to it. `options` override Redis's defaults."""
         log = folder.with_suffix(".log")
         super().__init__("redis-server", str(port), log, log)
         folder.mkdir(parents=True)
         own = {"port": port, "bind": "127.0.0.1", "dir": folder}
-        # `env` gives way to the program, so signals reach that.
+        # `env` execs the program, so signals reach it directly.
         variables = [f"{name}={value}" for name, value in REDIS.environment.items()]
         self._arguments = ["env", *variables, str(program)]
         for option, value in {**own, **options}.items():
@@ -98,7 +98,7 @@ class RedisProcess(Daemon):
 
 
 class RedisStore:
-    """redis-py's client of a cluster."""
+    """A store backed by redis-py's cluster client."""
 
     def __init__(self, port: int) -> None:
         self._client: Any = AsyncRedisCluster(host="127.0.0.1", port=port, socket_timeout=CALL_S)
@@ -136,10 +136,10 @@ class RedisStore:
 
 
 class DurableStore:
-    """A client that has every write confirmed by a replica. It knows each slot's master and expects no change."""
+    """A client that waits for a replica to confirm each write. It assumes that slots never change masters."""
 
     def __init__(self, masters: Sequence[tuple[int, range]]) -> None:
-        """Ports of masters and the slots that each has."""
+        """Connect to `masters`, given as (port, slots) pairs."""
         self._by_slot: dict[int, int] = {slot: port for port, slots in masters for slot in slots}
         self._clients: dict[int, Any] = {
             port: AsyncRedis(host="127.0.0.1", port=port, socket_timeout=CALL_S) for port, _ in masters
@@ -152,7 +152,7 @@ class DurableStore:
         await self._write(self._client(number), [(number, value)])
 
     async def _write(self, client: Any, values: Sequence[tuple[int, bytes]]) -> None:
-        """WAIT speaks of what its own connection wrote before, so both go down one."""
+        """Send the writes and WAIT on one connection, because WAIT covers only its own connection's writes."""
         try:
             pipeline = client.pipeline(transaction=False)
             for number, value in values:
@@ -175,7 +175,7 @@ class DurableStore:
         await asyncio.gather(*(self._write(self._clients[port], part) for port, part in parts.items()))
 
     async def get_many(self, numbers: Sequence[int]) -> list[bytes | None]:
-        """One after the other: reads are the same as those of the other store, which is the one to be measured."""
+        """Read sequentially. Batched reads are measured only with RedisStore, since durability does not affect them."""
         return [await self.get(number) for number in numbers]
 
     async def close(self) -> None:
@@ -183,7 +183,7 @@ class DurableStore:
 
 
 class RedisSystem:
-    """The processes of one cluster. Raises PackageError when Redis cannot be had."""
+    """The processes of one Redis Cluster. Raises PackageError if Redis is unavailable."""
 
     def __init__(self, directory: Path, *, node_timeout_ms: int = 15_000, is_durable: bool = False) -> None:
         self._program = debian_package.install(REDIS)
@@ -211,7 +211,7 @@ class RedisSystem:
         self.wait_whole()
 
     def run_cli(self, *arguments: str) -> str:
-        """What redis-cli says. Raises RuntimeError when it fails."""
+        """Run redis-cli and return its output. Raises RuntimeError if it fails."""
         variables = [f"{name}={value}" for name, value in REDIS.environment.items()]
         done = subprocess.run(
             ["env", *variables, str(self._cli), *arguments],
@@ -227,16 +227,16 @@ class RedisSystem:
         return done.stdout
 
     def _ask(self, port: int, *command: str | int) -> Any:
-        """An answer of one process; None when there is none."""
+        """Send a command to one process and return the reply, or None on failure."""
         try:
             with Redis(host="127.0.0.1", port=port, socket_timeout=CALL_S) as client:
-                client.response_callbacks.clear()  # Which would take the texts apart.
+                client.response_callbacks.clear()  # The callbacks would parse the raw replies.
                 return client.execute_command(*command)
         except FAILURES:
             return None
 
     def wait_whole(self) -> None:
-        """Waits until every process says that all is well, and every replica follows its master."""
+        """Wait until every process reports a healthy cluster and every replica is connected to its master."""
 
         def is_whole() -> bool:
             for port in self.ports:
@@ -257,7 +257,7 @@ class RedisSystem:
         raise WaitTimeout("no process of Redis Cluster answers")
 
     def masters(self) -> list[ClusterNode]:
-        """Those that hold slots."""
+        """Return the masters that hold slots."""
         return [node for node in parse_nodes(self._nodes()) if "master" in node.flags and node.slots]
 
     def store(self) -> Store:
@@ -270,7 +270,7 @@ class RedisSystem:
             process.kill()
 
     def keys(self) -> dict[int, int]:
-        """Keys of each master, by port."""
+        """Return each master's key count, by port."""
         return {node.port: int(self._ask(node.port, "DBSIZE")) for node in self.masters()}
 
     # Faults
@@ -289,7 +289,7 @@ class RedisSystem:
         self._processes[int(victim)].kill()
 
     async def first_write(self, store: Store, number: int, value: bytes) -> None:
-        """Asks all survivors in turn, every ten milliseconds: no client finds the new master sooner."""
+        """Try each survivor every 10 ms until one accepts the write. No client could find the new master sooner."""
         ports = [port for port in self.ports if self._processes[port].process_id is not None]
         clients: list[Any] = [
             AsyncRedis(host="127.0.0.1", port=port, socket_timeout=ATTEMPT_TIMEOUT_S) for port in ports
@@ -331,7 +331,7 @@ def _slots(text: str) -> range:
 
 
 def parse_nodes(text: str) -> list[ClusterNode]:
-    """The answer to CLUSTER NODES."""
+    """Parse the reply to CLUSTER NODES."""
     return [ClusterNode(line) for line in text.splitlines() if line.strip()]
 
 

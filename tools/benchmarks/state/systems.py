@@ -1,7 +1,7 @@
-"""What the benchmarks of users' state ask of a system, and our side of it: masters and workers as real processes.
+"""The interfaces that the user state benchmarks need, and our implementation with real master and worker processes.
 
-A system holds numbered values. Ours keeps ten of them per user; the peer has a key for each. Our side is asked with the
-Python client that everybody uses, over mutual TLS, at default settings: an acknowledged write is on two disks.
+A system stores numbered values. We store ten per user; the peer has one key per value. Our side uses the regular Python
+client with mutual TLS and default settings, so an acknowledged write is on two disks.
 """
 
 from __future__ import annotations
@@ -25,78 +25,78 @@ ATTEMPT_EVERY_S = 0.01
 
 
 class NotAcknowledged(Exception):
-    """A request failed, for its client: what became of it is not known."""
+    """The client saw a request fail. Whether it took effect is unknown."""
 
 
 class Store(Protocol):
     """A client's connection to a system."""
 
     async def put(self, number: int, value: bytes) -> None:
-        """Stores one value. Raises NotAcknowledged."""
+        """Store one value. Raises NotAcknowledged."""
 
     async def get(self, number: int) -> bytes | None:
-        """Reads one value. Raises NotAcknowledged."""
+        """Read one value. Raises NotAcknowledged."""
 
     async def put_many(self, values: Sequence[tuple[int, bytes]]) -> None:
-        """Stores many in one call of the client. Raises NotAcknowledged."""
+        """Store many values in one client call. Raises NotAcknowledged."""
 
     async def get_many(self, numbers: Sequence[int]) -> list[bytes | None]:
-        """Reads many in one call of the client. Raises NotAcknowledged."""
+        """Read many values in one client call. Raises NotAcknowledged."""
 
     async def close(self) -> None:
-        """Ends the connection."""
+        """Close the connection."""
 
 
 class System(Protocol):
-    """Processes that hold values; none runs before `start`."""
+    """A set of processes that store values. None runs before `start`."""
 
     @property
     def name(self) -> str: ...
 
     def start(self) -> None:
-        """Starts everything, and waits until it takes writes."""
+        """Start all processes and wait until the system accepts writes."""
 
     def store(self) -> Store:
-        """A new client; belongs to the event loop that runs."""
+        """Create a client bound to the running event loop."""
 
     def close(self) -> None:
-        """Ends every process, at once."""
+        """Kill all processes."""
 
 
 class FailingSystem(System, Protocol):
-    """A system of which a part can be killed."""
+    """A system whose processes can be killed individually."""
 
     def victim(self) -> str:
-        """Who is to be killed next."""
+        """Choose the next process to kill."""
 
     def held_by(self, victim: str, numbers: Iterable[int]) -> list[int]:
-        """Numbers whose writes the victim takes now, of different parts of the data as far as there are any."""
+        """Return numbers whose writes the victim currently serves, from different partitions where possible."""
 
     def kill(self, victim: str) -> None:
-        """kill -9; returns once the process is gone."""
+        """Kill -9 the process and wait for it to exit."""
 
     async def first_write(self, store: Store, number: int, value: bytes) -> None:
-        """Returns once a write of this number is acknowledged, which was begun after this call."""
+        """Retry a write of this number until one is acknowledged."""
 
     def bring_back(self, victim: str) -> None:
-        """Starts it again."""
+        """Restart the process."""
 
     def wait_whole(self) -> None:
-        """Waits until everything has all its copies."""
+        """Wait until all data is fully replicated."""
 
 
 def user_of(number: int) -> str:
-    """The user that has a number's value."""
+    """Return the user that holds a number's value."""
     return f"user-{number // KEYS_PER_USER}"
 
 
 def key_of(number: int) -> str:
-    """Its key there."""
+    """Return a number's key within its user."""
     return f"key-{number % KEYS_PER_USER}"
 
 
 class OurStore:
-    """The state client."""
+    """A store backed by our state client."""
 
     def __init__(self, client: AsyncClusterClient) -> None:
         self.client = client
@@ -115,7 +115,7 @@ class OurStore:
         return None if entry is None else entry.value
 
     async def put_many(self, values: Sequence[tuple[int, bytes]]) -> None:
-        # What is of one user goes in one write.
+        # Combine each user's puts into one write.
         puts: dict[str, dict[str, Put]] = {}
         for number, value in values:
             puts.setdefault(user_of(number), {})[key_of(number)] = Put(key_of(number), value)
@@ -154,7 +154,7 @@ class OurSystem:
         return OurStore(self.client())
 
     def client(self, timeout_s: float = CALL_S) -> AsyncClusterClient:
-        """A new client of users' state."""
+        """Create a new cluster client."""
         addresses = [master.grpc_address for master in self.cluster.config.masters]
         return AsyncClusterClient(addresses, credentials=self.cluster.credentials(), timeout_s=timeout_s)
 
@@ -195,5 +195,5 @@ class OurSystem:
 
 
 async def close_all(stores: Iterable[Store]) -> None:
-    """Ends clients side by side."""
+    """Close the clients concurrently."""
     await asyncio.gather(*(store.close() for store in stores))

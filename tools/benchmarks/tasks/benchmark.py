@@ -53,7 +53,7 @@ TRACE_UTILIZATION = 0.7
 
 @dataclass(frozen=True, slots=True)
 class Size:
-    """How much is measured."""
+    """Workload size."""
 
     slots_per_process: tuple[int, ...] = (16, 1)
     load_s: float = 3.0

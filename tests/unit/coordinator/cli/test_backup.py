@@ -1,4 +1,4 @@
-"""Backups: the file, the state that a restore makes of it, and the directories that masters start from."""
+"""Backups: the file format, the restored state, and the restored data directories."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ HEADER = snapshot_pb2.BackupHeader(cluster_name="local", term=7, taken_unix_ms=1
 
 
 def some_state() -> State:
-    """A cluster with workers, assigned and unassigned shards, and a move in progress."""
+    """Return a state with workers, assigned and unassigned shards, and a move in progress."""
     driver = MachineDriver()
     driver.bootstrap()
     for name in "abc":
@@ -64,12 +64,12 @@ def some_state() -> State:
 
 
 def some_backup(state: State | None = None) -> Backup:
-    """What a file of that state holds."""
+    """Return a decoded backup of the state."""
     return decode_backup(encode_backup(HEADER, state or some_state()), "file")
 
 
 def test_what_was_backed_up_comes_back() -> None:
-    """The state is whole, and the header says of what and when it is."""
+    """The state round-trips, and the header identifies its origin."""
     state = some_state()
     backup = some_backup(state)
     assert backup.state == state
@@ -78,7 +78,7 @@ def test_what_was_backed_up_comes_back() -> None:
 
 
 async def test_a_master_rests_while_it_makes_a_backup(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The thread that encodes lets go of the interpreter after each piece, as for a snapshot, so no election begins."""
+    """The encoding thread releases the GIL after each piece, as for a snapshot, so that no election starts."""
     rests_s: list[float] = []
     monkeypatch.setattr(interface, "time", SimpleNamespace(sleep=rests_s.append))
     state = some_state()
@@ -98,7 +98,7 @@ async def test_a_master_rests_while_it_makes_a_backup(monkeypatch: pytest.Monkey
 
 
 def test_every_corruption_is_found() -> None:
-    """Each flipped byte and each cut raises CorruptData with the file's name, in one line."""
+    """Every flipped byte and every truncation raises a one-line CorruptData with the file's name."""
     content = encode_backup(HEADER, some_state())
     corrupted = [content[:size] for size in range(len(content))]
     corrupted += [content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :] for at in range(len(content))]
@@ -116,7 +116,7 @@ def test_a_newer_format_is_named() -> None:
 
 
 def test_the_restored_state_is_ahead_of_everything_and_otherwise_the_same() -> None:
-    """Index, epochs, term and next ids leap; workers, ranges, replicas, moves, jobs and event log stay; it goes on."""
+    """Index, epochs, term and next ids jump ahead; everything else is unchanged, and the state accepts commands."""
     state, backup = some_state(), some_backup()
     restored = restored_state(backup, restored_id(backup, NONCE))
     validate(restored)
@@ -146,7 +146,7 @@ def test_the_restored_state_is_ahead_of_everything_and_otherwise_the_same() -> N
 
 
 def test_a_cluster_that_begins_with_cron_paused_runs_nothing_again() -> None:
-    """What was open in the backup ends there: nobody knows what became of it. Without the pause it goes on."""
+    """With cron paused, open launches are ended, since their outcome is unknown; otherwise they continue."""
     driver, at = cluster()
     times = waiting, retried, ordered, running = [at + 60_000 * number for number in range(4)]
     commit(driver, waiting)
@@ -180,7 +180,7 @@ def test_restore_with_user_state_forgets_workers_and_never_reuses_a_shard_id() -
 
 
 def test_an_identity_belongs_to_one_backup() -> None:
-    """The id that one restore printed is taken with the same file only."""
+    """A cluster id printed by one restore is accepted only with the same file."""
     backup, other = some_backup(), some_backup(replace(some_state(), next_move_id=99))
     made = restored_id(backup, NONCE)
     assert len(made) == 32
@@ -210,7 +210,7 @@ def test_a_restored_directory_is_what_a_master_starts_from(tmp_path: Path) -> No
 
 
 def test_a_stopped_masters_disk_gives_a_backup(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """It has the state that the disk has, and the disk stays as it was; a master that runs, or none, is told."""
+    """A backup from a disk has its state and leaves it unchanged; a running master or a missing one is an error."""
     directory, file = tmp_path / "m1", tmp_path / "state.backup"
     arguments = ["backup", str(file), "--from", str(directory)]
     assert cli_main.run(arguments) == 1
@@ -242,7 +242,7 @@ def test_a_stopped_masters_disk_gives_a_backup(tmp_path: Path, capsys: pytest.Ca
 
 
 def test_a_backup_from_a_disk_has_what_came_after_the_snapshot(tmp_path: Path) -> None:
-    """The whole log counts, though this master never heard that its end is committed; term and index are the log's."""
+    """The whole log is applied, even entries not known to be committed; term and index come from the log."""
     directory, file, state = tmp_path / "m1", tmp_path / "state.backup", some_state()
     restore_data_directory(directory, "local/m1", ["m1", "m2", "m3"], state, 7)
     snapshot = decode_file((directory / "snapshot").read_bytes(), "snapshot")
@@ -261,7 +261,7 @@ def test_a_backup_from_a_disk_has_what_came_after_the_snapshot(tmp_path: Path) -
 
 
 def test_a_directory_with_anything_in_it_is_refused(tmp_path: Path) -> None:
-    """One line names the directory and a file of it; what a daemon leaves without state does not count."""
+    """The error names the directory and one of its files; a leftover lock file does not count."""
     require_empty(tmp_path / "missing")
     (tmp_path / "lock").write_text("1\n")
     require_empty(tmp_path)
@@ -284,7 +284,7 @@ def test_half_a_restore_does_not_start(tmp_path: Path) -> None:
 
 
 def test_an_identity_is_never_changed(tmp_path: Path) -> None:
-    """A directory learns one identity, keeps it over a restart, and refuses another one and a corrupted file."""
+    """A directory keeps its first cluster id across restarts, and rejects another id or a corrupt file."""
     identity = Identity(tmp_path)
     identity.set_cluster_id("")
     assert identity.cluster_id == ""
@@ -300,7 +300,7 @@ def test_an_identity_is_never_changed(tmp_path: Path) -> None:
 
 
 async def test_a_master_does_not_start_among_others(tmp_path: Path) -> None:
-    """With a table of itself alone a disk of three masters would elect itself at once; it says what is to be done."""
+    """A disk of a three-master cluster refuses a single-master configuration, in which it would elect itself."""
     masters = tuple(MasterSettings(id, "127.0.0.1:1", "127.0.0.1:0", "127.0.0.1:2") for id in ("m1", "m2", "m3"))
     state = restored_state(some_backup(), "c2")
     restore_data_directory(tmp_path / "m1", "local/m1", ["m3", "m1", "m2"], state, 1_000_007)
@@ -326,7 +326,7 @@ async def test_a_master_does_not_start_among_others(tmp_path: Path) -> None:
 
 
 def test_a_disk_learns_its_masters_before_it_votes(tmp_path: Path) -> None:
-    """A table may be repaired until the cluster is founded; a voter of an older version takes the one that it finds."""
+    """The master list can change until the disk votes; a voter from an older version adopts the configured list."""
     Identity(tmp_path).set_masters(["m1", "m2"])
     identity = Identity(tmp_path)
     identity.set_masters(["m3", "m1", "m2"])
@@ -343,7 +343,7 @@ def test_a_disk_learns_its_masters_before_it_votes(tmp_path: Path) -> None:
 class TestCommands:
     @pytest.fixture
     def config(self, tmp_path: Path) -> Path:
-        """A configuration of three masters."""
+        """Write a configuration with three masters."""
         masters = tuple(
             MasterSettings(f"m{n}", f"127.0.0.1:71{n}", f"127.0.0.1:72{n}", f"127.0.0.1:73{n}") for n in (1, 2, 3)
         )
@@ -353,13 +353,13 @@ class TestCommands:
 
     @pytest.fixture
     def file(self, tmp_path: Path) -> Path:
-        """A backup file."""
+        """Write a backup file."""
         path = tmp_path / "state.backup"
         path.write_bytes(encode_backup(HEADER, some_state()))
         return path
 
     def test_verify(self, file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-        """A sound file is described, a corrupted one and a missing one are errors of one line."""
+        """A valid file is described; a corrupt or missing one gives a one-line error."""
         assert cli_main.run(["backup", "--verify", str(file)]) == 0
         assert "3 workers, 4 shards, 0 cron jobs" in capsys.readouterr().out
         assert cli_main.run(["backup", "--verify", str(file), "-o", "json"]) == 0
@@ -403,7 +403,7 @@ class TestCommands:
     def test_all_masters_begin_with_the_same_schedules(
         self, config: Path, file: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
     ) -> None:
-        """The command for the next masters pauses cron as the first one did, and without that its id is refused."""
+        """The printed command for the other masters includes --pause-cron, and the id is refused without it."""
         assert cli_main.run(["restore", str(file), "--config", str(config), "--id", "m1", "--pause-cron"]) == 0
         line = next(line for line in capsys.readouterr().out.splitlines() if "clusterctl restore" in line)
         following = line.split()[1:]
@@ -443,7 +443,7 @@ class TestCommands:
         said: str,
         capsys: pytest.CaptureFixture[str],
     ) -> None:
-        """Each is refused in words, before anything is made."""
+        """Each is refused with a message before anything is written."""
         assert cli_main.run(["restore", str(file), "--config", str(config), *arguments]) == status
         assert said in " ".join(capsys.readouterr().err.split())
         assert not (config.parent / "data").exists()

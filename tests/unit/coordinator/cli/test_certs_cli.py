@@ -32,7 +32,7 @@ CONFIG = ClusterConfig(name="fleet", masters=MASTERS)
 
 @pytest.fixture
 def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A working directory that nothing else is found from."""
+    """Return an isolated working directory."""
     for name in (CERTIFICATES_VARIABLE, CONFIG_VARIABLE):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
@@ -42,13 +42,13 @@ def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def failed(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
-    """What clusterctl says when it fails, on one line."""
+    """Run clusterctl, assert that it fails, and return its error on one line."""
     assert cli_main.run(list(arguments)) == 1
     return " ".join(capsys.readouterr().err.split())
 
 
 def test_from_nothing_to_a_certificate(place: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Shows init, issue and show in a row, for people and for scripts, without a cluster or a configuration."""
+    """init, issue and show work without a cluster or configuration, with text and JSON output."""
     assert cli_main.run(["certs", "init", "--name", "fleet"]) == 0
     assert "keep certificates/authority.key secret" in " ".join(capsys.readouterr().out.replace("\\", "/").split())
     assert cli_main.run(["certs", "issue", "--role", "worker", "--id", "w4", "--days", "20", "--to", "for-w4"]) == 0
@@ -71,7 +71,7 @@ def test_from_nothing_to_a_certificate(place: Path, capsys: pytest.CaptureFixtur
 
 
 def test_the_cluster_is_named_by_its_configuration(place: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Shows that beside a cluster.toml nothing has to be said: name and directory come from there."""
+    """Next to a cluster.toml, the cluster name and certificate directory need no options."""
     config = dataclasses.replace(CONFIG, security=SecuritySettings(directory="keys"))
     (place / "cluster.toml").write_text(render(config))
     assert cli_main.run(["certs", "init"]) == 0
@@ -83,7 +83,7 @@ def test_the_cluster_is_named_by_its_configuration(place: Path, capsys: pytest.C
 
 
 def test_what_cannot_be_is_one_line(place: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Shows the line for each thing that is missing or wrong."""
+    """Each missing or invalid input has its own error message."""
     assert "--name CLUSTER" in failed(capsys, "certs", "init")
     assert "create one with `clusterctl certs init`" in failed(
         capsys, "certs", "issue", "--role", "reader", "--id", "x"
@@ -102,7 +102,7 @@ def test_what_cannot_be_is_one_line(place: Path, capsys: pytest.CaptureFixture[s
 
 
 def test_a_client_without_a_certificate_is_told_what_to_do(place: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Shows the line when no certificate is found, when there are several, and when the one named is missing."""
+    """The error differs for no certificate, several certificates, and a missing named one."""
     assert "no cluster configuration or client certificate found" in failed(capsys, "status")
     (place / "cluster.toml").write_text(render(CONFIG))
     assert "no operator-*.crt found" in failed(capsys, "status")
@@ -117,7 +117,7 @@ def test_a_client_without_a_certificate_is_told_what_to_do(place: Path, capsys: 
 
 
 def test_where_a_certificate_is_looked_for(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Shows the order: the option, the environment, the configuration; and that plain text needs none."""
+    """The option overrides the environment, which overrides the configuration; plaintext needs no certificate."""
     for name in ("option", "environment", "certificates"):
         ensure(place / name, "fleet", [(Role.OPERATOR, name)])
     (place / "cluster.toml").write_text(render(CONFIG))
@@ -138,7 +138,7 @@ def test_where_a_certificate_is_looked_for(place: Path, monkeypatch: pytest.Monk
 
 
 def test_another_clusters_certificate_is_refused(tmp_path: Path) -> None:
-    """Shows that a client's certificate must be of the configuration's cluster, and an authority signs for its own."""
+    """A client's certificate must belong to the configured cluster, and a CA signs only for its own cluster."""
     ensure(tmp_path, "other", [(Role.OPERATOR, "ann")])
     with pytest.raises(ConfigError, match="issue a certificate for coordinator://fleet/operator/ann"):
         credentials.client_credentials(CONFIG, directory=tmp_path)
@@ -147,7 +147,7 @@ def test_another_clusters_certificate_is_refused(tmp_path: Path) -> None:
 
 
 def test_keys_that_do_not_go_together_are_told(tmp_path: Path) -> None:
-    """Shows that a certificate with another's key, or an authority with another's key, is refused before use."""
+    """A certificate or CA with a mismatched key is refused before use."""
     ensure(tmp_path, "fleet", [(Role.MASTER, "m1"), (Role.MASTER, "m2")])
     first, second = (leaf_files(tmp_path, Role.MASTER, name) for name in ("m1", "m2"))
     first.key.write_bytes(second.key.read_bytes())
@@ -159,7 +159,7 @@ def test_keys_that_do_not_go_together_are_told(tmp_path: Path) -> None:
 
 
 def test_a_leaf_does_not_outlive_its_authority(tmp_path: Path) -> None:
-    """Shows that the end of a certificate is at most the authority's, and that an ended authority issues nothing."""
+    """A certificate expires no later than its CA, and an expired CA issues nothing."""
     create_ca(tmp_path / "late", "fleet", NOW - datetime.timedelta(days=3_600))
     files = issue(tmp_path / "late", Identity("fleet", Role.READER, "x"), NOW)
     assert describe(files.certificate).valid_until == describe(files.ca).valid_until
@@ -171,7 +171,7 @@ def test_a_leaf_does_not_outlive_its_authority(tmp_path: Path) -> None:
 
 
 def test_a_tool_keeps_what_is_good(tmp_path: Path) -> None:
-    """Shows that a second start changes no file, and that what is missing or ends soon is made again."""
+    """A second run changes no file; missing or soon-expiring certificates are reissued."""
     ensure_cluster(tmp_path, CONFIG, ["w1"])
     before = {path.name: path.read_bytes() for path in tmp_path.iterdir()}
     stems = ("authority", "master-m1", "operator-admin", "worker-w1")
@@ -187,7 +187,7 @@ def test_a_tool_keeps_what_is_good(tmp_path: Path) -> None:
 
 
 def test_node_join_issues_or_says_what_it_needs(tmp_path: Path) -> None:
-    """Shows that a worker gets its certificate where the authority's key is, and else a line with the file's name."""
+    """A worker's certificate is issued if the CA key is present; otherwise the error names the file needed."""
     ensure(tmp_path / "ours", "fleet", [(Role.OPERATOR, "ann")])
     first = LocalWorker("w4", tmp_path / "w4")
     first.ensure_certificate("fleet", tmp_path / "ours")
@@ -202,7 +202,7 @@ def test_node_join_issues_or_says_what_it_needs(tmp_path: Path) -> None:
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no modes")
 def test_a_key_is_never_readable_by_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Shows that a key file is made with its narrow mode, not narrowed afterwards, whatever the umask."""
+    """A key file is created with mode 0600, not restricted afterwards, whatever the umask."""
     modes: list[int] = []
     really_open = os.open
 
@@ -230,7 +230,7 @@ mode = "{mode}"
 @pytest.mark.parametrize("exposed", ["grpc", "peer", "worker"])
 @pytest.mark.parametrize("host", ["10.0.0.1", "fleet-7.example", "[2001:db8::1]"])
 def test_plain_text_is_refused_where_others_can_connect(exposed: str, host: str) -> None:
-    """Shows that plain text needs loopback addresses, mutual TLS does not, and that HTTP may be anywhere."""
+    """Plaintext requires loopback addresses and mutual TLS does not; HTTP may listen anywhere."""
     loopback = {"grpc": "127.0.0.1", "peer": "localhost", "http": host, "worker": "[::1]"}
     assert parse(CLUSTER_TOML.format(mode="plaintext", **loopback), "cluster.toml").security.mode == "plaintext"
     assert parse(CLUSTER_TOML.format(mode="mtls", **(loopback | {exposed: host})), "cluster.toml")
@@ -243,7 +243,7 @@ def test_plain_text_is_refused_where_others_can_connect(exposed: str, host: str)
 
 
 def test_security_options_are_checked() -> None:
-    """Shows the line for a mode that does not exist and for an empty folder."""
+    """An unknown mode and an empty directory name are rejected with a message."""
     for text, expected in (
         ('mode = "none"', 'security.mode = "none" is not known; use "mtls" or "plaintext"'),
         ('directory = ""', 'security.directory = "" is not a directory; use'),
@@ -254,7 +254,7 @@ def test_security_options_are_checked() -> None:
 
 
 def test_names_that_cannot_be_are_refused(tmp_path: Path) -> None:
-    """Shows that an id that would be a path, or too long, makes no file."""
+    """An id that is invalid, too long or a path creates no file."""
     create_ca(tmp_path, "fleet", NOW)
     for name in ("../x", "", "x" * 64, "a b"):
         with pytest.raises(InvalidRequest, match="cannot be the id"):

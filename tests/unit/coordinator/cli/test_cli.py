@@ -1,4 +1,4 @@
-"""clusterctl without a cluster: words, tables, plain structures, job files, help, and what errors look like."""
+"""clusterctl without a cluster: formatting, tables, structured output, job files, help and errors."""
 
 from __future__ import annotations
 
@@ -75,11 +75,11 @@ EVERY_OPTION = CronJobSpec(
     retry_backoff_s_max=20.0,
     description="Everything that a job may say",
 )
-"""No option has its default: a test holds that."""
+"""Every option has a non-default value; a test checks this."""
 
 
 def all_commands() -> Iterator[tuple[list[str], click.Command]]:
-    """Every command of the tree with the words that lead to it."""
+    """Yield every command in the tree with its path."""
     waiting: list[tuple[list[str], click.Command]] = [([], cli_main.cli)]
     while waiting:
         path, command = waiting.pop()
@@ -93,14 +93,14 @@ def all_commands() -> Iterator[tuple[list[str], click.Command]]:
 
 
 def free_address() -> str:
-    """An address on this machine where nobody answers."""
+    """Return a local address that nothing listens on."""
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         return f"127.0.0.1:{listener.getsockname()[1]}"
 
 
 def assert_fits(text: str) -> None:
-    """No line is wider than a table may be."""
+    """Assert that no line exceeds the table width."""
     assert [line for line in text.splitlines() if len(line) > WIDTH] == []
 
 
@@ -110,30 +110,30 @@ class TestWords:
         [(0, "0ms"), (0.85, "850ms"), (4.25, "4.2s"), (42, "42s"), (725, "12m5s"), (3_600, "1h"), (273_600, "3d4h")],
     )
     def test_duration(self, seconds: float, text: str) -> None:
-        """Shows durations with their two largest units."""
+        """Durations show their two largest units."""
         assert formatting.duration(seconds) == text
 
     def test_local_time_has_an_offset(self) -> None:
-        """Shows that a time names its offset from UTC, so that two people read the same moment."""
+        """A time names its offset from UTC, so that two people read the same moment."""
         zone = datetime.timezone(datetime.timedelta(hours=5, minutes=30))
         assert formatting.local_time(1_700_000_000_000, zone) == "2023-11-15 03:43:20+05:30"
         assert formatting.local_time(0) == "-"
 
     def test_range_has_both_ends_inside(self) -> None:
-        """Shows that the last range ends with the last hash, although its `hi` is written as 0."""
+        """The last range ends with the last hash, although its `hi` is written as 0."""
         assert formatting.range_text(0, 1 << 56) == "0000000000000000..00ffffffffffffff"
         assert formatting.range_text(255 << 56, 0) == "ff00000000000000..ffffffffffffffff"
         assert formatting.share(0, 0) == 1.0
 
     def test_enums_are_short_words(self) -> None:
-        """Shows that enums lose the prefix that protobuf asks for, and that an unknown number survives."""
+        """Enum names lose their protobuf prefix, and an unknown number is kept."""
         assert formatting.enum_name(types_pb2.NodeState.DESCRIPTOR, types_pb2.NODE_STATE_ACTIVE) == "active"
         assert formatting.word(types_pb2.LaunchState.DESCRIPTOR, types_pb2.LAUNCH_STATE_TIMED_OUT) == "timed out"
         assert formatting.enum_name(types_pb2.NodeState.DESCRIPTOR, 99) == "99"
 
     @pytest.mark.parametrize(("part", "text"), [(0, "0.00%"), (1 / 256, "0.39%"), (0.125, "12.5%"), (1, "100%")])
     def test_percent(self, part: float, text: str) -> None:
-        """Shows shares with the digits that count."""
+        """Percentages show only significant digits."""
         assert formatting.percent(part) == text
 
 
@@ -144,21 +144,21 @@ class TestTable:
         assert text.splitlines() == ["ID    VALUE", "日本  a", "b     [red]x[/red]", "      :smile:"]
 
     def test_wraps_only_what_may_wrap(self) -> None:
-        """Shows that a long reason goes on in the next line while ids stay whole."""
+        """A long reason wraps, while ids stay whole."""
         text = table((Column("ID"), Column("WHY", wrap=True)), [["w" * 40, "because " * 20]])
         assert_fits(text)
         assert "w" * 40 in text
         assert text.count("because") == 20
 
     def test_too_wide_becomes_blocks(self) -> None:
-        """Shows that ids which do not fit beside each other come below each other, not cut."""
+        """Ids that do not fit side by side are stacked, not truncated."""
         row = [letter * 60 for letter in "abc"]
         text = table(tuple(Column(title) for title in ("ONE", "TWO", "THREE")), [row])
         assert_fits(text)
         assert all(cell in text for cell in row)
 
     def test_stats_line_up_on_the_right(self) -> None:
-        """Shows the form of a small table."""
+        """Right-aligned columns line up in a small table."""
         text = table((Column("ID"), Column("COUNT", right=True)), [["a", "7"], ["bb", "12"]])
         assert text.splitlines() == ["ID  COUNT", "a       7", "bb     12"]
 
@@ -172,7 +172,7 @@ class TestTable:
         )
     )
     def test_ids_are_never_cut(self, rows: list[tuple[str, str]]) -> None:
-        """Shows for any ids and reasons that the table shows every id whole, within the width where words allow it."""
+        """For any ids and reasons, the table shows every id whole and fits the width if the words allow it."""
         text = table((Column("ID"), Column("WHY", wrap=True)), [list(row) for row in rows])
         for name, why in rows:
             assert name in text
@@ -181,7 +181,7 @@ class TestTable:
             assert_fits(text)
 
     def test_facts_wrap_below_their_value(self) -> None:
-        """Shows that a long value goes on under its beginning."""
+        """A long value wraps with a hanging indent."""
         lines = facts([("name", "word " * 40), ("n", "1")]).splitlines()
         assert lines[1].startswith("      word")
         assert lines[-1] == "n     1"
@@ -189,7 +189,7 @@ class TestTable:
 
 class TestStructure:
     def test_every_field_is_there(self) -> None:
-        """Shows the promise to scripts: names of the .proto files, defaults included, numbers as numbers."""
+        """Structured output uses the .proto field names, includes defaults, and keeps numbers as numbers."""
         plain = to_plain(types_pb2.Shard(id=(1 << 63) + 1, hi=1 << 62, in_sync=["w1", "w2"]))
         assert plain == {
             "id": (1 << 63) + 1,
@@ -217,7 +217,7 @@ class TestStructure:
         assert json.loads(json.dumps(plain)) == plain
 
     def test_enums_maps_bytes_and_absence(self) -> None:
-        """Shows short enum names, sorted maps, bytes as text, and that an absent message is left out."""
+        """Enum names are short, maps are sorted, bytes become text, and an absent message is omitted."""
         node = types_pb2.Node(state=types_pb2.NODE_STATE_DRAINING, labels={"b": "2", "a": "1"})
         plain = to_plain(node)
         assert plain["state"] == "draining"
@@ -228,7 +228,7 @@ class TestStructure:
 
 class TestViews:
     def test_status_shows_warnings_first(self) -> None:
-        """Shows that what is wrong is what is read first."""
+        """Warnings come first in the status output."""
         answer = cluster_pb2.GetStatusResponse(
             cluster_name="demo",
             leader_id="m1",
@@ -243,7 +243,7 @@ class TestViews:
         assert_fits(text)
 
     def test_tables_fit_with_long_names(self) -> None:
-        """Shows that all tables keep the width and the ids with names as long as those of Kubernetes pods."""
+        """All tables keep the width and the ids with names as long as those of Kubernetes pods."""
         pod, other = "fleet-worker-5d8f7c9b6d-x2vqk", "fleet-worker-5d8f7c9b6d-7hjk2"
         node = types_pb2.Node(id=pod, zone="europe-west1-b", state=types_pb2.NODE_STATE_ACTIVE, weight=1.5)
         view = cluster_pb2.NodeView(node=node, primaries=1234, replicas=5678, connected=True, key_share=0.12)
@@ -264,7 +264,7 @@ class TestViews:
             assert pod in text
 
     def test_a_copy_is_seen_while_it_runs(self) -> None:
-        """Shows how far a copy is, its rate and what is left of it, in the list and alone; "-" where it is unknown."""
+        """The list and the detail view show a copy's progress, rate and remaining time, or "-" if unknown."""
         moves = [types_pb2.Move(id=number, shard_id=9, source="w1", target="w2", reason="balance") for number in (7, 8)]
         progress = cluster_pb2.MoveProgress(
             move_id=7, copied_rows=250, copy_rows=1_000, copied_bytes=3 << 20, bytes_per_s=1_572_864.0, remaining_s=12.0
@@ -277,13 +277,13 @@ class TestViews:
         assert_fits(moves_table(moves, [progress]))
 
     def test_unreachable_master_says_why(self) -> None:
-        """Shows that a master that does not answer has no stats but a reason."""
+        """A master that does not answer has no stats but a reason."""
         master = cluster_pb2.Master(id="m3", role="unreachable", grpc_address="h:1", problem="connection refused")
         text = masters_table([master])
         assert text.splitlines()[-1] == "m3: connection refused"
 
     def test_a_wrong_clock_is_named(self) -> None:
-        """Shows that the list of masters says whose clock is off, by how much, and what follows."""
+        """The list of masters names each skewed clock, its offset and the consequence."""
         off = cluster_pb2.Master(id="m2", role="follower", clock_offset_ms=-830, clock_is_skewed=True)
         bad = cluster_pb2.Master(
             id="m3", role="follower", clock_offset_ms=9_996, clock_is_skewed=True, refuses_to_lead=True
@@ -297,7 +297,7 @@ class TestViews:
 
 class TestJobFiles:
     def test_forms_of_a_file(self, tmp_path: Path) -> None:
-        """Shows that TOML, YAML and JSON say the same, and that defaults fill what is left out."""
+        """TOML, YAML and JSON give the same job, and omitted fields get defaults."""
         (tmp_path / "a.toml").write_text(
             '[[cron.jobs]]\nid = "a"\nschedule = "* * * * *"\ncommand = ["true"]\noverlap = "allow"\ntimeout_s = 5\n'
         )
@@ -314,27 +314,27 @@ class TestJobFiles:
         assert jobs[0][0].timeout_s == 5.0
 
     def test_what_is_printed_can_be_applied(self) -> None:
-        """Shows that `cron apply` takes what `cron show` and `cron list` print, with every option of a job."""
+        """`cron apply` takes what `cron show` and `cron list` print, with every option of a job."""
         view = cron_pb2.CronJobView(job=types_pb2.CronJob(spec=job_spec_to_proto(EVERY_OPTION), owner="w1"))
         assert parse_jobs(to_plain(view), "shown") == [EVERY_OPTION]
         assert parse_jobs(to_plain(cron_pb2.ListJobsResponse(jobs=[view])), "listed") == [EVERY_OPTION]
         assert parse_jobs(to_plain(view)["job"], "job") == [EVERY_OPTION]
 
     def test_the_job_with_every_option_has_every_option(self) -> None:
-        """Shows that the tests here cannot miss a new option, except those that exclude `command`."""
+        """The tests here cannot miss a new option, except those that exclude `command`."""
         default = CronJobSpec(id="", schedule="")
         same = {name for name, value in dataclasses.asdict(default).items() if getattr(EVERY_OPTION, name) == value}
         assert same == {"python", "task", "task_arguments", "task_user"}
 
     def test_every_option_round_trips_through_toml(self) -> None:
-        """Shows that what is rendered for cluster.toml, whole or only what differs, is read as the same job."""
+        """A job rendered for cluster.toml, with or without defaults, parses to the same job."""
         config = ClusterConfig(cron=CronSettings(jobs=(EVERY_OPTION,)))
         for complete in (False, True):
             text = render(config, complete=complete)
             assert parse_jobs(tomllib.loads(text), "cluster.toml", toml=text) == [EVERY_OPTION]
 
     def test_every_fault_is_named(self) -> None:
-        """Shows that all faults of a file come at once, each with its job, the value, and what would be right."""
+        """All errors in a file are reported at once, each with its job, the value and the accepted values."""
         wrong_form = [
             {"id": "a", "schedule": "* * * * *", "command": "true", "overlp": "skip"},
             {"id": "b", "schedule": "* * * * *", "python": "m:f", "timeout_s": "long", "overlap": "sometimes"},
@@ -360,7 +360,7 @@ class TestJobFiles:
             assert part in str(caught.value)
 
     def test_faults_of_toml_have_their_lines(self, tmp_path: Path) -> None:
-        """Shows that rules of form and of sense both name file and line, with the key, the value and what to do."""
+        """Type and validation errors both give file, line, key, value and the fix."""
         file = tmp_path / "jobs.toml"
         file.write_text(
             """[[jobs]]
@@ -388,12 +388,12 @@ retry = "sometimes"
         assert 'use "never", "on_lost" or "on_failure"' in said[2]
 
     def test_keys_beside_the_jobs_are_refused(self) -> None:
-        """Shows that a key on the wrong level is not passed over in silence."""
+        """A key at the wrong level is not silently ignored."""
         with pytest.raises(ConfigError, match=r"jobs.yaml: unknown key time_zone; only `jobs` is allowed"):
             parse_jobs({"jobs": [], "time_zone": "Europe/Berlin"}, "jobs.yaml")
 
     def test_file_that_cannot_be_read(self, tmp_path: Path) -> None:
-        """Shows one line for a file that is missing, corrupted, or about something else."""
+        """A missing, malformed or unrelated file gives one error that names it."""
         (tmp_path / "bad.toml").write_text("jobs = [")
         (tmp_path / "other.yaml").write_text("colour: blue\n")
         for name in ("missing.yaml", "bad.toml", "other.yaml"):
@@ -414,7 +414,7 @@ class TestProgress:
         assert "\x1b[?25h" in stream.getvalue().partition("[bold] 3 left")[2]
 
     def test_plain_lines_where_there_is_no_terminal(self, capsys: pytest.CaptureFixture[str]) -> None:
-        """Shows that a log gets few lines, and none twice."""
+        """A log gets few lines, and none twice."""
         now_s = [0.0]
         with Progress(now=lambda: now_s[0]) as progress:
             for left in (3, 3, 2, 1):
@@ -423,7 +423,7 @@ class TestProgress:
         assert capsys.readouterr().err.splitlines() == ["3 left", "2 left"]
 
     def test_waiting_ends_in_time(self) -> None:
-        """Shows that waiting ends when nothing is left, and with False when the time is up."""
+        """Waiting ends when nothing is left, and with False when the time is up."""
         now_s = [0.0]
 
         def sleep(seconds: float) -> None:
@@ -448,7 +448,7 @@ class TestCommands:
         ("path", "command"), list(all_commands()), ids=[" ".join(path) or "clusterctl" for path, _ in all_commands()]
     )
     def test_help_teaches(self, path: list[str], command: click.Command) -> None:
-        """Shows that every command explains itself within the width, lists what it has whole, and has an example."""
+        """Every command's help fits the width, has no truncated summaries, and includes an example."""
         result = CliRunner().invoke(cli_main.cli, [*path, "--help"], prog_name="clusterctl")
         assert result.exit_code == 0
         assert_fits(result.output)
@@ -457,7 +457,7 @@ class TestCommands:
             assert "Example" in result.output
 
     def test_the_tree_is_complete(self) -> None:
-        """Shows that every documented command exists."""
+        """Every documented command exists."""
         wanted = """status; nodes list; nodes show; nodes drain; nodes undrain; nodes remove; nodes set-weight;
         shards list; shards show; shards split; shards merge; shards locate; rebalance; moves list; moves show;
         moves abort; cron list; cron show; cron apply; cron delete; cron pause; cron resume; cron trigger;
@@ -466,7 +466,7 @@ class TestCommands:
         assert {" ".join(part.split()) for part in wanted.split(";")} <= {" ".join(path) for path, _ in all_commands()}
 
     def test_unreachable_cluster_is_one_clear_line(self, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-        """Shows exit status 3, and that the line names what was tried and what to do."""
+        """An unreachable cluster gives exit status 3 and an error with the address tried and the next step."""
         address = free_address()
         ensure(tmp_path, "fleet", [(Role.OPERATOR, "ann")])
         shown = ["--certificate-directory", str(tmp_path)]
@@ -489,14 +489,14 @@ class TestCommands:
         ],
     )
     def test_wrong_usage_is_two(self, arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-        """Shows exit status 2, and that the usage is told."""
+        """Wrong usage exits with status 2 and prints the usage."""
         assert cli_main.run(arguments) == 2
         assert "Usage: clusterctl" in capsys.readouterr().err
 
     def test_a_value_that_no_message_can_carry_is_wrong_usage(
         self, tmp_path: Path, capsys: pytest.CaptureFixture[str]
     ) -> None:
-        """Shows one line and exit status 2 for half a character and for a number beyond 64 bits."""
+        """A lone surrogate or a number beyond 64 bits gives one error line and exit status 2."""
         ensure(tmp_path, "fleet", [(Role.OPERATOR, "ann")])
         where = ["--address", free_address(), "--certificate-directory", str(tmp_path)]
         for arguments in (["shards", "show", "9" * 20], ["shards", "locate", "caf\udce9"]):
@@ -506,18 +506,18 @@ class TestCommands:
     def test_an_option_of_clusterctl_behind_the_command_says_where_it_goes(
         self, capsys: pytest.CaptureFixture[str]
     ) -> None:
-        """Shows that nobody is told that there is no such option."""
+        """A misplaced global option gets a hint instead of "no such option"."""
         assert cli_main.run(["nodes", "list", "--timeout", "5"]) == 2
         assert "--timeout goes before the command: clusterctl --timeout" in capsys.readouterr().err
 
     def test_every_kind_of_event_can_be_asked_for(self) -> None:
-        """Shows that the kinds that the machine records are those of `events --kind`."""
+        """The kinds that the machine records are those of `events --kind`."""
         sources = [path.read_text() for path in Path(machine.__file__).parents[1].rglob("*.py")]
         recorded = {kind for source in sources for kind in re.findall(r"draft\.record\(\s*\"(\w+)\"", source)}
         assert recorded == set(KINDS)
 
     def test_config_check(self, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-        """Shows that a bad configuration exits with 1 and names its faults, also for scripts."""
+        """A bad configuration exits with 1 and names its faults, also for scripts."""
         path = tmp_path / "cluster.toml"
         path.write_text("colour = 'blue'\n")
         assert cli_main.run(["config", "check", str(path)]) == 1
@@ -530,19 +530,19 @@ class TestCommands:
         assert "missing.toml" in capsys.readouterr().out
 
     def test_the_reference_configuration_is_good(self, capsys: pytest.CaptureFixture[str]) -> None:
-        """Shows that the cluster.toml of the checkout passes its own check."""
+        """The cluster.toml of the checkout passes its own check."""
         root = Path(__file__).resolve().parents[4]
         assert cli_main.run(["config", "check", str(root / "cluster.toml")]) == 0
         assert "15 cron jobs" in " ".join(capsys.readouterr().out.split())
 
     @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
     def test_completion_script(self, shell: str, capsys: pytest.CaptureFixture[str]) -> None:
-        """Shows that each shell gets a script that asks clusterctl."""
+        """Each shell gets a script that asks clusterctl."""
         assert cli_main.run(["completion", shell]) == 0
         assert "_CLUSTERCTL_COMPLETE" in capsys.readouterr().out
 
     def test_completion_without_a_cluster_is_silent(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        """Shows that a cluster that is away completes nothing, quickly, and prints no error into the line."""
+        """With an unreachable cluster, completion prints neither candidates nor an error."""
         monkeypatch.setenv("COMP_WORDS", f"clusterctl --address {free_address()} nodes show w")
         monkeypatch.setenv("COMP_CWORD", "5")
         result = CliRunner().invoke(
@@ -552,7 +552,7 @@ class TestCommands:
 
 
 def test_rebalance_changes_the_number_of_replicas() -> None:
-    """Shows that only what is named is changed, and that the answer says how it stands."""
+    """Only the given setting is changed, and the output shows the resulting settings."""
     client = mock.Mock()
     client.change_settings.return_value.settings = types_pb2.Settings(replicas=3)
     result = CliRunner().invoke(cli_main.cli, ["rebalance", "--replicas", "3"], obj=Session(_client=client))
@@ -561,7 +561,7 @@ def test_rebalance_changes_the_number_of_replicas() -> None:
 
 
 def test_an_event_with_a_long_name_stays_readable() -> None:
-    """Shows that what happened to something with a long name gets lines of its own, within the width."""
+    """The message of an event with a long subject gets its own lines, within the width."""
     event = types_pb2.Event(kind="cron", subject="a" * 63, message="owner is w3, was nobody; " * 5)
     first, *rest = event_text(event).splitlines()
     assert first.endswith("a" * 63)

@@ -1,4 +1,4 @@
-"""What `clusterctl nodes drain --wait` and `tools/node-leave` wait for, and say, while runs are left on a worker."""
+"""What `clusterctl nodes drain --wait` and `tools/node-leave` wait for and print while a worker still has runs."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ JOBS = {"nightly": RetryPolicy.NEVER, "tick": RetryPolicy.ON_LOST}
 
 
 class PlayedCluster:
-    """Answers as a cluster would whose worker w1 drains, and has these shards and runs of these jobs."""
+    """A fake client for a cluster whose draining worker w1 has the given shards and running jobs."""
 
     def __init__(self, *running: str, shards: int = 0) -> None:
         self.nodes = SimpleNamespace(list=self.list_nodes, drain=self.drain_node)
@@ -34,20 +34,20 @@ class PlayedCluster:
         self.running = list(running)
         self.shards = shards
         self.counted: int | None = None
-        """How many runs the worker says that it has, if not those."""
+        """Overrides the number of runs that the worker reports."""
         self.looks = 0
         self.tasks, self.accepts_tasks = 0, False
         self.heartbeat_age_ms = 0
 
     def close(self) -> None:
-        """Nothing to end."""
+        """Do nothing."""
 
     def drain_node(self, node_id: str, *, dry_run: bool = False) -> cluster_pb2.DrainNodeResponse:
-        """It is safe."""
+        """Report the drain as safe."""
         return cluster_pb2.DrainNodeResponse(safe=True)
 
     def list_nodes(self, *, node_id: str = "") -> cluster_pb2.ListNodesResponse:
-        """The worker."""
+        """Return the worker."""
         node = types_pb2.Node(id="w1", state=types_pb2.NODE_STATE_DRAINING, drain_requested=True)
         view = cluster_pb2.NodeView(node=node, replicas=self.shards, connected=True)
         view.metrics.running_launches = len(self.running) if self.counted is None else self.counted
@@ -56,14 +56,14 @@ class PlayedCluster:
         return cluster_pb2.ListNodesResponse(nodes=[view])
 
     def list_jobs(self) -> cron_pb2.ListJobsResponse:
-        """The jobs; another worker runs one of each, too."""
+        """Return the jobs; another worker also runs one launch of each."""
         self.looks += 1
         specs = [CronJobSpec(id=name, schedule="* * * * *", command=("true",), retry=JOBS[name]) for name in JOBS]
         jobs = [types_pb2.CronJob(spec=job_spec_to_proto(spec), owner="w2") for spec in specs]
         return cron_pb2.ListJobsResponse(jobs=[cron_pb2.CronJobView(job=job, running=1) for job in jobs])
 
     def list_launches(self, *, job_id: str, latest: int) -> cron_pb2.ListLaunchesResponse:
-        """What runs, and what has ended."""
+        """Return running and ended launches."""
         running, ended = types_pb2.LAUNCH_STATE_RUNNING, types_pb2.LAUNCH_STATE_SUCCEEDED
         stand = [("w2", running), ("w1", ended), *[("w1", running)] * self.running.count(job_id)]
         launches = [
@@ -81,13 +81,13 @@ class PlayedCluster:
 
 
 def drain(cluster: PlayedCluster, *options: str) -> Result:
-    """Runs the command."""
+    """Run the drain command."""
     session = Session(_client=cluster)  # type: ignore[arg-type]
     return CliRunner().invoke(cli_main.cli, ["nodes", "drain", "w1", *options], obj=session, standalone_mode=False)
 
 
 def test_a_worker_is_empty_once_its_runs_have_ended() -> None:
-    """Shards come first, then the runs by name and since when; one of a deleted job counts though nobody names it."""
+    """Shards are reported first, then runs with their start times; a deleted job's run counts without a name."""
     cluster, now_s = PlayedCluster("nightly", shards=3), [0.0]
     waiting = DrainMonitor(cluster, "w1", now=lambda: now_s[0])  # type: ignore[arg-type]
     assert waiting.left() == "w1: 3 shards and 0 jobs left, 0 as primary"
@@ -130,7 +130,7 @@ def test_a_drain_waits_for_a_later_heartbeat() -> None:
 
 
 def test_a_run_that_was_committed_ahead_is_waited_for() -> None:
-    """A worker whose last job has just gone may hold a launch that is not due yet: nobody tells it as a run."""
+    """A worker that just lost its last job may hold a launch that is not due yet and is not reported as a run."""
     cluster, now_s = PlayedCluster(), [0.0]
     waiting = DrainMonitor(cluster, "w1", now=lambda: now_s[0])  # type: ignore[arg-type]
     assert "a run may be about to begin" in str(waiting.left())
@@ -143,7 +143,7 @@ def test_a_run_that_was_committed_ahead_is_waited_for() -> None:
 
 
 def test_a_long_run_costs_the_masters_little() -> None:
-    """Who runs what is asked for all jobs, so only every few seconds while the worker counts as many runs as before."""
+    """Listing runs queries all jobs, so it happens only every few seconds while the run count is unchanged."""
     cluster, now_s = PlayedCluster("nightly"), [0.0]
     waiting = DrainMonitor(cluster, "w1", now=lambda: now_s[0])  # type: ignore[arg-type]
     for _ in range(400):
@@ -153,7 +153,7 @@ def test_a_long_run_costs_the_masters_little() -> None:
 
 
 def test_drain_says_what_is_left_and_what_becomes_of_it() -> None:
-    """When the time is up, or with --force, each run has its fate: by its retry policy it is lost, or starts over."""
+    """On timeout or with --force, the output says whether each run would be lost or retried."""
     fate = f"runs left: nightly since {BEGAN}, tick since {BEGAN}; if w1 is stopped now, nightly is lost, tick starts"
     late = drain(PlayedCluster("nightly", "tick"), "--wait", "--wait-timeout", "0")
     said = " ".join(late.output.split())
@@ -177,7 +177,7 @@ def test_drain_says_when_the_worker_can_be_stopped(monkeypatch: pytest.MonkeyPat
 
 
 def test_node_leave_stops_no_worker_that_runs_something() -> None:
-    """It gives up with what is left, and how to go on; with --force it goes on, and says what it ends."""
+    """node-leave fails with the remaining runs and advice; with --force it continues and names what it ends."""
     with pytest.raises(LocalError, match="nightly is lost; the drain continues; repeat the command, or add --force"):
         wait_drained(PlayedCluster("nightly"), "w1", 0.0, False)  # type: ignore[arg-type]
     summary = wait_drained(PlayedCluster("nightly"), "w1", 0.0, True)  # type: ignore[arg-type]
@@ -185,7 +185,7 @@ def test_node_leave_stops_no_worker_that_runs_something() -> None:
 
 
 def test_the_list_shows_that_a_worker_without_shards_is_not_empty() -> None:
-    """A worker that drains has its runs beside its state."""
+    """The list shows a draining worker's run count next to its state."""
     assert "draining, 1 runs" in nodes_table(PlayedCluster("tick").nodes.list().nodes)
     assert "draining, 2 run " in nodes_table(PlayedCluster("tick", "tick").nodes.list().nodes)
     assert "run" not in nodes_table(PlayedCluster().nodes.list().nodes)

@@ -1,4 +1,4 @@
-"""What the leader does when it is asked to replace a master, over the real state machine, without connections."""
+"""The leader's handling of ReplaceMaster, on the real state machine and without connections."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ CALL = cast(Call, SimpleNamespace(time_remaining=lambda: 5.0))
 
 
 class Leader:
-    """The leader m1, with its node and its forwarder; m2 is connected wherever it is looked for."""
+    """A fake leader m1 that is also its own Raft node and forwarder; m2 is connected at any address."""
 
     self_id = "m1"
     config = ClusterConfig(masters=tuple(MasterSettings(id, "g:1", "p:1", "h:1") for id in ("m1", "m2", "m3")))
@@ -33,45 +33,45 @@ class Leader:
         self.state = State()
         self.standings = {"m2": PeerProgress("new", is_learner=True, is_initial_member=False, matched_index=1)}
         self.places: list[str] = []
-        """Where it was told to look for m2."""
+        """The addresses set for m2."""
 
     def status(self) -> SimpleNamespace:
-        """Nothing is to be caught up with."""
+        """Return a status with nothing to catch up on."""
         return SimpleNamespace(commit_index=0)
 
     def peer_progress(self, id: str) -> PeerProgress | None:
-        """As the connection shows it."""
+        """Return the peer's progress."""
         return self.standings.get(id)
 
     def move_peer(self, id: str, address: str) -> None:
-        """Notes the place."""
+        """Record the address."""
         self.places.append(address)
 
     async def submit(self, command: command_pb2.Command, request_id: str, call: Call) -> None:
-        """Applies an admission; the disk votes from then on."""
+        """Apply an admission and make the disk a voter."""
         self.state = apply(self.state, command, self.state.index + 1, WallMs(1)).state
         disk_id = command.admit_master.disk_id
         self.standings["m2"] = PeerProgress(disk_id, is_learner=False, is_initial_member=False, matched_index=1)
 
     async def answer(self, call: Call, here: Callable[[], Awaitable[Any]], name: str, request: Any) -> Any:
-        """This master leads, so it answers itself."""
+        """Answer locally, as the leader."""
         return await here()
 
 
 @pytest.fixture
 def leader() -> Leader:
-    """The leader that is asked."""
+    """Return the fake leader."""
     return Leader()
 
 
 @pytest.fixture
 def service(leader: Leader) -> ClusterMasters:
-    """The servicer under test."""
+    """Return the servicer under test."""
     return ClusterMasters(cast(ClusterParts, SimpleNamespace(master=leader, forwarder=leader)))
 
 
 async def test_a_replaced_master_may_move_again(leader: Leader, service: ClusterMasters) -> None:
-    """Each new address is committed, also where the disk stays; the same one again, or none, changes nothing."""
+    """Each new address is committed, even for the same disk; a repeated or empty one changes nothing."""
     indexes = []
     for address in ("a.example:1", "b.example:1", "b.example:1", ""):
         request = cluster_pb2.ReplaceMasterRequest(master_id="m2", peer_address=address)
@@ -82,7 +82,7 @@ async def test_a_replaced_master_may_move_again(leader: Leader, service: Cluster
 
 
 async def test_a_typo_in_an_address_is_refused(leader: Leader, service: ClusterMasters) -> None:
-    """Nobody is told to look for a master where none can be."""
+    """An invalid address is rejected before any peer is moved."""
     for address in ("10.0.0..7:7152", "nowhere", "a.example:0", "0.0.0.0:7152"):
         with pytest.raises(InvalidRequest, match=f"^peer address '{address}' of m2 "):
             await service.ReplaceMaster(cluster_pb2.ReplaceMasterRequest(master_id="m2", peer_address=address), CALL)

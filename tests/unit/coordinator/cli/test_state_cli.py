@@ -1,4 +1,4 @@
-"""clusterctl state against a played cluster: values in and out whole, refusals in one line, exit statuses."""
+"""clusterctl state against a fake cluster: value round trips, one-line errors and exit statuses."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Terminal:
         self._capture = capture
 
     async def run(self, *arguments: str) -> tuple[int, bytes]:
-        """Exit status, and what was printed on both streams."""
+        """Run a command and return its exit status and the output of both streams."""
         words = ["--config", str(self._config), "--timeout", "2", "state", *arguments]
         status = await asyncio.to_thread(cli_main.run, words)
         printed = self._capture.readouterr()
@@ -49,7 +49,7 @@ class Terminal:
 async def test_the_whole_tour(
     tmp_path: Path, capsysbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Put, get, scan, describe and delete, for people and for scripts, with values of every kind."""
+    """put, get, scan, describe and delete work with text and JSON output, for every kind of value."""
     async with cluster(one_shard()) as c:
         config = tmp_path / "cluster.toml"
         config.write_text(CONFIG.format(c.master.address))
@@ -96,7 +96,7 @@ async def test_the_whole_tour(
 async def test_what_is_refused_is_told_in_one_line(
     tmp_path: Path, capsysbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A conflict, a key that is not there, a faulty user: one line each and exit status 1; wrong usage is 2."""
+    """A conflict, a missing key and an invalid user each give one line and exit status 1; wrong usage gives 2."""
     async with cluster(one_shard()) as c:
         config = tmp_path / "cluster.toml"
         config.write_text(CONFIG.format(c.master.address))
@@ -134,12 +134,12 @@ async def test_what_is_refused_is_told_in_one_line(
     ],
 )
 def test_values_for_people_stay_on_one_line(value: bytes, text: str) -> None:
-    """Nothing of a value can move the cursor or colour the terminal, and long ones are cut."""
+    """Control characters in a value are escaped, and long values are truncated."""
     assert value_text(value) == text
 
 
 def test_a_list_has_a_line_for_each_key() -> None:
-    """However long a value is, and whatever a user has put into a key: no table falls apart, no terminal obeys."""
+    """Long values and control characters in keys neither break the table nor reach the terminal."""
     entries = [Entry("k\n\x1b[31mred", b"x" * 300, 1), Entry("name", "Änn".encode(), 2)]
     lines = entries_table(entries).splitlines()
     assert len(lines) == 3

@@ -1,4 +1,4 @@
-"""The client finds who can answer, retries only what is safe, and says in one line when nobody answers."""
+"""The client finds a master that can answer, retries only when safe, and reports failure in one line."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ REMOVED = cluster_pb2.RemoveNodeResponse()
 
 
 def dead_address() -> str:
-    """An address where nobody listens."""
+    """Return an address that nothing listens on."""
     return f"127.0.0.1:{free_ports(1)[0]}"
 
 
@@ -57,7 +57,7 @@ async def test_follows_the_hint_to_the_leader() -> None:
 
 
 async def test_waits_for_an_election_to_end() -> None:
-    """NoLeader is asked again until somebody leads."""
+    """NoLeader is retried until a leader is elected."""
     async with masters(in_turn(NoLeader("none"), NoLeader("none"), NoLeader("none"), STATUS)) as (master,):
         async with AsyncClusterClient([master.address], rng=random.Random(1)) as client:
             assert (await client.status()).leader_id == "m1"
@@ -95,7 +95,7 @@ async def test_each_change_has_a_request_id_of_its_own() -> None:
     ids=lambda error: type(error).__name__,
 )
 async def test_a_refusal_stays_a_refusal(error: errors.CoordinatorError) -> None:
-    """What can never succeed is raised at once, as the class that the master raised."""
+    """A permanent error is raised at once, as the class that the master raised."""
     async with masters(always(error)) as (master,):
         async with AsyncClusterClient([master.address]) as client:
             with pytest.raises(type(error), match=str(error)):
@@ -104,7 +104,7 @@ async def test_a_refusal_stays_a_refusal(error: errors.CoordinatorError) -> None
 
 
 async def test_no_master_at_all_is_one_line_with_all_addresses() -> None:
-    """When nobody accepts a connection the client gives up long before its timeout and names whom it tried."""
+    """If no master accepts a connection, the client fails long before its timeout and names the addresses."""
     addresses = [dead_address(), dead_address(), dead_address()]
     began_s = time.monotonic()
     async with AsyncClusterClient(addresses, timeout_s=30.0) as client:
@@ -123,7 +123,7 @@ async def test_a_master_that_hangs_does_not_use_up_the_deadline() -> None:
 
 
 async def test_who_waits_when_the_client_is_closed_hears_so() -> None:
-    """Neither a cancellation that nobody asked for, nor a new connection behind the back of whoever closed it."""
+    """A call pending at close fails with an error; it is not cancelled and does not reconnect."""
     has_come = asyncio.Event()
     async with masters(lambda _: has_come.set()) as (hanging,):
         client = AsyncClusterClient([hanging.address], timeout_s=30.0)
@@ -136,7 +136,7 @@ async def test_who_waits_when_the_client_is_closed_hears_so() -> None:
 
 
 async def test_the_deadline_holds_and_says_who_was_asked() -> None:
-    """With nobody but hanging masters the call ends at its timeout as TimedOut."""
+    """If all masters hang, the call raises TimedOut at its timeout."""
     async with masters(always(None)) as (hanging,):
         async with AsyncClusterClient([hanging.address], timeout_s=0.5) as client:
             began_s = time.monotonic()
@@ -146,7 +146,7 @@ async def test_the_deadline_holds_and_says_who_was_asked() -> None:
 
 
 async def test_no_leader_for_long_is_told_as_that() -> None:
-    """The last word of the masters is what the caller hears, not a timeout."""
+    """The caller gets the masters' last error, not a timeout."""
     async with masters(always(NoLeader("no master leads"))) as (master,):
         async with AsyncClusterClient([master.address], timeout_s=0.5) as client:
             with pytest.raises(NoLeader, match="no master leads"):
@@ -162,9 +162,9 @@ async def test_what_a_master_says_counts_more_than_that_others_are_away() -> Non
 
 
 async def test_a_change_in_doubt_stays_in_doubt() -> None:
-    """A change whose answer was lost may be applied, even when the master that is asked next says that it did nothing.
+    """A change whose reply was lost may be applied, even if the next attempt definitely fails.
 
-    A question has no such doubt: there the latest answer says most.
+    A read has no such doubt, so it raises the latest error.
     """
     said = (OutcomeUnknown("the answer was lost"), *[NoLeader("no master leads")] * 100)
     for wanted, change in ((OutcomeUnknown, True), (NoLeader, False)):
@@ -190,7 +190,7 @@ def _events(*sequences: int) -> cluster_pb2.StreamEventsResponse:
 
 
 async def test_a_event_log_that_is_followed_goes_on_where_it_was_cut() -> None:
-    """When a stream fails the next one begins behind the last event that was delivered: none is missed or doubled."""
+    """A failed stream resumes after the last delivered event, without gaps or duplicates."""
     script = in_turn([_events(5, 6), NoLeader("stopping")], [_events(7), NoLeader("stopping")], [_events(8)])
     async with masters(script) as (master,):
         async with AsyncClusterClient([master.address]) as client:
@@ -226,7 +226,7 @@ async def test_a_quiet_event_log_outlives_failures_that_are_far_apart(monkeypatc
 
 
 async def test_a_event_log_with_a_hole_ends_with_an_error() -> None:
-    """A reader that came back too late hears that, once it has asked everybody, and is shown nothing from behind it."""
+    """A reader that fell behind gets an error after trying all masters, and no events from after the gap."""
     behind = Overloaded("this reader fell behind")
     async with masters(in_turn([_events(5), behind], [behind])) as (master,):
         async with AsyncClusterClient([master.address], timeout_s=0.3) as client:
@@ -237,7 +237,7 @@ async def test_a_event_log_with_a_hole_ends_with_an_error() -> None:
 
 
 async def test_a_event_log_that_is_not_followed_ends() -> None:
-    """Without follow the stream ends with the present."""
+    """Without follow, the stream ends after the current events."""
     async with masters(always([_events(1, 2), _events(3)])) as (master,):
         async with AsyncClusterClient([master.address]) as client:
             assert [event.sequence async for event in client.events(latest=3)] == [1, 2, 3]
@@ -277,7 +277,7 @@ def test_waits_grow_and_stay_below_their_bounds() -> None:
 
 
 def test_the_budget_bounds_the_retries_and_refills_with_time() -> None:
-    """A burst is allowed, then only what time earns."""
+    """The budget allows a burst and then refills over time."""
     budget = RetryBudget()
     assert sum(budget.take(100.0) for _ in range(100)) == BUDGET_TOKENS
     assert not budget.take(100.1)
@@ -302,13 +302,13 @@ def test_the_budget_bounds_the_retries_and_refills_with_time() -> None:
     ids=lambda value: type(value).__name__,
 )
 def test_what_may_be_retried(error: errors.CoordinatorError, expected: bool) -> None:
-    """Only failures that time or another master can repair are asked about again."""
+    """Only failures that waiting or another master can fix are retried."""
     assert may_retry(error) is expected
 
 
 @pytest.mark.parametrize("first", [OutcomeUnknown("the leader changed"), TimedOut("no answer")])
 async def test_an_unknown_outcome_is_kept_when_the_last_attempt_is_definite(first: errors.IndefiniteError) -> None:
-    """A change whose first attempt may have been applied never ends as "definitely not", whatever the last one says."""
+    """A change whose first attempt may have been applied never ends with a definite error."""
     async with masters(in_turn(first, *[NoLeader("none")] * 100)) as (master,):
         async with AsyncClusterClient([master.address], timeout_s=0.4) as client:
             with pytest.raises(errors.IndefiniteError):

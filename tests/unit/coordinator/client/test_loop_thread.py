@@ -20,7 +20,7 @@ async def _nothing() -> None:
 
 
 def test_who_waits_when_it_is_closed_hears_so() -> None:
-    """A thread that waits for an answer gets an exception that says why none comes; the next call starts anew."""
+    """A thread waiting at close gets an exception with the reason; the next call restarts the loop."""
     thread, has_begun = LoopThread("test", _nothing), threading.Event()
 
     async def never() -> None:
@@ -38,7 +38,7 @@ def test_who_waits_when_it_is_closed_hears_so() -> None:
 
 
 def test_ctrl_c_while_an_answer_is_waited_for_ends_the_iteration() -> None:
-    """Shows that what is heard of Ctrl-C is Ctrl-C, also where the stream takes a moment to be cancelled."""
+    """Ctrl-C raises KeyboardInterrupt, even if the stream takes a moment to cancel."""
     ended: list[bool] = []
 
     async def answers() -> AsyncGenerator[int, None]:
@@ -53,7 +53,7 @@ def test_ctrl_c_while_an_answer_is_waited_for_ends_the_iteration() -> None:
             ended.append(True)
         yield 1
 
-    # A shell that starts the tests in the background has them ignore it.
+    # A shell that starts the tests in the background makes them ignore SIGINT.
     handler = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         with closing(LoopThread("test", _nothing)) as thread:
@@ -65,7 +65,7 @@ def test_ctrl_c_while_an_answer_is_waited_for_ends_the_iteration() -> None:
 
 
 def test_an_iteration_that_is_collected_in_the_loops_own_thread_holds_nothing_up() -> None:
-    """Python's collector ends what was left half-way in any thread: the loop must not wait for itself there."""
+    """The garbage collector may close an iteration in any thread, so the loop must not wait for itself."""
     ended = threading.Event()
 
     async def answers() -> AsyncGenerator[int, None]:
@@ -87,7 +87,7 @@ def test_an_iteration_that_is_collected_in_the_loops_own_thread_holds_nothing_up
 
 
 def test_a_forked_process_is_told_why_nothing_works(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A call there would wait for ever: neither the thread nor gRPC's own are in it."""
+    """A call in a forked process would hang, since neither the loop's thread nor gRPC's threads exist there."""
     with closing(LoopThread("test", _nothing)) as thread:
         thread.run(_nothing())
         with monkeypatch.context() as forked:

@@ -1,4 +1,4 @@
-"""Pipelines: one stream carries all operations to a worker, none waits for another, and breaks are told as such."""
+"""Pipelines: one stream carries all operations to a worker, none blocks another, and failures are classified."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ USERS = itertools.count()
 
 
 def write(value: bytes = b"1", user: str = "") -> state_pb2.Operation:
-    """A write of a user of its own, who waits for nobody."""
+    """Return a write, by default for a new user so that it waits for no other write."""
     mutation = state_pb2.Mutation(key="a", put=value)
     return state_pb2.Operation(write=state_pb2.WriteRequest(user=user or f"u{next(USERS)}", mutations=[mutation]))
 
@@ -63,7 +63,7 @@ async def error_of(answer: Awaitable[object]) -> CoordinatorError:
 
 
 async def test_no_operation_waits_for_another() -> None:
-    """A read is answered while a write that was asked before it still waits for its disks; errors come one by one."""
+    """A read is answered while an earlier write still waits for its disks; errors are per operation."""
     async with pipeline() as (shard, _, client):
         shard.rows.apply(b"")
         shard.is_held = True
@@ -76,7 +76,7 @@ async def test_no_operation_waits_for_another() -> None:
 
 
 async def test_operations_gather_while_their_worker_is_behind(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is asked one by one of a worker that reads nothing leaves in a few messages, and is answered after all."""
+    """Operations for a worker that is not reading are batched into a few messages, and all are answered."""
     monkeypatch.setattr("worker_agent.state.pipeline.IN_FLIGHT_MAX", 1)
     async with pipeline() as (shard, _worker, client), pipeline() as (_, _, other):
         await client.ask(read("nobody"), 5.0, 1, 1)
@@ -85,7 +85,7 @@ async def test_operations_gather_while_their_worker_is_behind(monkeypatch: pytes
         await shard.has_submitted.wait()
         for _ in range(50):
             answers.append(client.ask(read("nobody"), 60.0, 1, 1))
-            await other.ask(read("nobody"), 5.0, 1, 1)  # Time enough for a message of its own.
+            await other.ask(read("nobody"), 5.0, 1, 1)  # Enough time to send it as its own message.
         shard.apply_next()
         await asyncio.gather(*answers)
         assert client._stream is not None
@@ -93,7 +93,7 @@ async def test_operations_gather_while_their_worker_is_behind(monkeypatch: pytes
 
 
 async def test_messages_that_were_read_hold_nothing_up() -> None:
-    """However many of them wait for their shard without an answer, the next one is sent."""
+    """Messages that the worker has read do not block the next one, however many are unanswered."""
     async with pipeline() as (shard, _worker, client), asyncio.timeout(10.0):
         shard.is_held = True
         writes = []
@@ -107,7 +107,7 @@ async def test_messages_that_were_read_hold_nothing_up() -> None:
 
 
 async def test_an_outbox_waits_for_acks_but_not_to_give_one() -> None:
-    """A reader of an earlier version gives none and is not waited for; once one came, parts wait, and acks go."""
+    """An older reader that never acks is not waited for; after the first ack, parts wait but acks are still sent."""
     outbox: Outbox[state_pb2.Item] = Outbox()
     item = state_pb2.Item(key="a")
     for _ in range(2 * UNREAD_MAX):
@@ -124,7 +124,7 @@ async def test_an_outbox_waits_for_acks_but_not_to_give_one() -> None:
 
 
 async def test_a_write_whose_shard_stops_goes_on_where_it_serves_next() -> None:
-    """What was submitted when the shard stopped is done again once it serves, as for a call of its own."""
+    """A write submitted when the shard stopped is retried once it serves again, as a unary call would be."""
     async with pipeline() as (shard, worker, client):
         shard.is_held = True
         operation = write()
@@ -139,7 +139,7 @@ async def test_a_write_whose_shard_stops_goes_on_where_it_serves_next() -> None:
 
 
 async def test_a_broken_stream_leaves_open_only_what_was_sent() -> None:
-    """Of what the worker may have begun nobody knows; what was never written definitely was not begun."""
+    """A sent operation has an unknown outcome; one that was never sent fails definitely."""
     async with pipeline() as (shard, worker, client):
         shard.is_held = True
         sent = client.ask(write(), 5.0, 1, 1)
@@ -155,7 +155,7 @@ async def test_a_broken_stream_leaves_open_only_what_was_sent() -> None:
 
 
 async def test_a_worker_that_dies_fails_nobody_for_good(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where a write fails with the connection grpc forgets why it ended, and that may keep nobody from retrying."""
+    """If a write fails with the connection, gRPC loses the cause; the error must still be retryable."""
     said = IndefiniteError("Internal error from Core")
     monkeypatch.setattr("coordinator.client.pipeline.error_of", lambda failure, address: said)
     async with pipeline() as (shard, worker, client):
@@ -169,7 +169,7 @@ async def test_a_worker_that_dies_fails_nobody_for_good(monkeypatch: pytest.Monk
 
 
 async def test_what_was_given_up_before_it_was_sent_is_not_sent() -> None:
-    """Nobody works for a caller who has gone."""
+    """An operation cancelled before it is sent never reaches the worker."""
     async with pipeline() as (_, worker, client):
         client.ask(write(), 5.0, 1, 1).cancel()
         assert await client.ask(read("nobody"), 5.0, 1, 1) == state_pb2.ReadResponse()
@@ -177,7 +177,7 @@ async def test_what_was_given_up_before_it_was_sent_is_not_sent() -> None:
 
 
 async def test_who_waits_in_vain_hears_of_it_in_time() -> None:
-    """An answer that does not come ends as TimedOut, one that is given up is forgotten, and the others go on."""
+    """An unanswered operation raises TimedOut, a cancelled one is forgotten, and the others continue."""
     async with pipeline() as (shard, _, client):
         shard.is_held = True
         given_up, late = client.ask(write(), 5.0, 1, 1), client.ask(write(), 0.1, 1, 1)
@@ -194,7 +194,7 @@ async def test_who_waits_in_vain_hears_of_it_in_time() -> None:
 async def test_an_exception_that_nobody_expected_ends_one_operation(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A bug in the worker is told to the one who met it, with a number that the log has too; the stream goes on."""
+    """A bug in the worker fails one operation with an error id that is also logged; the stream continues."""
     async with pipeline() as (shard, worker, client):
 
         def broken(request: state_pb2.WriteRequest) -> None:
@@ -213,7 +213,7 @@ async def test_an_exception_that_nobody_expected_ends_one_operation(
 async def test_a_bug_while_writing_holds_nobody_up(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The stream ends, so that who waits can ask again, over the next one."""
+    """The stream ends, so that waiting callers can retry on a new one."""
     async with pipeline() as (_, _worker, client):
         assert await client.ask(read("nobody"), 5.0, 1, 1) == state_pb2.ReadResponse()
 
@@ -228,7 +228,7 @@ async def test_a_bug_while_writing_holds_nobody_up(
 
 
 async def test_a_worker_that_stops_answers_what_it_has_begun() -> None:
-    """A clean stop waits for what is on its way, and refuses definitely what comes after."""
+    """A clean stop finishes operations in flight and refuses later ones with a definite error."""
     async with pipeline() as (shard, worker, client):
         shard.is_held = True
         writing = client.ask(write(), 5.0, 1, 1)
@@ -243,7 +243,7 @@ async def test_a_worker_that_stops_answers_what_it_has_begun() -> None:
 
 
 async def test_a_clean_stop_leaves_nothing_open() -> None:
-    """Whatever is asked while a worker stops is done, or definitely not begun."""
+    """Every operation sent while a worker stops either completes or fails definitely."""
     async with pipeline() as (shard, worker, client):
         answers = [client.ask(write(), 5.0, 1, 1) for _ in range(100)]
         await asyncio.wait(answers, return_when=asyncio.FIRST_COMPLETED)
@@ -272,7 +272,7 @@ async def test_an_operation_that_is_too_large_harms_nobody_else() -> None:
 
 
 async def test_what_was_given_up_is_not_begun_later(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A worker that was busy for long does not work for callers who have gone, but for what was on the wire."""
+    """A busy worker does not start operations whose callers timed out, except those already on the wire."""
     monkeypatch.setattr("worker_agent.state.pipeline.IN_FLIGHT_MAX", 1)
     async with pipeline() as (shard, _, client):
         shard.is_held = True
@@ -289,7 +289,7 @@ async def test_what_was_given_up_is_not_begun_later(monkeypatch: pytest.MonkeyPa
 
 
 async def test_a_write_that_does_not_end_frees_its_place(monkeypatch: pytest.MonkeyPatch) -> None:
-    """When its time is over the worker says so, and takes the next operation."""
+    """When a write times out, the worker reports it and takes the next operation."""
     monkeypatch.setattr("worker_agent.state.pipeline.IN_FLIGHT_MAX", 1)
     async with pipeline() as (shard, _, client):
         shard.is_held = True
@@ -300,7 +300,7 @@ async def test_a_write_that_does_not_end_frees_its_place(monkeypatch: pytest.Mon
 
 
 async def test_who_waits_when_the_client_is_closed_hears_it() -> None:
-    """Also when it is closed in the same moment; nothing is asked again behind its back."""
+    """Pending operations fail on close, even those just submitted, and are not retried."""
     async with pipeline() as (shard, _, client):
         shard.is_held = True
         waiting = client.ask(write(), 5.0, 1, 1)
@@ -315,7 +315,7 @@ async def test_who_waits_when_the_client_is_closed_hears_it() -> None:
 
 @pytest.mark.parametrize("runs_by_itself", [True, False])
 async def test_a_closed_client_leaves_nothing_to_other_event_loops(runs_by_itself: bool) -> None:
-    """gRPC hands late news of a closed loop to any other one of the process, which prints a traceback for each."""
+    """gRPC delivers a closed loop's late events to another loop in the process, which prints a traceback for each."""
     problems: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: problems.append(context))
     async with played_workers(one_shard()) as [worker]:
@@ -343,7 +343,7 @@ async def test_a_closed_client_leaves_nothing_to_other_event_loops(runs_by_itsel
 
 @pytest.mark.parametrize("is_ever_told", [True, False])
 async def test_closing_waits_for_the_end_of_the_last_write(is_ever_told: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Word of it may come after that of the call's end, through another loop's thread; it is awaited, not for ever."""
+    """The last write may complete after the call, via another loop's thread; close waits for it, with a timeout."""
     async with pipeline() as (_, _worker, client):
         await client.ask(read("nobody"), 5.0, 1, 1)
         assert client._stream is not None
@@ -358,7 +358,7 @@ async def test_closing_waits_for_the_end_of_the_last_write(is_ever_told: bool, m
             await is_told.wait()
             is_heard.set()
 
-        if is_ever_told:  # Then it is awaited, not timed.
+        if is_ever_told:  # Wait for the event, not for the timeout.
             monkeypatch.setattr("coordinator.client.pipeline.CLOSE_TIMEOUT_S", 60.0)
         monkeypatch.setattr(call, "done_writing", told_late)
         await client.close()
@@ -366,7 +366,7 @@ async def test_closing_waits_for_the_end_of_the_last_write(is_ever_told: bool, m
 
 
 async def test_who_asks_faster_than_he_is_answered_is_held_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The worker begins only so many operations at once, and answers all of them in the end."""
+    """The worker limits its concurrent operations and eventually answers all of them."""
     monkeypatch.setattr("worker_agent.state.pipeline.IN_FLIGHT_MAX", 3)
     async with pipeline() as (shard, worker, client):
         shard.is_held = True
@@ -384,7 +384,7 @@ async def test_who_asks_faster_than_he_is_answered_is_held_up(monkeypatch: pytes
 
 
 async def test_many_messages_leave_in_parts() -> None:
-    """What waits leaves together, up to the size of a part; a message above it goes alone; the end drops the rest."""
+    """Queued items are batched up to the part size, a larger item goes alone, and `end` stops sending."""
     outbox: Outbox[state_pb2.Item] = Outbox()
     small = state_pb2.Item(key="a", value=b"x")
     large = state_pb2.Item(key="b", value=bytes(PART_BYTES))
@@ -401,7 +401,7 @@ async def test_many_messages_leave_in_parts() -> None:
 
 
 async def test_a_connection_that_is_followed_is_never_idle(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Output may be followed for days over a connection on which nothing else is asked."""
+    """Output may be followed for days on a connection with no other calls."""
     monkeypatch.setattr(workers, "IDLE_S", 0.0)
     links = WorkerLinks(None)
     followed, used, new = (f"127.0.0.1:{port}" for port in (1, 2, 3))

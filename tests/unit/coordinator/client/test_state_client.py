@@ -1,4 +1,4 @@
-"""The state client against played workers and masters: it finds, follows, retries, and knows what is sure."""
+"""The state client against fake workers and masters: routing, redirects, retries and definite outcomes."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ async def test_what_was_written_is_read() -> None:
 
 @pytest.mark.parametrize("timeout_s", [1e9, float("inf")])
 async def test_who_waits_for_ever_may_say_so(timeout_s: float) -> None:
-    """A time that no message can hold harms neither the operation nor those beside it."""
+    """A timeout too large to encode affects neither the operation nor concurrent ones."""
     async with cluster(one_shard()) as c:
         patient = c.client.put(ANN, "a", b"1", timeout_s=timeout_s)
         written = await asyncio.gather(patient, c.client.put("bob", "a", b"2", timeout_s=2.0))
@@ -107,7 +107,7 @@ async def _no_way(address: str, timeout_s: float) -> None:
 
 
 async def test_who_was_passed_on_goes_straight_there_the_next_time() -> None:
-    """A replica that was primary passes a call on, and says where to; no master is asked about it."""
+    """A former primary forwards a call and names the new one, which the client then uses without asking a master."""
     async with cluster(*two_replicas()) as c:
         await c.client.put(ANN, "a", b"1")
         promote(c, to=1, told=False)
@@ -125,7 +125,7 @@ async def test_who_was_passed_on_goes_straight_there_the_next_time() -> None:
 
 
 async def test_who_went_ahead_of_the_masters_is_left_in_peace(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A silent call to a primary that the masters do not know yet is not given up for the old one that they name."""
+    """A slow call to a primary that the masters do not know yet is not abandoned for the old primary."""
     monkeypatch.setattr(state_calls, "WATCH_S", 0.05)
     async with cluster(*two_replicas()) as c:
         promote(c, to=1, told=False)
@@ -142,7 +142,7 @@ async def test_who_went_ahead_of_the_masters_is_left_in_peace(monkeypatch: pytes
             await calls.map.refresh(1.0)
         assert not reading.done()
         assert slow.barriers == 1
-        # Once they have caught up, the old one counts like any other.
+        # Once the masters have caught up, the old primary is treated like any other.
         c.world.move("w2")
         while calls.map.fetches < fetches + 9:
             await calls.map.refresh(1.0)
@@ -151,7 +151,7 @@ async def test_who_went_ahead_of_the_masters_is_left_in_peace(monkeypatch: pytes
 
 
 async def test_a_killed_primary_is_left_for_its_successor() -> None:
-    """When the primary is gone the map is fetched until it has another one; the calls of one client share that."""
+    """When the primary is gone, a client's calls share map fetches until a new primary appears."""
     async with cluster(*two_replicas()) as c:
         await c.client.put(ANN, "a", b"1")
         await c.workers[0].stop()
@@ -182,7 +182,7 @@ async def test_a_write_whose_answer_was_lost_is_applied_once() -> None:
 
 
 async def test_a_frozen_primary_costs_no_more_than_a_killed_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A silent attempt is given up as soon as the masters name another primary, long before its timeout."""
+    """An unanswered attempt is abandoned as soon as the masters name another primary, long before its timeout."""
     monkeypatch.setattr(state_calls, "WATCH_S", 0.02)
     async with cluster(*two_replicas()) as c:
         await c.client.put(ANN, "a", b"1")
@@ -202,7 +202,7 @@ async def test_a_frozen_primary_costs_no_more_than_a_killed_one(monkeypatch: pyt
 
 
 async def test_a_worker_that_stops_turns_everybody_away_for_free(monkeypatch: pytest.MonkeyPatch) -> None:
-    """All its clients' operations go to its successor at once: the first retry after "not here" needs no budget."""
+    """All operations go to the successor at once, because the first retry after NotPrimary needs no budget."""
     monkeypatch.setattr(state_calls, "RETRY_BURST", 0.0)
     monkeypatch.setattr(state_calls, "RETRIES_PER_S", 1e-9)
     async with cluster(*two_replicas()) as c:
@@ -215,7 +215,7 @@ async def test_a_worker_that_stops_turns_everybody_away_for_free(monkeypatch: py
 
 
 async def test_who_waits_for_the_masters_hears_that_the_client_was_closed() -> None:
-    """Nobody sees a cancellation that he did not ask for."""
+    """The caller gets an error, not a cancellation that it did not request."""
     async with cluster(one_shard()) as c:
         is_asked = asyncio.Event()
 
@@ -232,7 +232,7 @@ async def test_who_waits_for_the_masters_hears_that_the_client_was_closed() -> N
 
 
 async def test_stale_reads_go_to_any_replica() -> None:
-    """With `stale` every in-sync replica is asked now and then, and says how old its answer may be."""
+    """With `stale`, reads are spread over all in-sync replicas, and each reports the maximum age of its data."""
     async with cluster(*two_replicas()) as c:
         await c.client.put(ANN, "a", b"1")
         c.shards[1].age_s = 0.25
@@ -241,7 +241,7 @@ async def test_stale_reads_go_to_any_replica() -> None:
 
 
 async def test_what_no_message_can_carry_is_refused_clearly() -> None:
-    """Half a character and a number of more than 64 bits are faulty requests, and in a batch only themselves."""
+    """A lone surrogate or a number beyond 64 bits is an invalid request, and fails only its own batch operation."""
     async with cluster(one_shard()) as c:
         with pytest.raises(InvalidRequest, match="is not valid Unicode"):
             await c.client.get("caf\udce9", "a")
@@ -252,7 +252,7 @@ async def test_what_no_message_can_carry_is_refused_clearly() -> None:
 
 
 async def test_a_write_in_doubt_stays_so_whatever_the_masters_say() -> None:
-    """Its answer is lost; that this client may not ask for the map any more does not mean that nothing was written."""
+    """A write whose reply was lost stays indefinite, even if the map fetch is then forbidden."""
     async with cluster(*two_replicas()) as c:
         await c.client.put(ANN, "a", b"0")
         primary = c.shards[0]
@@ -326,7 +326,7 @@ async def test_the_first_call_outlasts_busy_masters(error: CoordinatorError, mon
 
 
 async def test_a_client_without_any_master_says_so() -> None:
-    """Before the first map nothing can be found: the error is that of the masters."""
+    """Without a first map, the call fails with the error from the masters."""
     async with AsyncClusterClient(["127.0.0.1:9"], timeout_s=0.5) as connection:
         client = connection.state
         with pytest.raises((errors.Unreachable, errors.TimedOut)):
@@ -334,7 +334,7 @@ async def test_a_client_without_any_master_says_so() -> None:
 
 
 async def test_a_silent_machine_of_a_master_keeps_nobody_out() -> None:
-    """A new client finds its way while the first master that it knows takes connections and says nothing."""
+    """A new client works even if its first master accepts connections but never answers."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
         async with cluster(one_shard()) as c:
             addresses = [f"127.0.0.1:{silent.getsockname()[1]}", c.master.address]
@@ -402,12 +402,12 @@ def doubtful(request: Any, *failures: CoordinatorError) -> CoordinatorError:
 def test_doubt_stays_until_it_is_answered(
     expected_version: int | None, last: CoordinatorError, expected: type[CoordinatorError]
 ) -> None:
-    """After an attempt of unknown outcome only an error that holds for that one too is passed on as definite."""
+    """After an unknown outcome, an error is reported as definite only if it also applies to that attempt."""
     mutation = state_pb2.Mutation(key="a", put=b"1", expected_version=expected_version)
     write = state_pb2.WriteRequest(user=ANN, mutations=[mutation], request_id="r")
     assert type(doubtful(write, OutcomeUnknown("cut off"), last)) is expected
     assert type(doubtful(write, last)) is type(last)
-    if last.DEFINITE:  # What only reads leaves no doubt.
+    if last.DEFINITE:  # Reads are never in doubt.
         assert type(doubtful(state_pb2.ReadRequest(user=ANN), OutcomeUnknown("cut off"), last)) is type(last)
 
 
@@ -418,7 +418,7 @@ NAMES = {name: getattr(coordinator.client, name) for name in coordinator.client.
 
 
 def examples(kind: type, order: tuple[str, ...]) -> list[doctest.Example]:
-    """The examples of a class's methods, in an order in which they make one event log."""
+    """Return the doctest examples of a class's methods, in an order in which they build on each other."""
     methods = inspect.getmembers(kind, inspect.isfunction)
     documented = {name for name, method in methods if ">>>" in (method.__doc__ or "")}
     assert documented == set(order)
@@ -427,7 +427,7 @@ def examples(kind: type, order: tuple[str, ...]) -> list[doctest.Example]:
 
 
 def run_example(example: doctest.Example, names: dict[str, Any]) -> Any:
-    """What an example gives: a coroutine when it awaits."""
+    """Run an example and return its value, which is a coroutine if the example awaits."""
     single = example.source.count("\n") == 1 and not example.source.startswith(("try", "for"))
     mode = "eval" if single and example.want else "exec"
     code = compile(example.source, "<example>", mode, flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
@@ -435,7 +435,7 @@ def run_example(example: doctest.Example, names: dict[str, Any]) -> Any:
 
 
 async def test_the_examples_of_the_asynchronous_client_are_true(capsys: pytest.CaptureFixture[str]) -> None:
-    """Every example in the docstrings gives what stands below it."""
+    """Every docstring example produces its documented output."""
     async with cluster(one_shard()) as c:
         names: dict[str, Any] = {**NAMES, "state": c.client, "VersionConflict": VersionConflict}
         for example in examples(AsyncStateClient, ASYNC_ORDER):

@@ -1,4 +1,4 @@
-"""Assignments: what each worker is told of its shards and jobs."""
+"""Assignments: the shards and jobs sent to each worker."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.support.machine_driver import MachineDriver
 
 
 def make_machine() -> MachineDriver:
-    """Three workers; shard 1 on w1 and w2, shard 2 on w2 and w3, one job."""
+    """Return a machine with three workers and one job; shard 1 is on w1 and w2, shard 2 on w2 and w3."""
     machine = MachineDriver()
     machine.bootstrap(shards=2)
     for name in ("w1", "w2", "w3"):
@@ -23,7 +23,7 @@ def make_machine() -> MachineDriver:
 
 
 def roles(assignment: session_pb2.Assignment) -> dict[int, tuple[int, str, int]]:
-    """Role, whom to hand off to, and move, by shard."""
+    """Return the role, handoff target and move id of each shard."""
     return {entry.shard.id: (entry.role, entry.handoff_to, entry.move_id) for entry in assignment.shards}
 
 
@@ -43,7 +43,7 @@ def test_roles_epochs_and_jobs_by_rank() -> None:
 
 
 def test_an_unknown_worker_holds_nothing() -> None:
-    """A worker that is new is told so, with a generation."""
+    """An unknown worker gets an empty assignment with a generation."""
     machine = make_machine()
     assignment = build_assignment(machine.state, "w9")
     assert (list(assignment.shards), list(assignment.jobs)) == ([], [])
@@ -51,7 +51,7 @@ def test_an_unknown_worker_holds_nothing() -> None:
 
 
 def test_nobody_waits_for_what_goes_from_hand_to_hand() -> None:
-    """Such a cutover may be told with others; a role that went over without the old primary's word is waited for."""
+    """A cutover after a direct handoff may be batched; one made without the old primary's confirmation is urgent."""
     machine = make_machine()
     move = machine.start_move(1, "w1", "w3", types_pb2.MOVE_KIND_BALANCE)
     promote = command_pb2.PromoteReplica(move_id=move, expected_epoch=machine.shard(1).epoch)
@@ -65,7 +65,7 @@ def test_nobody_waits_for_what_goes_from_hand_to_hand() -> None:
 
 
 def test_a_move_shows_as_joining_then_as_hand_off() -> None:
-    """The target learns that it joins; then all learn to whom the primary shall hand off, each with the move."""
+    """The target first appears as joining; then every replica learns the handoff target and the move id."""
     machine = make_machine()
     move = machine.start_move(1, "w1", "w3", types_pb2.MOVE_KIND_BALANCE)
     assert roles(build_assignment(machine.state, "w3"))[1] == (session_pb2.REPLICA_ROLE_JOINING, "", move)
@@ -78,7 +78,7 @@ def test_a_move_shows_as_joining_then_as_hand_off() -> None:
 
 
 def test_a_transfer_concerns_its_workers_although_no_shard_changes() -> None:
-    """Starting a transfer changes only a move; the primary must hear of it all the same."""
+    """Starting a transfer changes only a move, but the primary must still be notified."""
     machine = make_machine()
     index = AssignmentIndex(machine.state)
     command = command_pb2.StartMove(
@@ -90,7 +90,7 @@ def test_a_transfer_concerns_its_workers_although_no_shard_changes() -> None:
 
 
 def test_launches_concern_no_assignment() -> None:
-    """A job's watermark moves with every launch; nobody is told."""
+    """A launch moves the job's watermark but changes no assignment."""
     machine = make_machine()
     index = AssignmentIndex(machine.state)
     launch = command_pb2.CommitLaunch(job_id="j", worker="w1", trigger=types_pb2.LAUNCH_TRIGGER_MANUAL)
@@ -112,7 +112,7 @@ def test_what_is_lost_raises_the_generation_too() -> None:
 
 
 def test_a_cut_seals_its_primary_and_names_the_parents() -> None:
-    """The primary alone is told to seal; the halves say whom they come from, to every replica."""
+    """Only the primary is told to seal; every replica learns the parent of the halves."""
     machine = make_machine()
     index = AssignmentIndex(machine.state)
     transition = machine.accept(split_shard=command_pb2.SplitShard(shard_id=1))
@@ -130,7 +130,7 @@ def test_a_cut_seals_its_primary_and_names_the_parents() -> None:
 
 
 def test_the_forming_of_a_shard_is_told() -> None:
-    """Its replicas hear that they may serve, without a new epoch."""
+    """Replicas learn that the shard is initialized, without a new epoch."""
     machine = MachineDriver()
     machine.bootstrap()
     machine.add_worker("w1")
@@ -144,7 +144,7 @@ def test_the_forming_of_a_shard_is_told() -> None:
 
 
 def test_peers_are_told_with_their_addresses() -> None:
-    """Every other worker of a shard, joining ones too; and again when one has another address."""
+    """An assignment lists all peers, including joining ones, and is resent when an address changes."""
     machine = make_machine()
     index = AssignmentIndex(machine.state)
 

@@ -21,7 +21,7 @@ SETTINGS = PlacementSettings(shards=8, tokens_per_weight=32, repair_delay_s=30.0
 
 
 class CountingPlanner(InlinePlanning):
-    """The planner, counting how often it is asked."""
+    """Inline planning that counts the plans made."""
 
     def __init__(self) -> None:
         super().__init__(Planner(SETTINGS))
@@ -33,7 +33,7 @@ class CountingPlanner(InlinePlanning):
 
 
 class Scene(ControlDriver):
-    """A cluster of eight shards that nobody holds yet."""
+    """A cluster with eight unassigned shards."""
 
     def __init__(self, shards: int = 8) -> None:
         machine = MachineDriver()
@@ -42,7 +42,7 @@ class Scene(ControlDriver):
         self.begin()
 
     def begin(self) -> None:
-        """A new leader."""
+        """Simulate a new leader."""
         self.planner = CountingPlanner()
         self.stalls = Stalls()
         self.balance = BalanceControl(
@@ -51,18 +51,18 @@ class Scene(ControlDriver):
         self.controller = self.balance
 
     def come(self, name: str) -> list[Action]:
-        """A worker is admitted; what the controller wants then."""
+        """Admit a worker and return the controller's actions."""
         node = types_pb2.Node(id=name, incarnation="1", weight=1.0, grpc_address=f"{name}:1")
         actions = self.run(register_node=command_pb2.RegisterNode(node=node))
         return actions + self.run(activate_node=command_pb2.ActivateNode(node_id=name, incarnation="1"))
 
     def add_job(self, name: str) -> list[Action]:
-        """A cron job; what the controller wants then."""
+        """Add a cron job and return the controller's actions."""
         spec = types_pb2.CronJobSpec(id=name, schedule="* * * * *", command=["true"])
         return self.run(apply_job=command_pb2.ApplyJob(spec=spec, source="api"))
 
     def end_move(self, move_id: int) -> None:
-        """A move takes its course, to a good end."""
+        """Run a move to completion."""
         while (move := self.machine.state.moves.get(move_id)) is not None:
             epoch = self.machine.shard(move.shard_id).epoch
             match move.phase:
@@ -74,7 +74,7 @@ class Scene(ControlDriver):
                     self.run(remove_replica=command_pb2.RemoveReplica(move_id=move_id, expected_epoch=epoch))
 
     def form_all(self) -> None:
-        """Every first replica has made its store."""
+        """Initialize all shards."""
         initialized = [
             command_pb2.InitializeShards.Initialized(shard_id=shard.id, epoch=shard.epoch)
             for shard in self.machine.state.shards.values()
@@ -82,7 +82,7 @@ class Scene(ControlDriver):
         self.settle(self.run(initialize_shards=command_pb2.InitializeShards(shards=initialized)))
 
     def assign_all(self, *names: str) -> None:
-        """Workers that hold every shard, and a controller that is done."""
+        """Add the workers, assign and initialize every shard, and let the controller settle."""
         for name in names:
             self.come(name)
         self.settle(self.advance(SETTLE_S_MAX))
@@ -91,7 +91,7 @@ class Scene(ControlDriver):
 
 
 def test_first_replicas_wait_until_no_more_workers_come() -> None:
-    """Three workers within a second share from the start, in one command."""
+    """Three workers that join within a second all get shards in one initial command."""
     scene = Scene()
     for name in ("w1", "w2", "w3"):
         assert scene.come(name) == []
@@ -105,7 +105,7 @@ def test_first_replicas_wait_until_no_more_workers_come() -> None:
 
 
 def test_a_single_worker_waits_longest_and_then_holds_everything() -> None:
-    """Fewer workers than copies: after five seconds what is possible is done."""
+    """With fewer workers than replicas, shards are assigned after five seconds anyway."""
     scene = Scene()
     scene.come("w1")
     assert scene.advance(SETTLE_S_MAX - 0.1) == []
@@ -114,7 +114,7 @@ def test_a_single_worker_waits_longest_and_then_holds_everything() -> None:
 
 
 def test_without_workers_nothing_is_assigned() -> None:
-    """No worker, no timer."""
+    """Without workers, no timer is set."""
     scene = Scene()
     assert scene.advance(60.0) == []
     assert scene.next_wake is None
@@ -134,7 +134,7 @@ def test_a_large_map_is_assigned_in_parts() -> None:
 
 
 def test_an_assignment_that_failed_is_decided_again() -> None:
-    """After a second, on the state as it is then."""
+    """A failed assignment is recomputed from the current state after a second."""
     scene = Scene()
     scene.come("w1")
     (first,) = scene.advance(SETTLE_S_MAX)
@@ -143,7 +143,7 @@ def test_an_assignment_that_failed_is_decided_again() -> None:
 
 
 def test_a_new_worker_gets_its_share_by_moves_within_the_budget() -> None:
-    """A join makes a plan at once; as many moves start as the budget admits, and the next when one has ended."""
+    """A join triggers a plan at once; moves start up to the budget, and the next starts when one ends."""
     scene = Scene()
     scene.assign_all("w1", "w2")
     scene.settle(scene.come("w3"))
@@ -159,7 +159,7 @@ def test_a_new_worker_gets_its_share_by_moves_within_the_budget() -> None:
 
 
 def test_the_next_move_of_a_plan_starts_without_another_plan() -> None:
-    """Where a move ended well the plan goes on; another is made after a second, or at once when a worker changes."""
+    """A plan continues after a successful move; it is recomputed after a second, or at once when a worker changes."""
     scene = Scene()
     scene.assign_all("w1", "w2")
     scene.settle(scene.come("w3"))
@@ -180,7 +180,7 @@ def test_the_next_move_of_a_plan_starts_without_another_plan() -> None:
 
 
 def test_no_plan_is_made_while_proposals_are_on_their_way() -> None:
-    """The state does not show them yet, so the budgets would be spent twice."""
+    """The state does not show pending proposals yet, so a new plan would spend the budgets twice."""
     scene = Scene()
     scene.assign_all("w1", "w2")
     scene.settle(scene.come("w3"))
@@ -196,7 +196,7 @@ def test_no_plan_is_made_while_proposals_are_on_their_way() -> None:
 
 
 def test_a_steady_cluster_is_not_planned() -> None:
-    """No change, no plan; heartbeats and launches are no change."""
+    """Heartbeats and launches do not trigger a plan."""
     scene = Scene()
     scene.assign_all("w1", "w2")
     scene.add_job("j")
@@ -213,7 +213,7 @@ def test_a_steady_cluster_is_not_planned() -> None:
 
 
 def test_a_lost_workers_place_is_looked_at_when_the_hold_ends() -> None:
-    """With a copy to spare nothing is copied before repair_delay_s, and the controller wakes for it."""
+    """With a spare copy, repair waits for repair_delay_s, and the controller sets a timer for it."""
     scene = Scene()
     settings = types_pb2.Settings(replicas=3)
     scene.run(change_settings=command_pb2.ChangeSettings(settings=settings))
@@ -231,7 +231,7 @@ def test_a_lost_workers_place_is_looked_at_when_the_hold_ends() -> None:
 
 
 def test_a_replica_that_was_taken_out_is_brought_back() -> None:
-    """A primary that goes on without a replica that lagged asks for a plan: nothing else would."""
+    """Dropping a lagging replica triggers a plan, since no other event would."""
     scene = Scene()
     scene.assign_all("w1", "w2")
     scene.settle(scene.advance(0.1))
@@ -245,7 +245,7 @@ def test_a_replica_that_was_taken_out_is_brought_back() -> None:
 
 
 def test_who_took_nothing_of_a_copy_is_passed_over() -> None:
-    """A worker with a stalled copy gets none for a while, although its place is kept: another one does, or none."""
+    """A worker whose copy stalled is avoided for a while: the repair goes to another worker or waits."""
     scene = Scene()
     scene.assign_all("w1", "w2", "w3")
     scene.settle(scene.advance(0.1))
@@ -292,7 +292,7 @@ def test_a_new_worker_that_receives_no_copy_is_named() -> None:
 
 
 def test_a_shard_that_cannot_be_read_waits_alone() -> None:
-    """Its repair is put off for a while, with the reason; that of another shard goes to the same worker at once."""
+    """The repair of an unreadable shard is deferred with a reason; other repairs to the same worker start at once."""
     scene = Scene()
     scene.assign_all("w1", "w2")
     scene.settle(scene.advance(0.1))
@@ -314,7 +314,7 @@ def test_a_shard_that_cannot_be_read_waits_alone() -> None:
 
 
 def test_a_refused_move_does_not_make_a_storm() -> None:
-    """A move that cannot start is looked at again after a second, not at once."""
+    """A move that fails to start is retried after a second, not at once."""
     scene = Scene()
     scene.assign_all("w1", "w2")
     scene.settle(scene.come("w3"))

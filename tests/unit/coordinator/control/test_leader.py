@@ -1,4 +1,4 @@
-"""The joined controllers: order, routing, and what a leader does first."""
+"""The combined controllers: action order, event routing, and a new leader's first steps."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ CONFIG = ClusterConfig(placement=PlacementSettings(shards=4, tokens_per_weight=3
 
 
 class Scene(ControlDriver):
-    """A leader on a machine without a cluster."""
+    """A leader on a state machine that is not bootstrapped."""
 
     def __init__(self, config: ClusterConfig = CONFIG) -> None:
         super().__init__(MachineDriver())
         self.begin(config)
 
     def begin(self, config: ClusterConfig) -> LeaderControl:
-        """A new leader."""
+        """Simulate a new leader."""
         self.leader = LeaderControl(
             self.machine.state, config, self.tokens, self.now, self.wall, random.Random(1), leader_id="m1", term=2
         )
@@ -55,7 +55,7 @@ class Scene(ControlDriver):
         return self.leader
 
     def form_all(self) -> None:
-        """Every first replica has made its store."""
+        """Initialize all shards."""
         initialized = [
             command_pb2.InitializeShards.Initialized(shard_id=shard.id, epoch=shard.epoch)
             for shard in self.machine.state.shards.values()
@@ -63,13 +63,13 @@ class Scene(ControlDriver):
         self.settle(self.run(initialize_shards=command_pb2.InitializeShards(shards=initialized)))
 
     def join(self, session: int, name: str) -> None:
-        """A worker's session, with its first heartbeat."""
+        """Open a worker's session and send its first heartbeat."""
         self.settle(self.tell(SessionOpened(session, hello(name))))
         self.settle(self.tell(heartbeat(session, name)))
 
 
 def founded(*names: str) -> Scene:
-    """A leader whose workers hold all shards."""
+    """Return a leader whose workers hold all shards."""
     scene = Scene()
     scene.settle(scene.advance())
     for session, name in enumerate(names, start=1):
@@ -85,7 +85,7 @@ def founded(*names: str) -> Scene:
 
 
 def test_the_first_leader_founds_the_cluster() -> None:
-    """Identity, shards and settings come from the configuration; then the jobs."""
+    """The first leader bootstraps the cluster from the configuration, then applies its jobs."""
     scene = Scene()
     first = scene.advance()
     assert operations(first) == ["bootstrap_cluster"]
@@ -97,7 +97,7 @@ def test_the_first_leader_founds_the_cluster() -> None:
 
 
 def test_the_bootstrap_is_tried_until_it_is_done() -> None:
-    """A lost proposal is made again with the same identity."""
+    """A failed bootstrap is proposed again with the same cluster id."""
     scene = Scene()
     (first,) = scene.advance()
     assert scene.fail(first, NoLeader("nobody leads")) == []
@@ -116,7 +116,7 @@ def test_a_later_leader_finds_nothing_to_do() -> None:
 
 
 def test_jobs_of_the_configuration_follow_the_file_unless_the_api_changed_them() -> None:
-    """Changed in the file: applied. Gone from the file: deleted. Changed through the API: left alone."""
+    """Jobs edited or removed in the file are updated or deleted; jobs changed through the API are left alone."""
     other, third = replace(LOOP, id="other"), replace(LOOP, id="third")
     scene = Scene(replace(CONFIG, cron=CronSettings(jobs=(LOOP, other, third))))
     scene.settle(scene.advance())
@@ -143,7 +143,7 @@ def test_a_job_that_the_machine_refuses_is_told_and_not_repeated() -> None:
 
 
 def test_the_assignment_follows_the_welcome() -> None:
-    """Welcome first, then the assignment, in one step; nothing else before."""
+    """The Welcome is sent first and the assignment next, in one step."""
     scene = Scene()
     scene.settle(scene.advance())
     done = scene.settle(scene.tell(SessionOpened(1, hello("w1"))))
@@ -153,7 +153,7 @@ def test_the_assignment_follows_the_welcome() -> None:
 
 
 def test_only_the_workers_concerned_hear_of_a_change() -> None:
-    """A move of one shard is told to its three workers and to nobody else."""
+    """A move is sent only to the three workers involved."""
     scene = founded("w1", "w2", "w3", "w4")
     shard = scene.machine.shard(1)
     (target, other) = sorted({"w1", "w2", "w3", "w4"} - set(shard.in_sync))
@@ -171,7 +171,7 @@ def test_only_the_workers_concerned_hear_of_a_change() -> None:
 
 
 def test_changes_close_together_are_sent_as_one() -> None:
-    """The first change is sent at once, the next ones together after a pause, which is short where somebody waits."""
+    """The first change is sent at once and later ones are batched; urgent changes use a shorter pause."""
     scene = founded("w1", "w2")
     scene.advance(1.0)
     sends = []
@@ -196,7 +196,7 @@ def test_changes_close_together_are_sent_as_one() -> None:
 
 
 def test_workers_hear_of_a_move_together() -> None:
-    """Also where one of them has heard nothing for long: it could close a shard that its primary still writes to."""
+    """An idle worker is not told early, since it could close a shard that its primary still writes to."""
     scene = founded("w1", "w2", "w3")
     scene.advance(1.0)
     sends = []
@@ -218,7 +218,7 @@ def test_workers_hear_of_a_move_together() -> None:
 
 
 def test_an_order_goes_only_to_a_worker_that_was_welcomed() -> None:
-    """A launch on a worker without a session stays committed and is ordered after its Welcome."""
+    """A launch for a worker without a session stays committed and is dispatched after its Welcome."""
     scene = founded("w1", "w2")
     owner = JOBS.of(scene.machine.state)["loop"].owner
     session = 1 if owner == "w1" else 2
@@ -239,7 +239,7 @@ def test_a_replaced_session_does_not_speak_for_its_worker() -> None:
 
 
 def test_only_the_heartbeats_of_the_current_session_lose_runs() -> None:
-    """A run that a heartbeat does not name is lost, and a stop goes to its worker; a replaced session says nothing."""
+    """A run missing from a heartbeat is lost, and stops are sent to its worker; a replaced session is ignored."""
     scene = founded("w1", "w2")
     manual = command_pb2.CommitLaunch(job_id="loop", worker="w1", trigger=types_pb2.LAUNCH_TRIGGER_MANUAL)
     scene.settle(scene.run(commit_launch=manual))
@@ -264,7 +264,7 @@ def test_only_the_heartbeats_of_the_current_session_lose_runs() -> None:
 
 
 def test_with_consul_a_new_worker_waits_for_consul() -> None:
-    """The configuration's backend decides whether discovery has a say."""
+    """With the Consul backend, a worker is admitted only once discovery reports it healthy."""
     scene = Scene(replace(CONFIG, discovery=DiscoverySettings(backend="consul")))
     scene.settle(scene.advance())
     scene.join(1, "w1")
@@ -287,7 +287,7 @@ def test_what_the_api_asks() -> None:
 
 
 def test_what_was_applied_in_a_row_is_one_event() -> None:
-    """Shows that entries that wait together are looked at once, their changes in order; the rest stays as it is."""
+    """Consecutive Applied events are merged with their changes in order; other events are kept."""
     before, after = Node(id="w1"), Node(id="w1", weight=2.0)
     first, second = NodeChanged(None, before), NodeChanged(before, after)
     ended = ProposalEnded(1, None, None)

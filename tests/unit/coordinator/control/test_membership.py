@@ -1,4 +1,4 @@
-"""The membership controller: sessions, leases, suspicion, admission, farewells."""
+"""The membership controller: sessions, leases, suspicion, admission and departure."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Scene(ControlDriver):
         self.begin()
 
     def begin(self) -> Membership:
-        """A new leader."""
+        """Simulate a new leader."""
         self.membership = Membership(
             self.machine.state,
             SETTINGS,
@@ -58,12 +58,12 @@ class Scene(ControlDriver):
         return self.membership
 
     def join(self, session: int, name: str, incarnation: str = "1") -> None:
-        """A worker's session, with its first heartbeat."""
+        """Open a worker's session and send its first heartbeat."""
         self.settle(self.tell(SessionOpened(session, hello(name, incarnation))))
         self.settle(self.tell(heartbeat(session, name)))
 
     def advance_until_proposal(self) -> list[Action]:
-        """Small steps of time until something is proposed; what is wanted then."""
+        """Advance time in small steps until something is proposed, and return the actions."""
         for _ in range(200):
             actions = self.advance(0.1)
             if operations(actions):
@@ -71,11 +71,11 @@ class Scene(ControlDriver):
         raise AssertionError("nothing was proposed within 20 s")
 
     def state_of(self, name: str) -> NodeState:
-        """The worker's agreed state."""
+        """Return the worker's replicated state."""
         return self.machine.state.nodes[name].state
 
     def beat_for(self, session: int, name: str, seconds: float) -> None:
-        """Heartbeats for some time."""
+        """Send heartbeats for the given time."""
         for sequence in range(2, 2 + round(seconds / 0.5)):
             self.settle(self.advance(0.5))
             self.settle(self.tell(heartbeat(session, name, sequence)))
@@ -119,7 +119,7 @@ def test_a_known_worker_is_welcomed_without_a_command() -> None:
 
 
 def test_a_changed_weight_in_the_configuration_registers_once() -> None:
-    """What the worker says of itself now replaces what the record says, once."""
+    """A changed weight in the Hello updates the record with a single command."""
     scene = Scene(workers=("w1",))
     done = scene.settle(scene.tell(SessionOpened(1, hello("w1", weight=2.0))))
     assert operations(done) == ["register_node"]
@@ -128,7 +128,7 @@ def test_a_changed_weight_in_the_configuration_registers_once() -> None:
 
 
 def test_a_heartbeat_before_the_welcome_earns_no_lease() -> None:
-    """A lease belongs to a registered process only."""
+    """Only a registered process gets a lease."""
     scene = Scene()
     scene.tell(SessionOpened(1, hello("w1")))
     assert grants(scene.tell(heartbeat(1, "w1"))) == []
@@ -151,7 +151,7 @@ def test_a_silent_worker_is_suspected_after_suspect_s_and_cleared_when_heard() -
 
 
 def test_a_closed_stream_counts_from_the_last_word() -> None:
-    """A stream that closed and is back within suspect_s costs nothing; one that is not back is suspected."""
+    """A worker that reconnects within suspect_s is unaffected; one that does not is suspected."""
     scene = Scene()
     scene.join(1, "w1")
     scene.settle(scene.advance(1.0))
@@ -177,7 +177,7 @@ def test_a_worker_expires_a_lease_and_its_margin_after_the_last_grant() -> None:
 
 
 def test_no_lease_is_granted_once_the_end_is_proposed() -> None:
-    """A heartbeat that comes while ExpireNode is on its way must not renew what is being taken away."""
+    """A heartbeat does not renew the lease while ExpireNode is in flight."""
     scene = Scene()
     scene.join(1, "w1")
     scene.settle(scene.advance(1.5))
@@ -203,7 +203,7 @@ def test_an_end_that_was_definitely_not_applied_is_forgotten_when_the_worker_is_
 
 
 def test_the_leaders_own_stall_is_not_the_workers_silence() -> None:
-    """A controller that is called long after its wake gives the unread heartbeats time to be read."""
+    """A controller that wakes up late allows time to read pending heartbeats before suspecting a worker."""
     scene = Scene()
     scene.join(1, "w1")
     assert scene.advance(8.0) == []
@@ -213,7 +213,7 @@ def test_the_leaders_own_stall_is_not_the_workers_silence() -> None:
 
 
 def test_a_new_leader_gives_unheard_workers_time_and_a_whole_lease() -> None:
-    """Suspicion at twice suspect_s, the end one lease and its margin after the leader began."""
+    """A new leader suspects a silent worker after twice suspect_s and expires it after a lease plus margin."""
     scene = Scene(workers=("w1",))
     began = scene.now
     step = scene.advance_until_proposal()
@@ -247,7 +247,7 @@ def test_a_restart_wins_at_once() -> None:
 
 
 def test_a_second_live_process_with_the_same_id_is_refused() -> None:
-    """Another address while the first process is heard is a mistake in a configuration: the newcomer is told so."""
+    """A second process at another address is a configuration error while the first is alive, and is told so."""
     scene = Scene()
     scene.join(1, "w1")
     actions = scene.tell(SessionOpened(2, hello("w1", incarnation="2", address="elsewhere:1")))
@@ -261,7 +261,7 @@ def test_a_second_live_process_with_the_same_id_is_refused() -> None:
 
 
 def test_a_worker_that_cannot_be_registered_is_told_why() -> None:
-    """A refused registration ends the session with the machine's words."""
+    """A refused registration closes the session with the state machine's message."""
     scene = Scene()
     done = scene.settle(scene.tell(SessionOpened(1, hello("bad name"))))
     (closed,) = only(done, CloseSession)
@@ -269,7 +269,7 @@ def test_a_worker_that_cannot_be_registered_is_told_why() -> None:
 
 
 def test_goodbye_of_a_drained_empty_worker_is_final() -> None:
-    """Draining and holding nothing -> LeaveNode, then a final farewell."""
+    """A Goodbye from a drained worker leads to LeaveNode and a final close of the session."""
     scene = Scene()
     scene.join(1, "w1")
     scene.run(drain_node=command_pb2.DrainNode(node_id="w1"))
@@ -280,7 +280,7 @@ def test_goodbye_of_a_drained_empty_worker_is_final() -> None:
 
 
 def test_goodbye_without_a_drain_fails_over_at_once() -> None:
-    """A worker that stops gives everything up without waiting for its lease; it may come back."""
+    """A stopping worker is expired without waiting for its lease, and may register again."""
     scene = Scene()
     scene.join(1, "w1")
     stopping = scene.tell(GoodbyeReceived(1, "w1", "the machine shuts down"))
@@ -294,7 +294,7 @@ def test_goodbye_without_a_drain_fails_over_at_once() -> None:
 
 
 def test_a_goodbye_that_fails_is_tried_again() -> None:
-    """The end of a worker that said Goodbye is proposed until it is applied."""
+    """After a Goodbye, ExpireNode is proposed until it is applied."""
     scene = Scene()
     scene.join(1, "w1")
     stopping = scene.tell(GoodbyeReceived(1, "w1", "asked"))
@@ -304,7 +304,7 @@ def test_a_goodbye_that_fails_is_tried_again() -> None:
 
 
 def test_a_removed_worker_registers_anew_when_it_says_hello() -> None:
-    """Removal forgets; it does not ban. While the registration is on its way, the removal is no obstacle."""
+    """Removal does not ban a worker, even if it is applied while the registration is in flight."""
     scene = Scene()
     scene.join(1, "w1")
     scene.run(expire_node=command_pb2.ExpireNode(node_id="w1", incarnation="1"))
@@ -320,7 +320,7 @@ def test_a_removed_worker_registers_anew_when_it_says_hello() -> None:
     [(None, False), (frozenset[str](), False), (frozenset({"w2"}), False), (frozenset({"w1"}), True)],
 )
 def test_discovery_admits(healthy: frozenset[str] | None, admitted: bool) -> None:
-    """Where Consul is configured, a new worker waits until Consul holds it for healthy."""
+    """With Consul, a new worker waits until Consul reports it healthy."""
     scene = Scene(needs_discovery=True)
     scene.join(1, "w1")
     assert scene.state_of("w1") is NodeState.JOINING
@@ -330,7 +330,7 @@ def test_discovery_admits(healthy: frozenset[str] | None, admitted: bool) -> Non
 
 @pytest.mark.parametrize("healthy", [None, frozenset[str]()])
 def test_discovery_never_drops(healthy: frozenset[str] | None) -> None:
-    """Consul gone, or against a worker that is in: nothing changes while its session lives."""
+    """An admitted worker with a live session stays, even if Consul is down or reports it unhealthy."""
     scene = Scene(needs_discovery=True)
     scene.tell(DiscoveryReported(frozenset({"w1"})))
     scene.join(1, "w1")
@@ -341,7 +341,7 @@ def test_discovery_never_drops(healthy: frozenset[str] | None) -> None:
 
 
 def test_one_command_for_each_worker_at_a_time() -> None:
-    """While a command about a worker is on its way nothing more is proposed about it."""
+    """At most one command per worker is in flight."""
     scene = Scene()
     opened = scene.tell(SessionOpened(1, hello("w1")))
     assert operations(opened) == ["register_node"]
@@ -354,7 +354,7 @@ def test_one_command_for_each_worker_at_a_time() -> None:
 
 
 def test_nothing_happens_before_the_cluster_exists() -> None:
-    """Sessions that come before the bootstrap wait, and are taken then."""
+    """Sessions opened before the bootstrap are handled after it."""
     machine = MachineDriver()
     driver = ControlDriver(machine)
     driver.controller = Membership(

@@ -36,13 +36,13 @@ class Scene(ControlDriver):
         self.begin()
 
     def begin(self) -> None:
-        """A new leader."""
+        """Simulate a new leader."""
         self.reports = Reports()
         self.stalls = Stalls()
         self.controller = MoveControl(self.machine.state, SETTINGS, self.reports, self.tokens, self.now, self.stalls)
 
     def start(self, kind: types_pb2.MoveKind.ValueType, source: str, target: str, shard_id: int = 1) -> int:
-        """A move, started by an operator; its id."""
+        """Start a move as an operator would and return its id."""
         command = command_pb2.StartMove(
             shard_id=shard_id,
             source=source,
@@ -57,23 +57,23 @@ class Scene(ControlDriver):
     def said(
         self, name: str, progress: session_pb2.ReplicaProgress.ValueType, shard_id: int = 1, caught_up: str = ""
     ) -> list[str]:
-        """A report on the shard's present epoch; what is committed because of it."""
+        """Send a report for the shard's current epoch and return the operations committed."""
         epoch = self.machine.shard(shard_id).epoch
         said = report(1, name, shard_id, epoch, progress, caught_up=caught_up)
         return operations(self.settle(self.tell(said)))
 
     def caught_up(self, target: str, primary: str = "w1") -> list[str]:
-        """The primary says that the target has everything."""
+        """Report, as the primary, that the target has caught up."""
         return self.said(primary, ACCEPTED, caught_up=target)
 
     def ended(self, move_id: int) -> tuple[MovePhase, str]:
-        """How the move ended."""
+        """Return the move's final phase and outcome."""
         move = self.machine.state.ended_moves[move_id]
         return move.phase, move.outcome
 
 
 def test_a_primary_moves_through_all_phases() -> None:
-    """Caught up by the primary's word -> promote; handed off -> cutover; the new primary serves -> remove."""
+    """Target caught up -> promote; handed off -> cutover; new primary serving -> remove."""
     scene = Scene()
     move = scene.start(types_pb2.MOVE_KIND_BALANCE, "w1", "w3")
     assert scene.said("w3", SERVING) == []
@@ -90,7 +90,7 @@ def test_a_primary_moves_through_all_phases() -> None:
 
 
 def test_a_secondary_moves_without_a_cutover() -> None:
-    """When the source is not primary, the removal waits for nothing but the primary, with its new set."""
+    """If the source is not primary, its removal waits only for the primary to confirm the new replica set."""
     scene = Scene()
     scene.start(types_pb2.MOVE_KIND_BALANCE, "w2", "w3")
     assert scene.caught_up("w3") == ["promote_replica"]
@@ -99,7 +99,7 @@ def test_a_secondary_moves_without_a_cutover() -> None:
 
 
 def test_a_source_stays_while_the_primary_is_unconfirmed() -> None:
-    """Also beyond the deadline: it may be the one replica that can show the primary's disk to be an old one."""
+    """The source stays even past the deadline: it may be the only replica that can show the primary's disk is stale."""
     scene = Scene()
     scene.start(types_pb2.MOVE_KIND_BALANCE, "w2", "w3")
     scene.caught_up("w3")
@@ -109,7 +109,7 @@ def test_a_source_stays_while_the_primary_is_unconfirmed() -> None:
 
 
 def test_a_repair_ends_with_the_promotion() -> None:
-    """Nothing is taken away where a copy was only added."""
+    """A repair only adds a copy, so it has no removal phase."""
     scene = Scene()
     scene.settle(scene.run(change_settings=command_pb2.ChangeSettings(settings=types_pb2.Settings(replicas=3))))
     move = scene.start(types_pb2.MOVE_KIND_REPAIR, "", "w3")
@@ -118,7 +118,7 @@ def test_a_repair_ends_with_the_promotion() -> None:
 
 
 def test_a_transfer_cuts_over_when_the_primary_has_handed_off() -> None:
-    """A move of the role alone has no other phase."""
+    """A transfer has only a handoff phase."""
     scene = Scene()
     move = scene.start(types_pb2.MOVE_KIND_TRANSFER, "w1", "w2")
     assert scene.said("w1", HANDED_OFF) == ["cut_over"]
@@ -130,7 +130,7 @@ def test_a_transfer_cuts_over_when_the_primary_has_handed_off() -> None:
 def test_who_took_over_and_cannot_serve_is_put_on_record(
     progress: session_pb2.ReplicaProgress.ValueType, lagging: str
 ) -> None:
-    """Whoever holds it up can be taken out only then; its source keeps its copy until it serves."""
+    """The cutover is recorded so that a blocking replica can be dropped; the source stays until the target serves."""
     scene = Scene()
     scene.start(types_pb2.MOVE_KIND_BALANCE, "w1", "w3")
     assert scene.caught_up("w3") == ["promote_replica"]
@@ -147,7 +147,7 @@ def test_who_took_over_and_cannot_serve_is_put_on_record(
 
 
 def test_a_surplus_copy_is_removed_at_once() -> None:
-    """Nobody has to take note before a surplus copy goes."""
+    """Removing a surplus copy waits for no report."""
     scene = Scene()
     move = scene.start(types_pb2.MOVE_KIND_SURPLUS, "w2", "")
     assert scene.ended(move)[0] is MovePhase.DONE
@@ -155,7 +155,7 @@ def test_a_surplus_copy_is_removed_at_once() -> None:
 
 
 def test_reports_of_other_epochs_are_ignored() -> None:
-    """What a worker says of an older or a newer epoch pushes nothing on."""
+    """A report for an older or newer epoch does not advance a move."""
     scene = Scene()
     scene.start(types_pb2.MOVE_KIND_BALANCE, "w1", "w3")
     epoch = scene.machine.shard(1).epoch
@@ -174,7 +174,7 @@ def test_a_late_report_does_not_hide_a_newer_one() -> None:
 
 
 def test_a_new_session_voids_old_reports() -> None:
-    """What a worker said on an earlier session is said again after the Welcome, or it is not true any more."""
+    """Reports from an earlier session are discarded; the worker resends those that still hold."""
     scene = Scene()
     epoch = scene.machine.shard(1).epoch + 1
     scene.tell(report(1, "w1", 1, epoch, ACCEPTED, caught_up="w3"))
@@ -188,14 +188,14 @@ def test_a_new_session_voids_old_reports() -> None:
     ("kind", "target", "deadline_s", "why", "epochs"),
     [
         (types_pb2.MOVE_KIND_BALANCE, "w3", 100.0, "copying took longer than 100 s", 1),
-        # One was kept for the target.
+        # One epoch was reserved for the target.
         (types_pb2.MOVE_KIND_TRANSFER, "w2", 5.0, "w1 did not hand off within 5 s", 2),
     ],
 )
 def test_before_the_cutover_a_deadline_rolls_back(
     kind: types_pb2.MoveKind.ValueType, target: str, deadline_s: float, why: str, epochs: int
 ) -> None:
-    """A copy or a primary that does not come to an end costs the move, and the shard is as before."""
+    """A copy or handoff that misses its deadline aborts the move and restores the replicas."""
     scene = Scene()
     move = scene.start(kind, "w1", target)
     epoch = scene.machine.shard(1).epoch
@@ -209,7 +209,7 @@ def test_before_the_cutover_a_deadline_rolls_back(
 
 
 def test_after_the_cutover_a_deadline_goes_forward() -> None:
-    """A new primary that does not say that it has noted its role holds the removal up no longer than the deadline."""
+    """A new primary that does not confirm its role delays the removal only until the deadline."""
     scene = Scene()
     move = scene.start(types_pb2.MOVE_KIND_BALANCE, "w1", "w3")
     scene.caught_up("w3")
@@ -220,7 +220,7 @@ def test_after_the_cutover_a_deadline_goes_forward() -> None:
 
 
 def test_a_source_that_is_not_heard_has_not_handed_off() -> None:
-    """The suspicion gives the role away by the rules for failures, and ends the move; no cutover is made for it."""
+    """A suspect source loses its role by failover, which ends the move without a cutover."""
     scene = Scene()
     move = scene.start(types_pb2.MOVE_KIND_BALANCE, "w1", "w3")
     scene.caught_up("w3")
@@ -231,7 +231,7 @@ def test_a_source_that_is_not_heard_has_not_handed_off() -> None:
 
 
 def test_a_drain_that_is_taken_back_rolls_its_copies_back() -> None:
-    """A copy whose reason has gone is not finished."""
+    """Cancelling a drain aborts its copies."""
     scene = Scene()
     scene.settle(scene.run(drain_node=command_pb2.DrainNode(node_id="w2")))
     move = scene.start(types_pb2.MOVE_KIND_DRAIN, "w2", "w4")
@@ -241,7 +241,7 @@ def test_a_drain_that_is_taken_back_rolls_its_copies_back() -> None:
 
 @pytest.mark.parametrize("kind", [types_pb2.MOVE_KIND_REPAIR, types_pb2.MOVE_KIND_BALANCE])
 def test_a_copy_gives_way_to_a_replica_that_is_back(kind: types_pb2.MoveKind.ValueType) -> None:
-    """It lacks seconds of the log, the target all rows; but once only, so that copies end whoever comes and goes."""
+    """A returning replica lacks only seconds of log, so it preempts the copy, but only once, so that copies finish."""
     scene = Scene()
     lost = command_pb2.SuspectNode(node_id="w2", incarnation="1", reason="killed")
     source = "w1" if kind == types_pb2.MOVE_KIND_BALANCE else ""
@@ -259,7 +259,7 @@ def test_a_copy_gives_way_to_a_replica_that_is_back(kind: types_pb2.MoveKind.Val
 
 
 def test_a_copy_gives_way_to_nobody_who_was_away_for_long() -> None:
-    """By then the log may not reach back to it any more, and the copy has come far."""
+    """After a long absence the log may no longer cover the replica, and the copy is well advanced."""
     scene = Scene()
     scene.settle(scene.run(expire_node=command_pb2.ExpireNode(node_id="w2", incarnation="1")))
     move = scene.start(types_pb2.MOVE_KIND_REPAIR, "", "w3")
@@ -272,7 +272,7 @@ def test_a_copy_gives_way_to_nobody_who_was_away_for_long() -> None:
 
 
 def test_a_copy_to_a_worker_that_is_to_be_drained_is_rolled_back() -> None:
-    """What would have to move on at once is not copied there."""
+    """A copy to a draining worker is aborted, since it would have to move again."""
     scene = Scene()
     move = scene.start(types_pb2.MOVE_KIND_BALANCE, "w2", "w4")
     scene.settle(scene.run(drain_node=command_pb2.DrainNode(node_id="w4")))
@@ -281,7 +281,7 @@ def test_a_copy_to_a_worker_that_is_to_be_drained_is_rolled_back() -> None:
 
 @pytest.mark.parametrize("steps", [0, 1, 2])
 def test_a_new_leader_resumes_from_the_state(steps: int) -> None:
-    """Cut at every phase: the new leader hears all reports again and finishes the move."""
+    """After a leader change in any phase, the new leader receives all reports again and finishes the move."""
     scene = Scene()
     move = scene.start(types_pb2.MOVE_KIND_BALANCE, "w1", "w3")
     script = [("w1", ACCEPTED, "w3"), ("w1", HANDED_OFF, ""), ("w3", SERVING, "")]
@@ -307,7 +307,7 @@ def test_a_new_leader_counts_deadlines_anew() -> None:
 
 
 def test_a_command_that_failed_is_proposed_again() -> None:
-    """After a pause, and never twice at a time."""
+    """A failed command is retried after a pause, with at most one in flight."""
     scene = Scene()
     scene.start(types_pb2.MOVE_KIND_BALANCE, "w1", "w3")
     epoch = scene.machine.shard(1).epoch
@@ -319,7 +319,7 @@ def test_a_command_that_failed_is_proposed_again() -> None:
 
 
 def test_reports_on_shards_that_do_not_move_cost_nothing() -> None:
-    """A worker that says everything after its Welcome wakes no one."""
+    """Reports on shards that are not moving cause no action and set no timer."""
     scene = Scene()
     reports = tuple(session_pb2.ReplicaReport(shard_id=shard, epoch=1, progress=ACCEPTED) for shard in (1, 2))
     assert scene.tell(ReplicasReported(1, "w1", reports)) == []
@@ -328,7 +328,7 @@ def test_reports_on_shards_that_do_not_move_cost_nothing() -> None:
 
 @pytest.mark.parametrize("kind", ["split", "merge"])
 def test_a_reshape_waits_for_every_seal(kind: str) -> None:
-    """A cut follows its primary's report, a join both; reports of another epoch seal nothing."""
+    """A split waits for its primary's seal and a merge for both; reports for another epoch are ignored."""
     scene = Scene()
     scene.machine.assign(3, "w1", "w2")
     if kind == "split":
@@ -346,7 +346,7 @@ def test_a_reshape_waits_for_every_seal(kind: str) -> None:
 
 
 def test_a_primary_that_does_not_seal_serves_again() -> None:
-    """The deadline rolls a cut back, at a new epoch."""
+    """The deadline aborts a split, at a new epoch."""
     scene = Scene()
     scene.settle(scene.run(split_shard=command_pb2.SplitShard(shard_id=1)))
     (move_id,) = scene.machine.state.moves
@@ -357,7 +357,7 @@ def test_a_primary_that_does_not_seal_serves_again() -> None:
 
 
 def test_a_new_leader_finishes_a_join() -> None:
-    """From the state and the reports that come again."""
+    """A new leader finishes a merge from the state and the resent reports."""
     scene = Scene()
     scene.machine.assign(3, "w1", "w2")
     scene.machine.assign(4, "w1", "w2")
@@ -370,7 +370,7 @@ def test_a_new_leader_finishes_a_join() -> None:
 
 
 def test_a_copy_that_gets_no_further_is_given_up() -> None:
-    """The primary names the target: the move is rolled back with its words, and the target is avoided for a while."""
+    """If the primary reports the target as stalled, the move aborts with its reason and the target is avoided."""
     scene = Scene()
     move = scene.start(types_pb2.MOVE_KIND_BALANCE, "w1", "w3")
     epoch = scene.machine.shard(1).epoch
@@ -390,7 +390,7 @@ def test_a_copy_that_gets_no_further_is_given_up() -> None:
 
 
 def test_a_copy_that_its_primary_cannot_read_is_not_the_targets_fault() -> None:
-    """The primary names itself beside the target: the shard rests for a while, and the target is as good as before."""
+    """If the primary also names itself, the shard is deferred for a while and the target is not avoided."""
     scene = Scene()
     move = scene.start(types_pb2.MOVE_KIND_BALANCE, "w1", "w3")
     epoch = scene.machine.shard(1).epoch
@@ -406,7 +406,7 @@ def test_a_copy_that_its_primary_cannot_read_is_not_the_targets_fault() -> None:
 
 
 def test_of_a_lost_last_copy_no_others_are_made() -> None:
-    """The move is given up at once, so that it holds up no other one; the shard rests as if it could not be read."""
+    """The move is aborted at once so that it blocks no others, and the shard is deferred as unreadable."""
     scene = Scene()
     move = scene.start(types_pb2.MOVE_KIND_REPAIR, "", "w3")
     assert scene.said("w1", LOST) == [], "w2 will be primary, and goes on with it"

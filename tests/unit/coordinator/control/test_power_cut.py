@@ -1,4 +1,4 @@
-"""All workers stop at once: whose roles go where, and when. The joined controllers on the real machine."""
+"""Failover when all workers stop at once, with the combined controllers on the real state machine."""
 
 from __future__ import annotations
 
@@ -36,41 +36,41 @@ class Scene(ControlDriver):
         self.begin()
 
     def begin(self) -> None:
-        """A new leader, whom no worker has found yet."""
+        """Simulate a new leader to which no worker has connected yet."""
         self.controller = LeaderControl(
             self.machine.state, CONFIG, self.tokens, self.now, self.wall, random.Random(1), leader_id="m1", term=2
         )
         self.settle(self.advance())
 
     def join(self, name: str, incarnation: str = "1") -> None:
-        """A worker's session with its first heartbeat; a new incarnation is a restart."""
+        """Open a worker's session and send its first heartbeat; a new incarnation means a restart."""
         self.sessions += 1
         self.settle(self.tell(SessionOpened(self.sessions, hello(name, incarnation))))
         self.settle(self.tell(heartbeat(self.sessions, name)))
 
     def says(self, name: str, progress: session_pb2.ReplicaProgress.ValueType) -> None:
-        """The worker whose session is the latest says that of both shards."""
+        """Report `progress` for both shards on the most recent session."""
         for shard_id in (1, 2):
             said = report(self.sessions, name, shard_id, self.shard(shard_id).epoch, progress)
             self.settle(self.tell(said))
 
     def silence(self, seconds: float) -> None:
-        """Nobody is heard for so long."""
+        """Advance time without heartbeats."""
         for _ in range(round(seconds / 0.1)):
             self.settle(self.advance(0.1))
 
     def shard(self, shard_id: int) -> Shard:
-        """The shard as it is agreed."""
+        """Return the shard's replicated state."""
         return self.machine.shard(shard_id)
 
     def roles(self) -> list[tuple[str, tuple[str, ...]]]:
-        """Primary and replicas in sync of both shards."""
+        """Return the primary and in-sync replicas of both shards."""
         return [(self.shard(shard_id).primary, self.shard(shard_id).in_sync) for shard_id in (1, 2)]
 
 
 @pytest.fixture
 def dark() -> Scene:
-    """Both workers were heard until a moment ago, and are down since the same power cut."""
+    """Return a scene in which both workers went down in the same power cut."""
     scene = Scene()
     for name in BOTH:
         scene.join(name)
@@ -82,7 +82,7 @@ def dark() -> Scene:
 
 
 def test_a_power_cut_leaves_all_copies_in_sync(dark: Scene) -> None:
-    """Shows that no worker takes over from another that is as dead as itself; the first one back has all roles."""
+    """No dead worker takes over from another; the first worker back gets all roles."""
     assert dark.roles() == [("w1", BOTH), ("w2", BOTH)]
     dark.join("w1", "2")
     assert dark.roles() == [("w1", BOTH), ("w2", BOTH)]
@@ -91,7 +91,7 @@ def test_a_power_cut_leaves_all_copies_in_sync(dark: Scene) -> None:
 
 
 def test_who_comes_back_without_its_disk_takes_nothing_over(dark: Scene) -> None:
-    """Shows that users' state is there after a power cut that cost one disk, whichever worker is back first."""
+    """User state survives a power cut that destroys one disk, whichever worker is back first."""
     dark.join("w2", "2")
     dark.says("w2", LOST)
     dark.silence(1.0)
@@ -102,14 +102,14 @@ def test_who_comes_back_without_its_disk_takes_nothing_over(dark: Scene) -> None
 
 
 def test_a_new_leader_hands_nothing_to_whom_it_has_not_heard() -> None:
-    """Shows that a worker which restarts keeps its roles where the leader does not know yet that another one lives."""
+    """A restarted worker keeps its roles while the leader has not heard from any other replica."""
     scene = Scene()
     scene.join("w1", "2")
     assert scene.roles() == [("w1", BOTH), ("w2", BOTH)]
 
 
 def test_a_late_heartbeat_costs_a_failover_no_more_than_its_delay() -> None:
-    """Shows that a worker which was not heard when the other one was lost takes over as soon as it is heard."""
+    """A replica whose heartbeat was late when the primary failed takes over as soon as it is heard."""
     scene = Scene()
     scene.join("w1")
     scene.silence(0.6)

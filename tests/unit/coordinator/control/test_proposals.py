@@ -1,4 +1,4 @@
-"""The book of proposals and the timers of the controllers."""
+"""Proposal tracking and timers for the controllers."""
 
 from __future__ import annotations
 
@@ -13,28 +13,28 @@ NOW = Monotonic(10.0)
 
 
 def barrier() -> command_pb2.Command:
-    """Some command."""
+    """Return an arbitrary command."""
     return command_pb2.Command(barrier=command_pb2.Barrier())
 
 
 def applied(index: int) -> command_pb2.CommandResult:
-    """The result of a command that was applied."""
+    """Return the result of an applied command."""
     return command_pb2.CommandResult(applied=command_pb2.Applied(index=index))
 
 
 def refused(code: command_pb2.RefusalCode.ValueType) -> command_pb2.CommandResult:
-    """The result of a command that was refused."""
+    """Return the result of a refused command."""
     return command_pb2.CommandResult(refusal=command_pb2.Refusal(code=code, message="no"))
 
 
 def propose(book: Proposals, now: float = NOW, index: int = 5) -> Propose | None:
-    """A proposal for the subject "s", if the book allows one."""
+    """Return a proposal for the subject "s", or None if none is allowed."""
     actions = book.propose(Monotonic(now), index, "s", barrier())
     return actions[0] if actions else None
 
 
 def test_one_proposal_for_each_subject_with_a_cause() -> None:
-    """A second one waits for the end of the first; another subject does not wait."""
+    """A second proposal for a subject waits for the first; other subjects do not wait."""
     book = Proposals("moves", Tokens())
     first = propose(book)
     assert first is not None
@@ -73,7 +73,7 @@ def test_failures_in_a_row_rest_longer_and_longer() -> None:
 
 
 def test_outcomes_are_told_apart() -> None:
-    """Stale, refused, surely not applied, and unknown are different things."""
+    """Stale, refused, definitely not applied and unknown are distinct outcomes."""
     book = Proposals("moves", Tokens())
     ends = [
         (refused(command_pb2.REFUSAL_CODE_STALE), None, Outcome.STALE),
@@ -93,13 +93,13 @@ def test_outcomes_are_told_apart() -> None:
 
 
 def test_the_ends_of_others_are_not_taken() -> None:
-    """Each controller knows its own proposals."""
+    """A controller ignores the results of other controllers' proposals."""
     book = Proposals("moves", Tokens())
     assert book.end(NOW, ProposalEnded(77, applied(6), None)) is None
 
 
 def test_timers_ring_once_at_their_last_time() -> None:
-    """A timer that was replaced or cleared does not ring for its old time."""
+    """A timer that was replaced or cleared does not fire at its old time."""
     timers = Timers[str]()
     timers.set("a", Monotonic(5.0))
     timers.set("b", Monotonic(3.0))

@@ -1,4 +1,4 @@
-"""The replicas controller: forms what is new, takes out what fails, never the last copy."""
+"""The replicas controller: it initializes new shards and drops failing replicas, but never the last copy."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Scene(ControlDriver):
         self.begin()
 
     def begin(self) -> None:
-        """A new leader, whom nobody has told anything yet."""
+        """Simulate a new leader that has received no reports."""
         self.reports = type(self.reports)()
         self.heard = frozenset(self.machine.state.nodes)
         self.replicas = ReplicaControl(
@@ -46,7 +46,7 @@ class Scene(ControlDriver):
         self.controller = self.replicas
 
     def all_say(self, name: str, progress: session_pb2.ReplicaProgress.ValueType = ACCEPTED) -> list[str]:
-        """A worker's reports on all shards; what is committed."""
+        """Send a worker's reports for all shards and return the operations committed."""
         said = tuple(
             session_pb2.ReplicaReport(shard_id=shard.id, epoch=shard.epoch, progress=progress)
             for shard in self.machine.state.shards.values()
@@ -54,12 +54,12 @@ class Scene(ControlDriver):
         return operations(self.settle(self.tell(ReplicasReported(1, name, said))))
 
     def says(self, name: str, progress: session_pb2.ReplicaProgress.ValueType, lagging: str = "") -> list[str]:
-        """A worker's report on shard 1; what is committed."""
+        """Send a worker's report for shard 1 and return the operations committed."""
         said = report(1, name, 1, self.machine.shard(1).epoch, progress, lagging=lagging)
         return operations(self.settle(self.tell(said)))
 
     def lose(self, *names: str) -> None:
-        """Workers are given up, by the leader's wishes as they are now."""
+        """Expire the workers, using the leader's current failover hints."""
         self.heard -= set(names)
         for name in names:
             command = command_pb2.Command(expire_node=command_pb2.ExpireNode(node_id=name, incarnation="1"))
@@ -68,7 +68,7 @@ class Scene(ControlDriver):
             self.settle(self.run(expire_node=command.expire_node))
 
     def is_back(self, name: str, last: int = 0, lagging: str = "") -> list[str]:
-        """A worker has found a store of shard 1, and heard no other replica yet; what is committed."""
+        """Report an unconfirmed store of shard 1 and return the operations committed."""
         epoch = self.machine.shard(1).epoch
         said = report(1, name, 1, epoch, ACCEPTED, lagging=lagging, last_sequence=last, is_unconfirmed=True)
         return operations(self.settle(self.tell(said)))
@@ -87,7 +87,7 @@ def test_a_new_cluster_is_initialized_by_one_command() -> None:
 
 
 def test_stores_that_are_made_slowly_share_commands() -> None:
-    """Reports that trickle in cost a command for each pause, not one for each shard."""
+    """Reports that trickle in cost one command per batch interval, not one per shard."""
     scene = Scene(shards=60, is_initialized=False)
     scene.all_say("w1")
     scene.all_say("w2")
@@ -101,7 +101,7 @@ def test_stores_that_are_made_slowly_share_commands() -> None:
 
 
 def test_a_new_leader_forms_from_the_reports_that_come_again() -> None:
-    """Nothing of it is in the predecessor's memory only."""
+    """Initialization does not depend on the previous leader's memory."""
     scene = Scene(is_initialized=False)
     scene.all_say("w1")
     scene.begin()
@@ -111,7 +111,7 @@ def test_a_new_leader_forms_from_the_reports_that_come_again() -> None:
 
 
 def test_who_says_that_its_copy_is_lost_does_not_form() -> None:
-    """A first replica without a store holds the shard up, until it is taken out; then the others form it."""
+    """An initial replica without a store blocks the shard until it is dropped; then the others initialize it."""
     scene = Scene(shards=1, is_initialized=False)
     scene.all_say("w1")
     scene.all_say("w2")
@@ -122,7 +122,7 @@ def test_who_says_that_its_copy_is_lost_does_not_form() -> None:
 
 
 def test_what_was_said_before_the_cutover_counts_after_it() -> None:
-    """A primary that took over from hand to hand names who lags in an epoch that is not on record, and only once."""
+    """A lag report that the new primary sends once, before its epoch is committed, takes effect after the cutover."""
     scene = Scene(shards=1)
     move_id = scene.machine.start_move(1, "w1", "w2", types_pb2.MOVE_KIND_TRANSFER)
     scene.begin()
@@ -134,7 +134,7 @@ def test_what_was_said_before_the_cutover_counts_after_it() -> None:
 
 
 def test_changes_that_come_together_may_name_who_is_gone() -> None:
-    """A shard's primary of a moment ago may be no worker any more, when the controller hears of both at once."""
+    """A batch of changes may name a former primary that is no longer a worker."""
     scene = Scene(shards=1)
     machine = scene.machine
     drop = command_pb2.DropReplica(shard_id=1, expected_epoch=machine.shard(1).epoch, node_id="w3", reason="test")
@@ -146,7 +146,7 @@ def test_changes_that_come_together_may_name_who_is_gone() -> None:
 
 
 def test_the_parents_of_a_cut_are_forgotten_the_same_way() -> None:
-    """Once each replica has said that the halves have stores of their own."""
+    """The parents of a split are cleared once every replica reports stores for the halves."""
     scene = Scene(shards=1)
     move_id = scene.machine.accept(split_shard=command_pb2.SplitShard(shard_id=1)).result.applied.move_id
     halves = scene.machine.finish_split_merge(move_id)
@@ -158,7 +158,7 @@ def test_the_parents_of_a_cut_are_forgotten_the_same_way() -> None:
 
 
 def test_a_replica_that_lags_is_taken_out() -> None:
-    """On the primary's word alone, of the present epoch, with the reason."""
+    """Only the primary's report for the current epoch drops a replica."""
     scene = Scene()
     assert scene.says("w2", ACCEPTED, lagging="w3") == []
     assert scene.tell(report(1, "w1", 1, scene.machine.shard(1).epoch - 1, ACCEPTED, lagging="w3")) == []
@@ -168,7 +168,7 @@ def test_a_replica_that_lags_is_taken_out() -> None:
 
 
 def test_a_primary_that_lost_its_data_hands_its_role_on() -> None:
-    """To the replica whose log reaches furthest."""
+    """The replica with the longest log becomes primary."""
     scene = Scene()
     epoch = scene.machine.shard(1).epoch
     scene.tell(report(1, "w2", 1, epoch, ACCEPTED, last_sequence=7))
@@ -178,7 +178,7 @@ def test_a_primary_that_lost_its_data_hands_its_role_on() -> None:
 
 
 def test_the_last_copy_stays() -> None:
-    """A shard whose other replicas are gone waits for the one that says that it is lost."""
+    """The last replica is not dropped, even if it reports its copy as lost."""
     scene = Scene()
     scene.says("w1", ACCEPTED, lagging="w2")
     scene.says("w1", ACCEPTED, lagging="w3")
@@ -187,7 +187,7 @@ def test_the_last_copy_stays() -> None:
 
 
 def test_a_shard_that_was_released_while_nobody_served_gets_a_primary_later() -> None:
-    """Its only other replica takes over once it serves, is heard, and has said that its copy is there."""
+    """The other replica takes over once it serves, is responsive, and has reported its copy."""
     scene = Scene(shards=1)
     rules = command_pb2.LossRules(quarantine_workers=2, quarantine_window_ms=60_000)
     for name in ("w1", "w2", "w3"):
@@ -204,7 +204,7 @@ def test_a_shard_that_was_released_while_nobody_served_gets_a_primary_later() ->
 
 
 def test_the_first_one_back_waits_once_for_a_second() -> None:
-    """Neither the others' expiry nor its own word leaves it alone before the hold is over; then each goes at once."""
+    """Neither expiry nor lag reports drop the other replicas during the wait; afterwards each is dropped at once."""
     scene = Scene(shards=1)
     scene.is_back("w2")
     scene.lose("w1", "w3")
@@ -218,7 +218,7 @@ def test_the_first_one_back_waits_once_for_a_second() -> None:
 
 
 def test_of_two_that_are_back_the_longer_log_wins_at_once() -> None:
-    """Whichever came first."""
+    """The longer log wins, whichever replica came back first."""
     scene = Scene(shards=1)
     scene.lose("w1")
     assert scene.is_back("w2", last=3) == []
@@ -227,7 +227,7 @@ def test_of_two_that_are_back_the_longer_log_wins_at_once() -> None:
 
 
 def test_a_primary_that_is_back_first_has_nobody_taken_out_before_it_is_confirmed() -> None:
-    """But nobody waits for a replica that says itself that it has nothing."""
+    """An unconfirmed primary cannot drop replicas, but one that reports its own copy lost is dropped at once."""
     scene = Scene(shards=1)
     assert scene.is_back("w1", lagging="w2 w3") == []
     assert scene.says("w3", LOST) == ["drop_replica"]
@@ -236,7 +236,7 @@ def test_a_primary_that_is_back_first_has_nobody_taken_out_before_it_is_confirme
 
 
 def test_the_longer_log_wins_also_where_two_that_are_back_do_not_reach_each_other() -> None:
-    """When the hold is over it is the primary that goes, not the one that it names."""
+    """After the wait, the primary is dropped, not the replica that it reports as lagging."""
     scene = Scene(shards=1)
     scene.says("w3", LOST)
     assert scene.is_back("w1", last=3, lagging="w2") == scene.is_back("w2", last=900) == []
@@ -245,7 +245,7 @@ def test_the_longer_log_wins_also_where_two_that_are_back_do_not_reach_each_othe
 
 
 def test_nothing_waits_beside_a_confirmed_copy() -> None:
-    """Though another one that stays is not confirmed, and silent."""
+    """A confirmed primary drops a replica at once, even if another is unconfirmed and silent."""
     scene = Scene(shards=1)
     scene.is_back("w3")
     scene.heard -= {"w3"}
@@ -253,7 +253,7 @@ def test_nothing_waits_beside_a_confirmed_copy() -> None:
 
 
 def test_a_drop_that_failed_is_proposed_again() -> None:
-    """After a pause, and once at a time."""
+    """A failed drop is retried after a pause, with at most one in flight."""
     scene = Scene()
     first = scene.tell(report(1, "w1", 1, scene.machine.shard(1).epoch, ACCEPTED, lagging="w3"))
     assert operations(first) == ["drop_replica"]
@@ -263,7 +263,7 @@ def test_a_drop_that_failed_is_proposed_again() -> None:
 
 
 def test_wishes_go_with_the_commands_that_take_a_worker_out() -> None:
-    """Only where the furthest log is not the machine's own choice, and never more than the command may hold."""
+    """Hints are added only where the longest log is not the default successor, up to the command's limit."""
     scene = Scene(shards=4)
     for shard_id, furthest in ((1, "w3"), (2, "w2"), (3, "w3"), (4, "w3")):
         epoch = scene.machine.shard(shard_id).epoch

@@ -1,5 +1,4 @@
-"""What follows from stats: progress of copies, cuts of large shards, joins of small ones, rebalancing of full
-workers."""
+"""Decisions based on stats: copy progress, splits, merges, and memory-pressure rebalancing."""
 
 from __future__ import annotations
 
@@ -25,7 +24,7 @@ SETTINGS = PlacementSettings(shards=2, users_max=100, merge_below_users=40, merg
 
 
 class Scene(ControlDriver):
-    """Four shards on w1 (primary) and w2, and w3 without any; the cluster was made with two."""
+    """Four shards on w1 (primary) and w2, none on w3; the configured shard count is two."""
 
     def __init__(self, settings: PlacementSettings = SETTINGS) -> None:
         machine = MachineDriver()
@@ -43,25 +42,25 @@ class Scene(ControlDriver):
         self.controller = SplitMergeControl(machine.state, settings, self.stats, self.tokens)
 
     def relieve(self) -> MemoryPressureControl:
-        """The controller for memory instead."""
+        """Switch to the memory-pressure controller."""
         self.controller = control = MemoryPressureControl(
             self.machine.state, self.settings, self.stats, self.metrics, self.reports, self.tokens, self.now
         )
         return control
 
     def metrics(self, name: str) -> session_pb2.NodeMetrics | None:
-        """A worker's stats."""
+        """Return a worker's metrics."""
         if name not in self.memory:
             return None
         return session_pb2.NodeMetrics(memory_percent=self.memory[name], unwritable_shards=self.unwritable.get(name, 0))
 
     def tell(self, event: Event) -> list[Action]:
-        """The book of stats sees each event first."""
+        """Pass the event to the stats tracker, then to the controller."""
         self.stats.take(self.now, event)
         return super().tell(event)
 
     def users(self, name: str = "w1", **users: int) -> list[Action]:
-        """A primary's stats, for shards s1, s2, ...; the median is the middle of the range."""
+        """Report a primary's stats for shards s1, s2, ..., with the median in the middle of the range."""
         stats = []
         for key, count in users.items():
             shard = self.machine.shard(int(key[1:]))
@@ -72,10 +71,10 @@ class Scene(ControlDriver):
 
 
 class TestFigures:
-    """What primaries say of their shards."""
+    """Shard stats reported by primaries."""
 
     def test_only_the_present_primary_counts(self) -> None:
-        """Shows that the stats of a worker that is no longer primary are not shown."""
+        """The stats of a worker that is no longer primary are not shown."""
         scene = Scene()
         scene.users(s1=7)
         assert scene.stats.of(scene.machine.shard(1)) is not None
@@ -83,7 +82,7 @@ class TestFigures:
         assert scene.stats.of(scene.machine.shard(1)) is None
 
     def test_a_copy_has_a_rate_and_an_estimate(self) -> None:
-        """Shows rate and remaining time from two reports, and that a copy that begins anew starts over."""
+        """Two reports give a rate and a remaining time, and a restarted copy resets them."""
         scene = Scene()
         move_id = scene.machine.start_move(1, "w2", "w3", types_pb2.MOVE_KIND_BALANCE)
         move = scene.machine.state.moves[move_id]
@@ -109,10 +108,10 @@ class TestFigures:
 
 
 class TestCuts:
-    """A shard with too many users is cut."""
+    """A shard with too many users is split."""
 
     def test_at_the_median_of_its_users(self) -> None:
-        """Shows the command, and that nothing happens at the limit itself."""
+        """A shard above the limit is split at its median; a shard at the limit is not."""
         scene = Scene()
         assert scene.users(s1=100) == []
         (proposal,) = only(scene.users(s1=101), Propose)
@@ -122,7 +121,7 @@ class TestCuts:
         assert "101 users" in split.reason
 
     def test_one_at_a_time_the_largest_first(self) -> None:
-        """Shows that the next one waits until the first has ended."""
+        """The next one waits until the first has ended."""
         scene = Scene()
         scene.settle(scene.users(s1=200, s2=300))
         (move,) = scene.machine.state.moves.values()
@@ -135,7 +134,7 @@ class TestCuts:
         assert [move.shard_id for move in scene.machine.state.moves.values()] == [1]
 
     def test_one_that_was_rolled_back_rests(self) -> None:
-        """Shows that a cut that fails is tried again later and later, since each try stops the shard."""
+        """A failed split is retried with growing backoff, since each attempt pauses the shard."""
         scene = Scene()
         scene.settle(scene.users(s1=200))
         for rest_s in (BACKOFF_S, 2 * BACKOFF_S):
@@ -147,7 +146,7 @@ class TestCuts:
 
     @pytest.mark.parametrize("users", [1_200, 1_201])
     def test_the_limit_of_the_specification(self, users: int) -> None:
-        """Shows that without any setting a shard of 1,200 users stays whole, and one of 1,201 is cut."""
+        """By default, a shard with 1,200 users stays whole and one with 1,201 is split."""
         scene = Scene(PlacementSettings(shards=2))
         proposals = only(scene.users(s1=users), Propose)
         assert [proposal.command.WhichOneof("operation") for proposal in proposals] == ["split_shard"] * (users - 1_200)
@@ -156,7 +155,7 @@ class TestCuts:
         "reason", ["paused", "short of a replica", "median at the end", "quarantine", "corruption"]
     )
     def test_not_while_there_is_a_reason_against_it(self, reason: str) -> None:
-        """Shows what lets a large shard be."""
+        """Each of these conditions prevents the split of a large shard."""
         scene = Scene()
         if reason == "paused":
             paused = types_pb2.Settings(replicas=2, rebalance_paused=True)
@@ -176,7 +175,7 @@ class TestCuts:
             assert scene.users(s1=500) == []
 
     def test_what_would_stop_for_long_is_left_whole(self) -> None:
-        """Shows that a shard with much data is not cut by itself; an operator may still do it."""
+        """A shard with a lot of data is not split automatically; an operator may still split it."""
         scene = Scene()
         scene.bytes_per_user = SPLIT_MERGE_BYTES_MAX // 200
         assert scene.users(s1=201, s2=99) == []
@@ -192,7 +191,7 @@ class TestJoins:
     """Two neighbours with few users become one shard."""
 
     def test_when_they_were_small_for_long(self) -> None:
-        """Shows the wait, that growing ends it, and the command."""
+        """Neighbors merge after staying small for merge_after_s; growth restarts the wait."""
         scene = Scene()
         assert scene.users(s1=10, s2=20, s3=90) == []
         scene.advance(50.0)
@@ -204,7 +203,7 @@ class TestJoins:
         assert (merge.lower_shard_id, merge.upper_shard_id) == (1, 2)
 
     def test_not_when_they_would_stop_for_long(self) -> None:
-        """Shows that neighbours with much data together stay two."""
+        """Neighbors with a lot of data in total are not merged."""
         scene = Scene()
         scene.bytes_per_user = SPLIT_MERGE_BYTES_MAX // 20
         scene.users(s1=9, s2=12, s3=12, s4=7)
@@ -213,7 +212,7 @@ class TestJoins:
         assert (merge.lower_shard_id, merge.upper_shard_id) == (3, 4)
 
     def test_launches_are_none_of_its_business(self) -> None:
-        """Shows that entries about jobs, which are many, cost no look at all pairs, and no wake-up."""
+        """Job entries, which are frequent, trigger neither a scan of all pairs nor a wake-up."""
         scene = Scene()
         scene.users(s1=1, s2=1, s3=90, s4=90)
         wanted_at = scene.next_wake
@@ -225,13 +224,13 @@ class TestJoins:
         assert operations(scene.advance()) == ["merge_shards"]
 
     def test_never_below_the_number_that_the_cluster_was_made_with(self) -> None:
-        """Shows that a new cluster without users keeps its shards."""
+        """A new cluster without users keeps its shards."""
         scene = Scene(replace(SETTINGS, shards=4))
         scene.users(s1=0, s2=0, s3=0, s4=0)
         assert scene.advance(100.0) == []
 
     def test_neighbours_on_other_workers_are_aligned_first(self) -> None:
-        """Shows that the upper one's replica moves to the lower one's workers, and that they are joined then."""
+        """The upper shard's replica first moves to the lower shard's workers, then the shards merge."""
         scene = Scene()
         move_id = scene.machine.start_move(2, "w2", "w3", types_pb2.MOVE_KIND_BALANCE)
         self._finish(scene, move_id)
@@ -253,22 +252,22 @@ class TestJoins:
 
 
 class TestMemoryPressure:
-    """A worker whose memory runs full gives shards away."""
+    """A worker under memory pressure gives shards away."""
 
     def wait(self, scene: Scene, seconds: float) -> list[str]:
-        """What is committed while time goes on."""
+        """Advance time and return the operations committed."""
         done: list[str] = []
         for _ in range(round(seconds / CHECK_S)):
             done += operations(scene.settle(scene.advance(CHECK_S)))
         return done
 
     def have_stores(self, scene: Scene, name: str) -> None:
-        """A worker says that it has a store of each shard."""
+        """Report that a worker has a store for each shard."""
         for shard_id in range(1, 5):
             scene.tell(report(1, name, shard_id, scene.machine.shard(shard_id).epoch, ACCEPTED))
 
     def test_the_largest_shard_goes_to_the_worker_with_most_room(self) -> None:
-        """Shows one move after some patience, and no second one while it runs."""
+        """Sustained pressure starts one move, and no second one while it runs."""
         scene = Scene()
         scene.users(s1=10, s2=50, s3=20)
         control = scene.relieve()
@@ -281,7 +280,7 @@ class TestMemoryPressure:
         assert "91 %" in move.reason
 
     def test_who_was_full_gets_nothing_before_it_has_room(self) -> None:
-        """Shows that balance does not fill up again at once what was relieved, and so on for ever."""
+        """Hysteresis keeps the balancer from refilling a worker that has just shed shards."""
         scene = Scene()
         control = scene.relieve()
         for percent, is_crowded in ((79.0, False), (91.0, True), (79.0, True), (69.0, False), (79.0, False)):
@@ -291,7 +290,7 @@ class TestMemoryPressure:
 
     @pytest.mark.parametrize("memory", [{"w3": 75.0}, {"w1": 79.0}, {"w1": 95.0, "w3": 95.0}])
     def test_nothing_moves_without_need_or_room(self, memory: dict[str, float]) -> None:
-        """Shows that everybody on one full machine stays, and that a worker just below the limit takes nothing."""
+        """Nothing moves if no worker is over the limit, or if all others are over or just below it."""
         scene = Scene()
         scene.memory |= {"w1": 90.0, "w2": 90.0, **memory} if "w1" not in memory else memory
         scene.relieve()
@@ -299,14 +298,14 @@ class TestMemoryPressure:
 
     @pytest.mark.parametrize("percent", [80.0, 80.5])
     def test_the_limit_of_the_specification(self, percent: float) -> None:
-        """Shows that without any setting a worker may use 80 % of its memory, and gives a shard away above that."""
+        """By default, a worker may use 80 % of its memory and gives a shard away above that."""
         scene = Scene(PlacementSettings())
         scene.relieve()
         scene.memory["w1"] = percent
         assert self.wait(scene, SUSTAINED_S + COOLDOWN_S) == (["start_move"] if percent > 80.0 else [])
 
     def test_who_cannot_write_loses_its_roles_and_gets_none_back(self) -> None:
-        """Shows that replicas that can write take over, also while balance is paused, and that nobody else does."""
+        """Only replicas that can write take over, even while rebalancing is paused."""
         scene = Scene()
         control = scene.relieve()
         scene.unwritable = {"w1": 4}
@@ -323,7 +322,7 @@ class TestMemoryPressure:
         assert self.wait(scene, CHECK_S * 3) == []
 
     def test_nobody_takes_over_who_has_no_store(self) -> None:
-        """Shows that of two workers without room for a new shard neither is dropped, though one spoke of it first."""
+        """If neither worker has room for a new shard, neither is dropped, although one reports it first."""
         scene = Scene()
         scene.relieve()
         scene.unwritable = {"w1": 4}
@@ -332,7 +331,7 @@ class TestMemoryPressure:
         assert self.wait(scene, CHECK_S) == ["drop_replica"] * 4
 
     def test_balance_gives_nothing_to_a_full_worker(self) -> None:
-        """Shows that a newcomer without memory to spare is not filled, and one with is."""
+        """A new worker receives shards only if it has memory to spare."""
         state = assigned(cluster(named(2), shards=16), Planner(SETTINGS))
         state = replace(state, nodes=state.nodes.set("w3", worker("w3")))
         planner = Planner(SETTINGS)

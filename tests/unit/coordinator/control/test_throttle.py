@@ -1,4 +1,4 @@
-"""Moves give way to users: how many a worker takes part in follows from how long its users' writes take."""
+"""Move throttling: the number of moves per worker depends on its users' write latency."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def move(shard_id: int, source: str, target: str, kind: MoveKind = MoveKind.BALA
 
 
 def started(throttle: MoveThrottle, now: float, moves: Sequence[PlannedMove]) -> list[int]:
-    """Shards whose moves may start."""
+    """Return the shards whose moves may start."""
     turn = turn_of(throttle, now)
     return [one.shard_id for one in moves if turn.may_start(one)]
 
@@ -50,7 +50,7 @@ def turn_of(throttle: MoveThrottle, now: float) -> AdmissionRound:
 
 
 def test_a_slow_worker_takes_part_in_one_move_at_a_time() -> None:
-    """It rests between two, also while it stays slow for ever; repairs and roles that are handed over do not wait."""
+    """A slow worker gets one move per cooldown, even if it stays slow; repairs and transfers do not wait."""
     throttle = MoveThrottle(PlacementSettings())
     for name in ("w1", "w2", "w3"):
         throttle.take(Monotonic(100.0), name, SLOW_MS if name == "w1" else 0.0)
@@ -63,7 +63,7 @@ def test_a_slow_worker_takes_part_in_one_move_at_a_time() -> None:
 
 
 def test_people_hear_why_moves_wait() -> None:
-    """`clusterctl status` names the worker and its stat, for as long as that keeps moves from starting."""
+    """`clusterctl status` names the worker and its latency while that blocks moves."""
     throttle, moves = MoveThrottle(PlacementSettings()), [move(1, "w1", "w2"), move(2, "w1", "w3")]
     throttle.take(Monotonic(100.0), "w1", 312.0)
     assert throttle.problems(Monotonic(100.0)) == ()
@@ -78,7 +78,7 @@ def test_people_hear_why_moves_wait() -> None:
 
 
 def test_moves_feel_their_way() -> None:
-    """A worker whose users write begins with few moves; fast writes double them, slow ones halve them, down to one."""
+    """A worker with writes starts with a small window; fast writes double it and slow ones halve it, down to one."""
     throttle, now = MoveThrottle(PlacementSettings()), Monotonic(100.0)
     moves = [move(shard_id, "w1", f"w{shard_id}") for shard_id in range(2, 30)]
     counts = [len(started(throttle, now, moves))]
@@ -92,7 +92,7 @@ def test_moves_feel_their_way() -> None:
 
 
 def test_it_is_the_primary_that_sends() -> None:
-    """Whichever copy leaves, the new one is made by the primary: one of a slow one's shards moves at a time."""
+    """The primary sends the data whichever replica moves, so a slow primary's shards move one at a time."""
     planner = Planner(SETTINGS)
     state = assigned(cluster(named(3), 64), planner)
     throttle, now = MoveThrottle(PlacementSettings()), Monotonic(100.0)
@@ -104,7 +104,7 @@ def test_it_is_the_primary_that_sends() -> None:
 
 
 def test_zero_means_that_moves_never_give_way() -> None:
-    """With throttle_latency_ms = 0 no time is too long."""
+    """throttle_latency_ms = 0 disables throttling."""
     throttle = MoveThrottle(PlacementSettings(throttle_latency_ms=0.0))
     throttle.take(Monotonic(0.0), "w1", 1e9)
     moves = [move(shard_id, "w1", "w2") for shard_id in range(1, 9)]
@@ -122,7 +122,7 @@ def test_what_is_held_back_takes_nothing_of_the_budgets() -> None:
 
 
 def test_moves_that_were_held_back_start_when_there_is_room() -> None:
-    """The balance controller looks again by itself, and fills a newcomer one move after the other."""
+    """The balance controller rechecks on a timer and fills a new worker one move at a time."""
     scene = Scene()
     throttle = MoveThrottle(SETTINGS)
     scene.assign_all("w1", "w2")
@@ -146,7 +146,7 @@ def test_moves_that_were_held_back_start_when_there_is_room() -> None:
 
 
 def test_the_mean_is_of_the_last_seconds() -> None:
-    """Old writes are forgotten, at once where nothing was written for a while; one that hangs counts more and more."""
+    """Old writes drop out of the mean, at once after an idle period; a hanging write counts with its growing age."""
     times = WriteTimes()
     assert times.mean_ms(5.0) == 0.0
     first, second, third = times.begin(4.9), times.begin(4.7), times.begin(5.5)

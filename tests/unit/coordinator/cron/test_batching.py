@@ -1,4 +1,4 @@
-"""What workers report gathers for a moment, and shares log entries with what is decided meanwhile."""
+"""Worker reports are batched briefly and share log entries with decisions made meanwhile."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.support.cron_harness import CronHarness, every_second, report_of
 
 
 def batching_harness(*specs: CronJobSpec) -> CronHarness:
-    """A cluster whose leader has just ordered the first launch of each job."""
+    """Return a cluster whose leader has just dispatched the first launch of each job."""
     harness = CronHarness(*specs)
     harness.report_gather_s = REPORT_BATCH_S
     harness.lead()
@@ -20,12 +20,12 @@ def batching_harness(*specs: CronJobSpec) -> CronHarness:
 
 
 def proposed(harness: CronHarness) -> list[str | None]:
-    """The operations that were proposed since."""
+    """Return the operations proposed since the setup."""
     return [command.WhichOneof("operation") for command in harness.proposed]
 
 
 def test_a_report_waits_for_others_and_no_longer_than_said() -> None:
-    """Two starts within the time are proposed in one instant, at the end of it."""
+    """Two starts within the batch window are proposed together when it ends."""
     harness = batching_harness(every_second(id="tick"), every_second(id="tock"))
     for order in harness.orders:
         harness.start(order)
@@ -36,7 +36,7 @@ def test_a_report_waits_for_others_and_no_longer_than_said() -> None:
 
 
 def test_a_run_that_ends_meanwhile_needs_one_command() -> None:
-    """A start that was followed by its end is not committed by itself, and the end says when it began."""
+    """A start and its result in one batch become one command that carries the start time."""
     harness = batching_harness(every_second())
     harness.finish(harness.orders[0])
     harness.advance(REPORT_BATCH_S)
@@ -47,7 +47,7 @@ def test_a_run_that_ends_meanwhile_needs_one_command() -> None:
 
 
 def test_a_decision_takes_reports_along() -> None:
-    """What has gathered when a launch is committed leaves with it."""
+    """Pending reports are proposed together with a new launch."""
     harness = batching_harness(every_second(overlap=OverlapPolicy.ALLOW))
     harness.advance(1 - REPORT_BATCH_S / 2)
     harness.start(harness.orders[0])
@@ -57,7 +57,7 @@ def test_a_decision_takes_reports_along() -> None:
 
 @pytest.mark.parametrize("overlap", [OverlapPolicy.SKIP, OverlapPolicy.QUEUE, OverlapPolicy.CANCEL_PREVIOUS])
 def test_a_result_that_is_known_is_in_nobodys_way(overlap: OverlapPolicy) -> None:
-    """A run that ended right before the next time does not make it skipped: its end is committed at once, then that."""
+    """A run that ended just before the next time causes no skip: its result is committed at once, then the launch."""
     harness = batching_harness(every_second(overlap=overlap))
     harness.advance(1 - REPORT_BATCH_S / 2)
     harness.finish(harness.orders[0])
@@ -68,7 +68,7 @@ def test_a_result_that_is_known_is_in_nobodys_way(overlap: OverlapPolicy) -> Non
 
 
 def test_an_end_that_a_launch_waits_for_is_committed_at_once() -> None:
-    """The next launch, which is queued behind the run, begins without a wait for company."""
+    """A result that a queued launch waits for is committed without the batching delay."""
     harness = batching_harness(every_second(overlap=OverlapPolicy.QUEUE))
     harness.advance(1.2)
     assert harness.event_log() == [(1, "COMMITTED"), (2, "WAITING")]
@@ -77,7 +77,7 @@ def test_an_end_that_a_launch_waits_for_is_committed_at_once() -> None:
 
 
 def test_a_result_whose_proposal_fails_is_waited_for() -> None:
-    """The time that is due stays held up until the result is committed after all, and is then decided."""
+    """A due time is decided only after the failed result has been committed."""
     harness = batching_harness(every_second(overlap=OverlapPolicy.SKIP))
     harness.hold = True
     harness.advance(1 - REPORT_BATCH_S / 2)
@@ -90,7 +90,7 @@ def test_a_result_whose_proposal_fails_is_waited_for() -> None:
 
 
 def test_a_result_that_no_longer_counts_ends_the_wait() -> None:
-    """When the launch was lost before its result was committed, the time that is due is decided by the state."""
+    """If the launch is lost before its result is committed, the due time is decided from the state."""
     harness = batching_harness(every_second(overlap=OverlapPolicy.SKIP))
     harness.advance(1 - REPORT_BATCH_S / 2)
     harness.report("w1", report_of(harness.orders[0].launch, LaunchState.SUCCEEDED))

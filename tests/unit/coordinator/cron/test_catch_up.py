@@ -1,4 +1,4 @@
-"""Catch-up after an outage: what is made up for, and that it never floods; the leader's cron controller."""
+"""Catch-up after an outage in the leader's cron controller: which times are launched, and at what rate."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ONE_AT_A_TIME = (OverlapPolicy.SKIP, OverlapPolicy.QUEUE, OverlapPolicy.CANCEL_P
 
 
 def minutely(job_id: str = "tick", **fields: object) -> CronJobSpec:
-    """A minutely job that makes up for every time of an hour."""
+    """Return a minutely job that catches up on every missed time within an hour."""
     defaults: dict[str, object] = {
         "catch_up": CatchUpPolicy.ALL,
         "catch_up_limit": 60,
@@ -37,7 +37,7 @@ def minutely(job_id: str = "tick", **fields: object) -> CronJobSpec:
 
 
 def order_times(harness: CronHarness, seconds: float) -> list[int]:
-    """Lets time pass in steps of 10 ms; the wall times at which something was ordered."""
+    """Advance time in 10 ms steps and return the wall time of each dispatch."""
     times: list[int] = []
     for _ in range(round(seconds * 100)):
         before = len(harness.orders)
@@ -47,18 +47,20 @@ def order_times(harness: CronHarness, seconds: float) -> list[int]:
 
 
 def gaps(times: Sequence[int]) -> list[int]:
-    """Times between neighbours."""
+    """Return the differences between consecutive times."""
     return [later - earlier for earlier, later in pairwise(times)]
 
 
 def test_an_outage_of_many_jobs_does_not_end_in_a_flood() -> None:
-    """Twenty jobs that missed ten minutes start two launches per second in all, each once; what has not passed its
-    deadline starts before that, if no turn is free earlier."""
+    """Twenty jobs that missed ten minutes start two launches per second in total, each once.
+
+    A late launch that is still within its start deadline starts by that deadline, even if no slot is free.
+    """
     specs = [minutely(f"job_{number:02}") for number in range(20)]
     harness = CronHarness(*specs)
     harness.clock.advance(659)  # 9 times of each job are older than the start deadline, one is on time.
     harness.lead(dispatch_timeout_s=1_000.0, catch_up_per_s=2.0)
-    assert len(harness.orders) == 1 + 1  # What is late does not wait behind what is made up for.
+    assert len(harness.orders) == 1 + 1  # Late launches do not wait behind catch-up launches.
     for name in ("w1", "w2", "w3"):
         harness.heartbeat(name, slots_free=1_000)
     waiting = [launch for launch in LAUNCHES.of(harness.state).values() if launch.state is LaunchState.WAITING]
@@ -70,14 +72,14 @@ def test_an_outage_of_many_jobs_does_not_end_in_a_flood() -> None:
     starts = order_times(harness, 91)
     made_up = [o for o in harness.orders if o.launch.due_ms < START_MS + 600_000]
     assert len(made_up) == len({o.launch.key for o in made_up}) == 20 * 9
-    # What is on time, and those at their deadline, start on the minute.
+    # On-time launches, and those at their deadline, start on the minute.
     throttled = [t for t in starts if t % 60_000 > 10 and t > START_MS + 660_000]
     assert len(throttled) >= 20 * 9 - 4
     assert min(gaps(throttled)) >= 490
 
 
 def test_pacing_goes_on_under_the_next_leader() -> None:
-    """A leader that dies within a catch-up leaves slots in the state: the next one keeps to them, and goes on after."""
+    """Catch-up slots are in the state, so the next leader honors them and adds new ones after them."""
     harness = CronHarness(minutely())
     harness.clock.advance(603)
     harness.lead(dispatch_timeout_s=1_000.0, catch_up_per_s=1.0)
@@ -92,18 +94,18 @@ def test_pacing_goes_on_under_the_next_leader() -> None:
     waiting = [launch for launch in harness.history() if launch.state is LaunchState.WAITING]
     assert [launch.not_before_ms for launch in waiting] == slots[-len(waiting) :]
     harness.accept(apply_job=command_pb2.ApplyJob(spec=job_spec_to_proto(minutely("next")), source="api"))
-    harness.clock.step_wall(295)  # Another job has something to make up for: after the turns that wait already.
+    harness.clock.step_wall(295)  # Another job must catch up, after the slots already taken.
     harness.assign("next", "w1")
     harness.advance(0)
     first = harness.history("next")[0]
     assert first.not_before_ms - 295_000 == slots[-1] + 1_000
-    starts = order_times(harness, 3.5)  # Then a minute is full, and what is on time is not throttled.
+    starts = order_times(harness, 3.5)  # Ends before the next minute, whose launch is not throttled.
     assert len(starts) == 3
     assert min(gaps(starts)) >= 990
 
 
 def test_slots_are_apart_whatever_the_wall_clock_does() -> None:
-    """Slots follow the monotonic clock: a step of the wall clock moves their wall times, not their distance."""
+    """Slots follow the monotonic clock: a wall-clock step shifts their wall times but not their spacing."""
     slots = StartThrottle((), 4.0, Monotonic(100.0), WallMs(START_MS))
     assert [slots.take(Monotonic(100.0), WallMs(START_MS)) - START_MS for _ in range(3)] == [0, 250, 500]
     assert slots.take(Monotonic(100.0), WallMs(START_MS - 3_600_000)) - START_MS == 750 - 3_600_000
@@ -111,7 +113,7 @@ def test_slots_are_apart_whatever_the_wall_clock_does() -> None:
 
 
 def test_slots_go_on_after_the_latest_that_waits() -> None:
-    """Only launches that wait for their turn count: not retries, and not slots that have passed."""
+    """Only launches waiting for a future slot count, not retries or past slots."""
     turn = Launch("a", WallMs(START_MS), 0, state=LaunchState.WAITING, not_before_ms=WallMs(START_MS + 5_000))
     retry = Launch("b", WallMs(START_MS), 1, state=LaunchState.WAITING, not_before_ms=WallMs(START_MS + 90_000))
     assert StartThrottle((turn, retry), 2.0, Monotonic(1.0), WallMs(START_MS)).take(
@@ -123,7 +125,7 @@ def test_slots_go_on_after_the_latest_that_waits() -> None:
 
 @pytest.mark.parametrize("overlap", ONE_AT_A_TIME)
 def test_a_catch_up_runs_one_after_the_other(overlap: OverlapPolicy) -> None:
-    """With policies that allow one run, what is made up for is never skipped: each begins when the one before ended."""
+    """With a one-at-a-time policy, catch-up launches run in sequence instead of being skipped."""
     harness = CronHarness(minutely(overlap=overlap, catch_up_limit=4))
     harness.clock.advance(590)
     harness.lead(dispatch_timeout_s=1_000.0)
@@ -131,7 +133,7 @@ def test_a_catch_up_runs_one_after_the_other(overlap: OverlapPolicy) -> None:
     made_up = [launch for launch in harness.history() if launch.due_ms and launch.due_ms < START_MS + 540_000]
     made_up = [launch for launch in made_up if launch.state is not LaunchState.MISSED]
     if overlap is OverlapPolicy.CANCEL_PREVIOUS:
-        # The time that is on time replaces what has not begun.
+        # The on-time launch supersedes those that have not started.
         assert {launch.state for launch in made_up} <= {LaunchState.CANCELLED, LaunchState.COMMITTED}
         return
     assert len(made_up) == 4
@@ -147,7 +149,7 @@ def test_a_catch_up_runs_one_after_the_other(overlap: OverlapPolicy) -> None:
 
 
 def test_what_is_on_time_goes_before_a_turn_with_skip() -> None:
-    """A time that is due is not skipped because an old one waits for its turn; the old one waits for its end."""
+    """A due time is not skipped because a catch-up launch is waiting; the catch-up launch waits for it to end."""
     harness = CronHarness(minutely(catch_up=CatchUpPolicy.LATEST, overlap=OverlapPolicy.SKIP), minutely("other"))
     harness.clock.advance(659)
     harness.lead(dispatch_timeout_s=1_000.0, catch_up_per_s=0.1)
@@ -160,7 +162,7 @@ def test_what_is_on_time_goes_before_a_turn_with_skip() -> None:
 
 
 def test_a_turn_that_finds_no_worker_is_missed_after_its_deadline() -> None:
-    """The start deadline of a launch that waits for its turn counts from its slot, where its worker is only busy."""
+    """If its worker is merely busy, a throttled launch's start deadline counts from its slot."""
     harness = CronHarness(minutely(catch_up=CatchUpPolicy.LATEST, start_deadline_s=10.0), workers=("w1",))
     harness.clock.advance(650)
     harness.hold = True
@@ -177,7 +179,7 @@ def test_a_turn_that_finds_no_worker_is_missed_after_its_deadline() -> None:
 
 
 def counted_looks(monkeypatch: pytest.MonkeyPatch, rule: type[Every] | type[CronCalendar]) -> list[int]:
-    """Has a list's first number count how often a schedule is asked for its next time."""
+    """Patch `rule.next_after_s` and return a one-element list that counts its calls."""
     looks, real = [0], rule.next_after_s
 
     def next_after_s(self: Any, after_s: int) -> int | None:
@@ -194,7 +196,7 @@ def counted_looks(monkeypatch: pytest.MonkeyPatch, rule: type[Every] | type[Cron
 def test_no_step_makes_the_plans_of_many_jobs(
     catch_up: CatchUpPolicy, jobs: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """After a day without a leader many jobs have their plans by and by, a few per step, and each as it is alone."""
+    """After a day without a leader, catch-up plans are made a few per step, with the same result as if made alone."""
     specs = [
         minutely(f"job_{number:03}", catch_up=catch_up, catch_up_limit=3, schedule=f"* * * * {number % 7}-7,*")
         for number in range(jobs)
@@ -208,7 +210,7 @@ def test_no_step_makes_the_plans_of_many_jobs(
     at = Moment(harness.clock.monotonic(), harness.clock.wall_ms())
     harness.lead()
     first = {(launch.commit_launch.job_id or launch.record_no_launch.job_id) for launch in harness.proposed}
-    assert "on_time" in first  # It waits for nobody's plan.
+    assert "on_time" in first  # It does not wait for other jobs' plans.
     steps = [looks[0]]
     assert harness.control is not None
     while harness.control._planner.next_turn is not None:
@@ -229,7 +231,7 @@ def test_no_step_makes_the_plans_of_many_jobs(
 
 
 def test_a_schedule_that_rests_for_a_season_is_not_walked_through(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The last times of a month full of seconds are found from its end, in a bounded number of looks."""
+    """The latest times of a schedule that has been idle for weeks are found with a bounded number of lookups."""
     schedule = compile_schedule("* * * 12 *", "UTC")
     looks = counted_looks(monkeypatch, CronCalendar)
     from_ms = WallMs(START_MS - 31 * 86_400_000)
@@ -241,7 +243,7 @@ def test_a_schedule_that_rests_for_a_season_is_not_walked_through(monkeypatch: p
 
 
 def test_an_outage_within_the_start_deadline_ends_in_no_flood() -> None:
-    """What is late by more than a failover starts in turns too, before its deadline; what is not, at once."""
+    """Launches later than a failover are throttled too, within their deadline; the others start at once."""
     for gap_s, at_once in ((62.0, 200), (80.0, 1)):
         specs = [minutely(f"job_{number:03}", catch_up=CatchUpPolicy.NONE) for number in range(200)]
         harness = CronHarness(*specs, workers=("w1",))
@@ -255,7 +257,7 @@ def test_an_outage_within_the_start_deadline_ends_in_no_flood() -> None:
 
 
 def test_late_turns_go_on_under_the_next_leader() -> None:
-    """A new leader gives what is late the turns after those that wait, whatever turns a catch-up has."""
+    """A new leader gives late launches the slots after those already waiting, regardless of catch-up slots."""
     old, late = minutely(catch_up_limit=9), [minutely(f"job_{n}", catch_up=CatchUpPolicy.NONE) for n in range(4)]
     harness = CronHarness(old, workers=("w1",))
     harness.clock.advance(610)
@@ -272,7 +274,7 @@ def test_late_turns_go_on_under_the_next_leader() -> None:
 
 
 def test_a_late_turn_is_not_later_than_the_deadline() -> None:
-    """Where more is late than there are turns in time, the rest starts at the deadline, whatever the policy."""
+    """If there are more late launches than slots, the rest start at the deadline, whatever the policy."""
     for catch_up in CatchUpPolicy:
         harness = CronHarness(*[minutely(f"job_{number}", catch_up=catch_up) for number in range(9)], workers=("w1",))
         harness.clock.advance(117)
@@ -294,20 +296,20 @@ def test_a_late_turn_is_not_later_than_the_deadline() -> None:
     ],
 )
 def test_turns_do_not_change_what_overlaps(overlap: OverlapPolicy, expected: dict[str, int]) -> None:
-    """A late time that waits for its turn is for the times after it as if it had started."""
+    """For the overlap policy, a late launch that waits for its slot counts as started."""
     spec = minutely(schedule="* * * * * *", overlap=overlap, overlap_limit=10, catch_up=CatchUpPolicy.NONE)
     harness = CronHarness(minutely("a", catch_up=CatchUpPolicy.NONE, schedule="1 * * * * *"), spec, workers=("w1",))
     harness.clock.advance(40.5)
     harness.lead(dispatch_timeout_s=1_000.0)
-    assert dict(harness.event_log())[1] in ("WAITING", "CANCELLED")  # The other job has the first turn.
+    assert dict(harness.event_log())[1] in ("WAITING", "CANCELLED")  # The other job has the first slot.
     harness.advance(0)
-    harness.clock.step_wall(-1)  # Nothing more is due while the turns are taken.
+    harness.clock.step_wall(-1)  # Nothing more comes due while the slots are used.
     harness.advance(1)
     assert Counter(state for _, state in harness.event_log()) == expected
 
 
 def test_a_pause_or_an_edit_within_a_catch_up() -> None:
-    """A pause drops what waits for its turn; an edit keeps it, and makes up for nothing by the new schedule."""
+    """A pause cancels throttled launches; an edit keeps them and does not catch up on the new schedule."""
     for change in ("pause", "edit"):
         harness = CronHarness(minutely(catch_up_limit=5))
         harness.clock.advance(603)
@@ -336,7 +338,7 @@ def test_a_pause_or_an_edit_within_a_catch_up() -> None:
 
 
 def test_jitter_counts_for_what_is_too_old() -> None:
-    """A time is old when its jittered start is beyond the deadline; the window of the catch-up is as for all jobs."""
+    """The start deadline counts from the jittered start time."""
     spec = minutely(jitter_s=30.0, catch_up=CatchUpPolicy.NONE, start_deadline_s=20.0)
     harness = CronHarness(spec)
     harness.clock.advance(60 + spec.jitter_ms / 1_000 + 20)

@@ -1,4 +1,4 @@
-"""clusterctl cron without a cluster: what people read of jobs, changes and launches, and times on the command line."""
+"""clusterctl cron without a cluster: the output for jobs, changes and launches, and time arguments."""
 
 from __future__ import annotations
 
@@ -37,19 +37,19 @@ def _now(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def view_of(spec: CronJobSpec, *next_unix_ms: int, **fields: object) -> cron_pb2.CronJobView:
-    """A job as a master tells it."""
+    """Return a job view as a master would."""
     job = types_pb2.CronJob(spec=job_spec_to_proto(spec), owner="w1", backups=["w2"], source="api")
     return cron_pb2.CronJobView(job=job, next_unix_ms=next_unix_ms, **fields)  # type: ignore[arg-type]
 
 
 def spec_of(**fields: object) -> CronJobSpec:
-    """A sound definition."""
+    """Return a valid job definition."""
     return CronJobSpec(**{"id": "tick", "schedule": "30 2 * * *", "command": ("true",), **fields})  # type: ignore[arg-type]
 
 
 class TestList:
     def test_what_runs_and_waits_and_how_late_it_was(self) -> None:
-        """Shows the columns NOW and LATE, and ages counted from when a launch was due, within the width."""
+        """The list has NOW and LATE columns, counts ages from the due time, and fits the width."""
         latest = types_pb2.Launch(
             job_id="tick",
             scheduled_at_unix_ms=NOW_MS - 60_000,
@@ -64,7 +64,7 @@ class TestList:
         assert max(map(len, text.splitlines())) <= WIDTH
 
     def test_a_clock_that_is_behind_makes_no_start_early(self) -> None:
-        """Shows a start on time by a worker whose clock is 3 ms behind the leader's."""
+        """A worker clock 3 ms behind the leader's gives a lateness of 0 ms, not a negative one."""
         launch = types_pb2.Launch(job_id="tick", scheduled_at_unix_ms=NOW_MS, worker="w1", attempt=1)
         launch.started_unix_ms, launch.state = NOW_MS - 3, types_pb2.LAUNCH_STATE_RUNNING
         assert launches_table([launch]).split()[-3:] == ["0ms", "-", "-"]
@@ -72,7 +72,7 @@ class TestList:
         assert "last start was 0ms late" in job_text(view)
 
     def test_the_last_result_and_who_waits_for_a_worker(self) -> None:
-        """Shows how the last run ended although another one runs, and since when and why no worker takes a job."""
+        """The output has the last result although another run is active, and since when and why a job has no worker."""
         failed = types_pb2.Launch(scheduled_at_unix_ms=NOW_MS - 120_000, state=types_pb2.LAUNCH_STATE_FAILED)
         running = types_pb2.Launch(scheduled_at_unix_ms=NOW_MS - 60_000, state=types_pb2.LAUNCH_STATE_RUNNING)
         starved = {"starved_since_unix_ms": NOW_MS - 90_000, "starved_reason": "w1 is down"}
@@ -86,7 +86,7 @@ class TestList:
         assert "last failed 2m ago; the latest launch: running 1m ago" in shown
 
     def test_a_pause_of_all_is_the_first_line(self) -> None:
-        """Shows that nobody looks for the reason why nothing is due."""
+        """A global pause is announced first, since it explains why nothing is due."""
         text = jobs_text(cron_pb2.ListJobsResponse(jobs=[view_of(spec_of())], cron_paused=True))
         assert text.startswith("all schedules are paused; `clusterctl cron resume --all` resumes them\n\nJOB")
         assert " paused " in text.splitlines()[-1]
@@ -94,7 +94,7 @@ class TestList:
 
 class TestShow:
     def test_next_times_in_the_zone_and_in_utc_with_their_notes(self) -> None:
-        """Shows local and UTC times, how far ahead, and what the change of clocks does."""
+        """Next times appear in local time and UTC, with the time remaining and a note on DST changes."""
         spec = spec_of(time_zone="Europe/Berlin")
         text = next_times_text(view_of(spec, 1_711_846_800_000, 1_711_931_400_000))
         assert text.splitlines()[0].split() == "NEXT, Europe/Berlin NEXT, UTC IN NOTE".split()
@@ -104,7 +104,7 @@ class TestShow:
         assert max(map(len, text.splitlines())) <= WIDTH
 
     def test_a_change_of_clocks_after_the_next_times_is_told(self) -> None:
-        """Shows that the autumn is told in spring, and nothing for jobs that it leaves alone."""
+        """A later DST change is announced in advance, but only for jobs that it affects."""
         text = next_times_text(view_of(spec_of(time_zone="Europe/Berlin"), 1_711_931_400_000))
         said = " ".join(text.split())
         assert "later, 2024-10-27 02:30:00+02:00: clocks go back from 03:00 to 02:00: 02:30 occurs twice" in said
@@ -113,16 +113,16 @@ class TestShow:
             assert "later" not in next_times_text(view_of(quiet, 1_711_931_400_000))
 
     def test_utc_is_shown_once(self) -> None:
-        """Shows no second column for a job in UTC."""
+        """A job in UTC has no second time column."""
         assert next_times_text(view_of(spec_of(), NOW_MS + HOUR_MS)).splitlines()[0].split() == ["NEXT,", "UTC", "IN"]
 
     def test_a_schedule_of_a_newer_version_is_shown_without_notes(self) -> None:
-        """Shows that an old clusterctl does not fail on what it does not know."""
+        """An old clusterctl does not fail on an unknown schedule or time zone."""
         spec = spec_of(schedule="@fortnightly", time_zone="Mars/Olympus")
         assert "2024-03-30 20:00:00" in next_times_text(view_of(spec, NOW_MS + HOUR_MS))
 
     def test_every_option_is_told(self) -> None:
-        """Shows limits, labels, jitter with its amount, and the policies with their stats."""
+        """The output has limits, labels, the jitter amount, and the policies with their parameters."""
         spec = spec_of(
             working_directory="/srv",
             user="nobody",
@@ -151,7 +151,7 @@ class TestShow:
 
 class TestHistory:
     def test_each_attempt_has_a_row(self) -> None:
-        """Shows the latest attempt first, each with its worker, lateness from when it was due, and reason."""
+        """The latest attempt comes first, and each row has its worker, lateness and reason."""
         launch = types_pb2.Launch(
             job_id="tick",
             scheduled_at_unix_ms=NOW_MS,
@@ -193,7 +193,7 @@ class TestHistory:
         ],
     )
     def test_why(self, fields: dict[str, object], words: str) -> None:
-        """Shows what a launch waits for, why it stops, and no reason twice."""
+        """The WHY column says what a launch waits for or why it stops, without repeating a reason."""
         launch = types_pb2.Launch(job_id="t", scheduled_at_unix_ms=NOW_MS, **fields)  # type: ignore[arg-type]
         row = launches_table([launch]).splitlines()[1]
         assert " ".join(words.split()) in " ".join(row.split())
@@ -207,7 +207,7 @@ class TestApply:
     )
 
     def test_the_difference_is_told_field_by_field(self) -> None:
-        """Shows new jobs with what they say, changed ones with both values, forgotten ones, and those that stay."""
+        """The output lists created, changed, deleted and unchanged jobs, with the fields that differ."""
         answer = cron_pb2.ApplyJobsResponse(
             created=["new"], changed=["old"], deleted=["gone"], unchanged=["a", "b"], changes=self.CHANGES
         )
@@ -235,18 +235,18 @@ class TestMoments:
         ],
     )
     def test_times_and_ages(self, text: str, unix_ms: int) -> None:
-        """Shows that what the tables print can be given back, and that an age counts back from now."""
+        """Times printed in tables are accepted as input, and an age counts back from now."""
         assert MOMENT.convert(text, None, None) == unix_ms
 
     @pytest.mark.parametrize("text", ["", "yesterday", "5", "-1h", "2024-13-01", "9999-12-31T23:59:59-12:00"])
     def test_what_is_no_time(self, text: str) -> None:
-        """Shows one line with the forms that will do."""
+        """An invalid time gives a one-line error with the accepted formats."""
         with pytest.raises(click.BadParameter, match='is not a valid time; use "2026'):
             MOMENT.convert(text, None, None)
 
 
 class FakeClient:
-    """Answers as a cluster with one job would, and notes what was asked."""
+    """A fake client that returns fixed jobs and launches and records the requests."""
 
     def __init__(self, launches_kept: int = 200) -> None:
         self.cron = SimpleNamespace(
@@ -256,29 +256,29 @@ class FakeClient:
         self.launches_kept = launches_kept
 
     def close(self) -> None:
-        """Nothing to end."""
+        """Do nothing."""
 
     def change_settings(self, **changes: object) -> cluster_pb2.ChangeSettingsResponse:
-        """Notes what shall change."""
+        """Record the changes."""
         self.asked.append(("all", changes))
         return cluster_pb2.ChangeSettingsResponse(settings=types_pb2.Settings(launches_kept=9, launches_kept_s=60))
 
     def set_job_paused(self, job: str, paused: bool) -> cron_pb2.SetJobPausedResponse:
-        """Notes the pause."""
+        """Record the pause."""
         self.asked.append((job, paused))
         return cron_pb2.SetJobPausedResponse()
 
     def status(self) -> cluster_pb2.GetStatusResponse:
-        """Tells the settings."""
+        """Return the settings."""
         settings = types_pb2.Settings(launches_kept=self.launches_kept, launches_kept_s=30 * 86_400)
         return cluster_pb2.GetStatusResponse(settings=settings)
 
     def list_jobs(self) -> cron_pb2.ListJobsResponse:
-        """Two jobs."""
+        """Return two jobs."""
         return cron_pb2.ListJobsResponse(jobs=[view_of(spec_of(id=name)) for name in ("tick", "tock")])
 
     def list_launches(self, **fields: object) -> cron_pb2.ListLaunchesResponse:
-        """One launch by hand that runs, and one by schedule in the same second that has ended."""
+        """Return a running manual launch and an ended scheduled one in the same second."""
         self.asked.append(("list", fields))
         states = ((NOW_MS + 123, types_pb2.LAUNCH_STATE_RUNNING), (NOW_MS, types_pb2.LAUNCH_STATE_FAILED))
         return cron_pb2.ListLaunchesResponse(
@@ -287,21 +287,21 @@ class FakeClient:
         )
 
     def cancel_launches(self, job: str, **fields: object) -> cron_pb2.CancelLaunchesResponse:
-        """Notes what shall stop."""
+        """Record the cancellation."""
         self.asked.append((job, fields))
         return cron_pb2.CancelLaunchesResponse(launches=[types_pb2.Launch(job_id=job, cancel_reason="x")])
 
 
 class TestCommands:
     def run(self, *arguments: str, launches_kept: int = 200) -> tuple[list[tuple[str, object]], int, str]:
-        """What a command asked for, its exit status, and what it printed."""
+        """Run a command and return its requests, exit status and output."""
         client = FakeClient(launches_kept)
         session = Session(_client=client)  # type: ignore[arg-type]
         result = CliRunner().invoke(cli_main.cli, ["cron", *arguments], obj=session)
         return client.asked, result.exit_code, result.output
 
     def test_pause_one_or_all(self) -> None:
-        """Shows that --all is a setting of the cluster, and that a job or --all must be named, not both."""
+        """--all changes a cluster setting, and exactly one of a job and --all is required."""
         assert self.run("pause", "tick")[0] == [("tick", True)]
         assert self.run("pause", "--all")[0] == [("all", {"cron_paused": True})]
         assert self.run("resume", "--all")[0] == [("all", {"cron_paused": False})]
@@ -311,7 +311,7 @@ class TestCommands:
             assert "specify either a job or --all" in said
 
     def test_cancel_by_the_time_that_the_history_shows(self) -> None:
-        """Shows that the second is enough to name the launch that runs, and that all of them need no time."""
+        """--at needs only the second to select the running launch; without it, all launches are cancelled."""
         asked, status, said = self.run("cancel", "tick", "--at", "2024-03-30 19:00:00+00:00", "--reason", "why")
         assert asked[1:] == [("tick", {"scheduled_at_unix_ms": NOW_MS + 123, "reason": "why"})]
         assert status == 0
@@ -319,14 +319,14 @@ class TestCommands:
         assert self.run("cancel", "tick")[0] == [("tick", {"reason": ""})]
 
     def test_history_since(self) -> None:
-        """Shows that --since is not cut off at the default number of launches."""
+        """--since is not cut off at the default number of launches."""
         (_, fields), *_ = self.run("history", "tick", "--since", "1h")[0]
         assert fields == {"job_id": "tick", "latest": 10_000, "missed": False, "since_unix_ms": NOW_MS - HOUR_MS}
         [(_, fields)] = self.run("history")[0]
         assert fields == {"job_id": "", "latest": 20, "missed": False, "since_unix_ms": 0}
 
     def test_keep_says_and_changes_how_much(self) -> None:
-        """Shows that without options nothing is changed, and that only what is named is."""
+        """Without options `keep` changes nothing; with options it changes only those given."""
         asked, _, said = self.run("keep")
         assert (asked, said) == ([], "keeping 200 launches per job for up to 30d\n")
         asked, _, said = self.run("keep", "--days", "0.5")
@@ -334,13 +334,13 @@ class TestCommands:
         assert said == "keeping 9 launches per job for up to 1m\n"
 
     def test_history_with_outputs_says_what_had_no_room(self) -> None:
-        """Shows that a run whose output did not come is not said to have printed nothing."""
+        """A run whose output was omitted is not shown as having printed nothing."""
         said = self.run("history", "tick", "--output-of-runs")[2]
         assert said.count("\ntick at ") == 1
         assert "output of 1 earlier launches omitted" in " ".join(said.split())
 
     def test_history_says_what_is_no_longer_kept(self) -> None:
-        """Shows one line after the table where the history begins later than --since asks for, and none where not."""
+        """A note follows the table only if --since reaches back into pruned history."""
         for arguments, kept, line in (
             (("tick", "--since", "1h"), 2, f"before {NOW} for job tick has been pruned (launches_kept = 2)"),
             (("--missed", "--since", "1h"), 2, "for job tick (and other jobs) has been pruned"),

@@ -1,4 +1,4 @@
-"""Launches that are committed and ordered before they are due."""
+"""Launches that are committed and dispatched before they are due."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ AHEAD_S = 0.5
 
 
 def leading(*, workers: tuple[str, ...] = ("w1", "w2", "w3"), **fields: object) -> CronHarness:
-    """A leader of a job that is due every second, half a second before the first time."""
+    """Return a leader of an every-second job, half a second before the first time."""
     harness = CronHarness(every_second(**fields), workers=workers)
     harness.lead(commit_ahead_s=AHEAD_S)
     harness.advance(0.499)
@@ -26,7 +26,7 @@ def leading(*, workers: tuple[str, ...] = ("w1", "w2", "w3"), **fields: object) 
 
 
 def test_the_order_says_how_long_it_is_until_the_launch_is_due() -> None:
-    """It is committed `commit_ahead_s` before its time, and whoever leads orders it with the time that is left."""
+    """A launch is committed `commit_ahead_s` early, and every leader dispatches it with the remaining time."""
     harness = leading()
     harness.advance(0.001)
     [order] = harness.orders
@@ -41,7 +41,7 @@ def test_the_order_says_how_long_it_is_until_the_launch_is_due() -> None:
 
 
 def test_what_comes_due_within_a_tenth_of_a_second_is_decided_in_one_go() -> None:
-    """Jobs whose jitter spreads them over it share an instant, and each is ordered to start when it is due itself."""
+    """Jittered jobs due within the same 100 ms are decided together, and each is dispatched with its own start time."""
     harness = CronHarness(*(every_second(id=f"job-{n}", jitter_s=1.0) for n in range(40)))
     harness.lead(commit_ahead_s=AHEAD_S)
     harness.advance(1.0)
@@ -54,7 +54,7 @@ def test_what_comes_due_within_a_tenth_of_a_second_is_decided_in_one_go() -> Non
 
 
 def test_a_wall_clock_that_steps_back_delays_no_order() -> None:
-    """What is ordered when the clock is an hour behind waits for a tenth more than `commit_ahead_s` at most."""
+    """After the clock steps back an hour, a dispatch waits at most `commit_ahead_s` plus 100 ms."""
     harness = leading()
     harness.advance(0.1)
     harness.clock.step_wall(-3_600_000)
@@ -63,7 +63,7 @@ def test_a_wall_clock_that_steps_back_delays_no_order() -> None:
 
 
 def test_while_the_previous_launch_runs_nothing_is_decided_ahead() -> None:
-    """A run may end in time: then the next launch is committed at once. Else that is skipped when it is due."""
+    """If the run ends in time, the next launch is committed at once; otherwise it is skipped when due."""
     harness = leading()
     harness.advance(0.001)
     harness.start(harness.orders[0])
@@ -89,7 +89,7 @@ def _fill(harness: CronHarness) -> None:
 
 @pytest.mark.parametrize("hinder", [_suspect, _fill])
 def test_without_a_free_worker_nothing_is_decided_ahead(hinder: Callable[[CronHarness], None]) -> None:
-    """One may be there in time, so nobody is chosen before the launch is due."""
+    """A worker may become free in time, so none is chosen before the launch is due."""
     harness = leading(workers=("w1",))
     hinder(harness)
     harness.advance(0.4)
@@ -98,7 +98,7 @@ def test_without_a_free_worker_nothing_is_decided_ahead(hinder: Callable[[CronHa
 
 @pytest.mark.parametrize("once", [{"retry": RetryPolicy.NEVER}, {"attempts_max": 1}])
 def test_a_job_that_is_never_tried_again_is_committed_when_it_is_due(once: dict[str, Any]) -> None:
-    """What a worker has and has not started would be lost with it."""
+    """A launch dispatched early would be lost with its worker before it had started."""
     harness = leading(**once)
     harness.advance(0.5)
     assert harness.history() == []
@@ -107,7 +107,7 @@ def test_a_job_that_is_never_tried_again_is_committed_when_it_is_due(once: dict[
 
 
 def test_the_most_urgent_job_gets_the_last_slot_though_it_is_committed_later() -> None:
-    """A slot is kept for a job that is never tried again, while others that are due with it are decided ahead."""
+    """A slot is reserved for a job without retries while other jobs due at the same time are committed ahead."""
     urgent = every_second(id="urgent", priority_class=0, retry=RetryPolicy.NEVER)
     harness = CronHarness(every_second(), urgent, workers=("w1",))
     harness.lead(commit_ahead_s=AHEAD_S)
@@ -119,7 +119,7 @@ def test_the_most_urgent_job_gets_the_last_slot_though_it_is_committed_later() -
 
 @pytest.mark.parametrize("everything", [False, True])
 def test_a_pause_takes_back_what_is_not_due_yet(everything: bool) -> None:
-    """Its worker is told not to start it; what is due and was not confirmed yet goes on."""
+    """The worker is told not to start it; a due but unconfirmed launch continues."""
     harness = leading(overlap=OverlapPolicy.ALLOW)
     harness.advance(1.1)
     assert harness.event_log() == [(1, "COMMITTED"), (2, "COMMITTED")]
@@ -136,7 +136,7 @@ def test_a_pause_takes_back_what_is_not_due_yet(everything: bool) -> None:
 
 @pytest.mark.parametrize("backups", [("w2",), ()])
 def test_a_pause_takes_back_what_lost_its_worker_before_it_was_due(backups: tuple[str, ...]) -> None:
-    """Another attempt has not started either, nor has one that waits for a worker."""
+    """A pause also cancels an early launch that was reassigned or is waiting for a worker."""
     harness = leading(workers=("w1", *backups))
     harness.advance(0.1)
     harness.expire("w1")
@@ -147,7 +147,7 @@ def test_a_pause_takes_back_what_lost_its_worker_before_it_was_due(backups: tupl
 
 
 def test_a_deleted_job_does_not_start_any_more() -> None:
-    """The worker is told to drop what it has of it and has not started."""
+    """The worker is told to drop the deleted job's launch that has not started."""
     harness = leading()
     harness.advance(0.001)
     key = harness.launch(1).key
@@ -156,7 +156,7 @@ def test_a_deleted_job_does_not_start_any_more() -> None:
 
 
 def test_a_job_that_is_made_anew_does_not_lose_its_first_time() -> None:
-    """The worker was told to drop a launch with the same token: the new job's goes on with another attempt."""
+    """The worker was told to drop a launch with the same token, so the new job's launch gets another attempt."""
     harness = leading()
     harness.advance(0.1)
     dropped = harness.launch(1)
@@ -169,7 +169,7 @@ def test_a_job_that_is_made_anew_does_not_lose_its_first_time() -> None:
 
 
 def test_a_change_of_schedule_neither_repeats_nor_loses_a_time() -> None:
-    """What was committed ahead runs as it was; the new schedule goes on behind it."""
+    """A launch committed ahead runs unchanged, and the new schedule continues after it."""
     harness = leading(overlap=OverlapPolicy.ALLOW)
     harness.advance(0.2)
     spec = types_pb2.CronJobSpec(id="tick", schedule="*/2 * * * * *", command=["true"])
@@ -181,7 +181,7 @@ def test_a_change_of_schedule_neither_repeats_nor_loses_a_time() -> None:
 
 
 def test_an_attempt_that_an_earlier_agent_took_with_it_goes_on_at_once() -> None:
-    """An agent that was killed and is back says that it lost the run; nobody waits for `dispatch_timeout_s`."""
+    """A restarted agent reports the run as lost, so the retry does not wait for `dispatch_timeout_s`."""
     harness = leading()
     harness.advance(0.1)
     harness.report("w1", report_of(harness.launch(1), LaunchState.LOST))
@@ -195,7 +195,7 @@ def _drain(harness: CronHarness, name: str) -> None:
 
 
 def test_a_worker_that_drains_gets_no_launch_while_another_one_serves() -> None:
-    """That holds from the drain on, before the planner has given the job away; where it is the only one, it runs it."""
+    """A draining worker is avoided even before its job is reassigned, unless no other worker serves."""
     harness = leading(workers=("w1", "w2"))
     _drain(harness, "w1")
     harness.advance(0.501)
@@ -209,7 +209,7 @@ def test_a_worker_that_drains_gets_no_launch_while_another_one_serves() -> None:
 
 @pytest.mark.parametrize("stops", [False, True])
 def test_a_drain_loses_nothing_that_is_committed_ahead(stops: bool) -> None:
-    """The worker runs what it had before the drain, or declines it when it stops; then another one has it at once."""
+    """The worker runs a launch dispatched before the drain, or declines it on stopping so that another gets it."""
     harness = leading()
     harness.advance(0.1)
     _drain(harness, "w1")

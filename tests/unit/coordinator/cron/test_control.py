@@ -18,7 +18,7 @@ MINUTELY = CronJobSpec(id="minutely", schedule="* * * * *", command=("true",))
 
 
 def minutely(**fields: object) -> CronJobSpec:
-    """A job that is due every minute, whose launches overlap, so that each stands for itself."""
+    """Return a minutely job whose launches may overlap, so that they are independent."""
     return CronJobSpec(
         id="tick",
         schedule="* * * * *",
@@ -29,7 +29,7 @@ def minutely(**fields: object) -> CronJobSpec:
 
 
 def started(harness: CronHarness) -> SendLaunch:
-    """Leads until the first launch is ordered, and has its worker confirm the start."""
+    """Lead until the first launch is dispatched, and confirm its start."""
     harness.lead()
     harness.advance(1)
     order = harness.orders[0]
@@ -42,7 +42,7 @@ def started(harness: CronHarness) -> SendLaunch:
 
 
 def test_commits_before_it_orders() -> None:
-    """A due job is first a committed intent with its owner; the order leaves once that is applied."""
+    """A due launch is first committed with its worker, and dispatched only once that is applied."""
     harness = CronHarness(every_second())
     harness.hold = True
     harness.lead()
@@ -105,7 +105,7 @@ def test_waits_for_a_worker_then_launches_late() -> None:
 
 
 def test_records_that_no_worker_could_run_it() -> None:
-    """After the start deadline without a worker a time that nobody makes up for is missed, with who was not there."""
+    """Without a worker or catch-up, a time is missed after the start deadline, and the reason names the workers."""
     spec = minutely(start_deadline_s=30.0, catch_up=CatchUpPolicy.NONE)
     harness = CronHarness(spec, workers=("w1", "w2"))
     harness.suspect("w1")
@@ -123,7 +123,7 @@ def test_records_that_no_worker_could_run_it() -> None:
     ("policy", "launched"), [(CatchUpPolicy.LATEST, [540, 600]), (CatchUpPolicy.ALL, [*range(60, 601, 60)])]
 )
 def test_a_time_without_a_worker_is_caught_up_with_once_one_serves(policy: CatchUpPolicy, launched: list[int]) -> None:
-    """While no worker serves, times of a job that catches up stay undecided; then its policy says what is launched."""
+    """While no worker serves, times of a job with catch-up stay undecided; afterwards its policy applies."""
     harness = CronHarness(minutely(catch_up=policy), workers=("w1", "w2"))
     harness.lead()
     harness.advance(30)
@@ -149,7 +149,7 @@ def test_a_time_without_a_worker_is_caught_up_with_once_one_serves(policy: Catch
 
 
 def test_a_catch_up_that_loses_its_workers_goes_on_when_one_is_back() -> None:
-    """What of a plan is undecided when the last worker goes belongs to the next plan; what waits for a turn waits."""
+    """When the last worker is lost, undecided times go to the next plan and throttled launches keep waiting."""
     spec = minutely(catch_up=CatchUpPolicy.ALL, start_deadline_s=10.0, overlap_limit=99)
     harness = CronHarness(spec, workers=("w1",))
     harness.clock.advance(630)
@@ -170,7 +170,7 @@ def test_a_catch_up_that_loses_its_workers_goes_on_when_one_is_back() -> None:
 
 
 def test_the_most_urgent_class_gets_the_free_slots() -> None:
-    """Of jobs that are due in one instant the most urgent is decided first, and so has a slot where there are few."""
+    """Of jobs due at the same time, the most urgent is decided first and so gets a scarce slot."""
     classes = {"a": 5, "b": 3, "c": 5, "z": 0}
     specs = [replace(MINUTELY, id=job_id, priority_class=number) for job_id, number in classes.items()]
     for is_new_leader in (False, True):
@@ -189,7 +189,7 @@ def test_the_most_urgent_class_gets_the_free_slots() -> None:
 
 
 def test_skips_while_the_previous_launch_runs() -> None:
-    """With `skip`, a time at which an earlier launch has not ended is recorded with what it would have waited for."""
+    """With `skip`, a time due during an earlier launch is recorded as skipped, naming that launch."""
     harness = CronHarness(every_second())
     order = started(harness)
     harness.advance(2)
@@ -201,7 +201,7 @@ def test_skips_while_the_previous_launch_runs() -> None:
 
 
 def test_allows_overlapping_launches() -> None:
-    """With `allow`, each time is launched beside what runs."""
+    """With `allow`, each time is launched alongside the running ones."""
     harness = CronHarness(every_second(overlap=OverlapPolicy.ALLOW))
     harness.lead()
     harness.advance(3)
@@ -210,7 +210,7 @@ def test_allows_overlapping_launches() -> None:
 
 @pytest.mark.parametrize("everything", [False, True])
 def test_a_pause_launches_nothing_and_says_so(everything: bool) -> None:
-    """While a job or all are paused nothing is launched; what passed is recorded after the resume, with the reason."""
+    """Nothing is launched during a pause; the skipped times are recorded with the reason after the resume."""
     harness = CronHarness(every_second(overlap=OverlapPolicy.ALLOW))
     harness.lead()
     harness.advance(1)
@@ -235,7 +235,7 @@ def test_a_pause_launches_nothing_and_says_so(everything: bool) -> None:
 
 
 def test_an_edit_takes_effect_at_once() -> None:
-    """A job whose schedule is edited is due by the new one, and not before the edit."""
+    """An edited schedule applies from the edit on, not retroactively."""
     harness = CronHarness(minutely())
     harness.lead()
     harness.advance(10)
@@ -249,8 +249,10 @@ def test_an_edit_takes_effect_at_once() -> None:
 
 
 def test_a_leader_gap_within_the_start_deadline_loses_nothing() -> None:
-    """Every second of a gap that is shorter than the start deadline is launched, late; what is no later than a failover
-    at once, the others in turns."""
+    """Every time in a gap shorter than the start deadline is launched late.
+
+    Times no later than a failover start at once; the others are throttled.
+    """
     harness = CronHarness(every_second(overlap=OverlapPolicy.ALLOW, overlap_limit=100))
     harness.lead()
     harness.advance(3)
@@ -258,7 +260,7 @@ def test_a_leader_gap_within_the_start_deadline_loses_nothing() -> None:
     harness.clock.advance(40)
     harness.lead()
     assert [second for second, _ in harness.event_log()] == list(range(1, 44))
-    assert len(harness.orders) == 3 + 3 + 6 + 1  # What was committed is ordered again by the new leader.
+    assert len(harness.orders) == 3 + 3 + 6 + 1  # The new leader dispatches the committed launches again.
     for name in ("w1", "w2", "w3"):
         harness.heartbeat(name, slots_free=100)
     harness.advance(0.95)
@@ -293,7 +295,7 @@ def test_catch_up(policy: CatchUpPolicy, window_s: float, limit: int, launched: 
 
 
 def test_a_long_gap_is_recorded_in_bounded_form() -> None:
-    """Of 1,000 missed seconds the last hundred have a record each, and those before share one."""
+    """Of 1,000 missed seconds, the last hundred get a record each and the earlier ones share one."""
     harness = CronHarness(every_second(catch_up=CatchUpPolicy.NONE, start_deadline_s=1.0))
     harness.clock.advance(1_000)
     harness.lead()
@@ -318,7 +320,7 @@ def test_a_wall_clock_that_steps_back_launches_nothing_twice() -> None:
 
 
 def test_a_wall_clock_that_steps_forward_is_caught_up_with() -> None:
-    """Times that a step forward passed over are treated by the catch-up policy, and say what happened."""
+    """Times skipped by a forward step follow the catch-up policy, and their records name the step."""
     harness = CronHarness(minutely(catch_up=CatchUpPolicy.NONE))
     harness.lead()
     harness.advance(30)
@@ -332,7 +334,7 @@ def test_a_wall_clock_that_steps_forward_is_caught_up_with() -> None:
 
 
 def test_a_failed_proposal_is_decided_again_from_the_state() -> None:
-    """A proposal with an unknown outcome is not repeated at once; later the state says what is still to be decided."""
+    """A proposal with an unknown outcome is not repeated at once; it is decided again from the state later."""
     harness = CronHarness(every_second())
     harness.hold = True
     harness.lead()
@@ -383,7 +385,7 @@ def test_a_refused_decision_does_not_spin() -> None:
     assert len(harness.held) == 1
 
 
-# Launches on their way
+# Launches in flight
 
 
 def test_an_unconfirmed_dispatch_is_resent_to_the_same_worker() -> None:
@@ -415,7 +417,7 @@ def test_never_retried_is_never_given_to_another_worker() -> None:
     harness.advance(1)
     harness.suspect("w1")
     harness.advance(20)
-    assert harness.launch(1).state is LaunchState.COMMITTED  # It may still tell.
+    assert harness.launch(1).state is LaunchState.COMMITTED  # The worker may still report.
     harness.expire("w1")
     launch = harness.launch(1)
     assert (launch.state, launch.attempt, launch.reason) == (LaunchState.LOST, 1, "w1 is down")
@@ -443,13 +445,13 @@ def test_a_suspect_worker_loses_what_it_never_received() -> None:
 
 
 def test_a_lost_run_waits_for_a_worker_for_its_start_deadline() -> None:
-    """While nobody can take the next attempt it is waited for; then the launch is lost."""
+    """A retry without an available worker waits for the start deadline; then the launch is lost."""
     harness = CronHarness(minutely(start_deadline_s=20.0), workers=("w1",))
     harness.lead()
     harness.advance(60)
     harness.report("w1", report_of(harness.orders[0].launch, LaunchState.RUNNING))
     harness.expire("w1")
-    harness.advance(20.8)  # The pause of about a second comes first.
+    harness.advance(20.8)  # The backoff of about a second comes first.
     assert harness.launch(60).state is LaunchState.WAITING
     harness.advance(0.4)
     assert harness.launch(60).state is LaunchState.LOST
@@ -490,7 +492,7 @@ def test_reports_are_committed_before_they_are_receipted() -> None:
 
 
 def test_what_needs_no_command_is_receipted_at_once() -> None:
-    """Repeated reports are confirmed, and those of unknown, foreign or ended launches refused, without a proposal."""
+    """Repeated reports are acked and those for unknown, foreign or ended launches are refused, without a proposal."""
     harness = CronHarness(every_second())
     order = started(harness)
     harness.acks.clear()
@@ -534,7 +536,7 @@ def test_a_lost_report_proposal_is_proposed_again() -> None:
 
 
 def test_a_new_session_gets_the_orders_again() -> None:
-    """A committed launch that the Hello does not name is ordered again, and its timeout starts anew."""
+    """A committed launch missing from the Hello is dispatched again, and its timeout restarts."""
     harness = CronHarness(minutely())
     harness.lead(dispatch_timeout_s=5.0)
     harness.advance(60 + 4)
@@ -545,7 +547,7 @@ def test_a_new_session_gets_the_orders_again() -> None:
 
 
 def test_what_a_hello_names_counts_as_reported() -> None:
-    """A Hello with a result commits it, and nothing is ordered again."""
+    """A result in a Hello is committed, and the launch is not dispatched again."""
     harness = CronHarness(minutely())
     harness.lead()
     harness.advance(60)
@@ -573,7 +575,7 @@ def test_a_worker_that_comes_back_without_the_run_has_lost_it() -> None:
 
 
 def test_a_new_leader_orders_what_is_committed_and_finds_what_was_lost() -> None:
-    """What an earlier leader committed but may not have sent is sent; what ran on a worker that is down goes on."""
+    """A new leader dispatches committed launches again and retries those whose worker is down."""
     harness = CronHarness(every_second(overlap=OverlapPolicy.ALLOW))
     started(harness)
     harness.advance(1)
@@ -581,7 +583,7 @@ def test_a_new_leader_orders_what_is_committed_and_finds_what_was_lost() -> None
     harness.expire("w1")
     harness.orders.clear()
     harness.lead()
-    assert [(o.node_id, o.launch.attempt) for o in harness.orders] == [("w2", 2)]  # It had not begun: at once.
+    assert [(o.node_id, o.launch.attempt) for o in harness.orders] == [("w2", 2)]  # Not started, so no backoff.
     harness.advance(1.1)
     tokens = [(o.node_id, o.launch.scheduled_at_ms - START_MS, o.launch.attempt) for o in harness.orders]
     assert tokens == [("w2", 2_000, 2), ("w2", 3_000, 1), ("w2", 1_000, 2)]
@@ -599,7 +601,7 @@ def test_a_deleted_job_is_forgotten() -> None:
 
 
 def test_a_manual_launch_is_ordered_like_any_other() -> None:
-    """A launch that the API committed beside the schedule is ordered by the same path."""
+    """A manual launch committed through the API is dispatched like a scheduled one."""
     harness = CronHarness(MINUTELY)
     harness.lead()
     manual = command_pb2.CommitLaunch(job_id="minutely", worker="w2", trigger=types_pb2.LAUNCH_TRIGGER_MANUAL)

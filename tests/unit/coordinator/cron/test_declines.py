@@ -1,4 +1,4 @@
-"""Orders that workers decline: the leader's cron controller over the real machine."""
+"""Declined dispatches, with the leader's cron controller on the real state machine."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from tests.unit.coordinator.cron.test_retries import attempts, minutely, ordered
 
 
 def orders(harness: CronHarness) -> list[tuple[str, int]]:
-    """Who was ordered to run which attempt."""
+    """Return the worker and attempt of each dispatch."""
     return [(order.node_id, order.launch.attempt) for order in harness.orders]
 
 
 def declined_by_all(**fields: object) -> CronHarness:
-    """A cluster whose three workers have declined the first launch."""
+    """Return a cluster whose three workers have declined the first launch."""
     harness = ordered(start=False, **fields)
     for _ in range(3):
         harness.decline(harness.orders[-1])
@@ -32,7 +32,7 @@ def declined_by_all(**fields: object) -> CronHarness:
 
 @pytest.mark.parametrize("retry", RetryPolicy)
 def test_a_declined_launch_goes_to_a_backup_at_once(retry: RetryPolicy) -> None:
-    """Whatever the policy, since it never started: with a new number, in the same instant; the worker is answered."""
+    """A declined attempt never started, so any policy retries it at once with a new number; the decline is acked."""
     harness = ordered(start=False, retry=retry)
     harness.decline(harness.orders[0])
     assert attempts(harness) == [(2, "w2", "COMMITTED")]
@@ -45,7 +45,7 @@ def test_a_declined_launch_goes_to_a_backup_at_once(retry: RetryPolicy) -> None:
 
 @pytest.mark.parametrize("retry", RetryPolicy)
 def test_what_all_decline_waits_for_the_first_free_slot(retry: RetryPolicy) -> None:
-    """While nobody has a slot nothing is ordered or proposed; the worker that has one first gets the launch."""
+    """Nothing is dispatched or proposed until a worker has a free slot; that worker gets the launch."""
     harness = declined_by_all(retry=retry)
     assert attempts(harness) == [(3, "", "WAITING")]
     proposed = len(harness.proposed)
@@ -79,7 +79,7 @@ def test_what_finds_no_slot_until_its_start_deadline_is_missed() -> None:
 
 
 def test_one_free_slot_gets_one_launch_the_most_urgent() -> None:
-    """Of all that wait, the lowest class goes first, then the one that was due first; the others are not ordered."""
+    """One free slot gets one launch: the lowest priority class first, then the earliest due."""
     allow = {"overlap": OverlapPolicy.ALLOW, "schedule": "* * * * * *", "command": ("true",)}
     specs = [CronJobSpec(id=f"job-{n}", priority_class=n, **allow) for n in (4, 2, 3)]  # type: ignore[arg-type]
     harness = CronHarness(*specs, workers=("w1",))
@@ -100,12 +100,12 @@ def test_one_free_slot_gets_one_launch_the_most_urgent() -> None:
     harness.start(first)
     harness.heartbeat("w1", first.launch, slots_free=0)
     assert len(harness.orders) == seen + 1
-    harness.finish(first)  # The end that is reported frees the slot, before the next heartbeat says so.
+    harness.finish(first)  # The result frees the slot before the next heartbeat does.
     assert [it.launch.job_id for it in harness.orders[seen:]] == ["job-2", "job-2"]
 
 
 def test_the_end_of_what_was_given_up_frees_its_slot() -> None:
-    """The result counts no more, the slot does: who waits gets it at once, not when the next heartbeat tells of it."""
+    """The result of an abandoned attempt is refused, but frees its slot without waiting for a heartbeat."""
     harness = CronHarness(minutely(retry=RetryPolicy.NEVER, start_deadline_s=2.0), workers=("w1",))
     harness.lead()
     harness.advance(65)
@@ -113,7 +113,7 @@ def test_the_end_of_what_was_given_up_frees_its_slot() -> None:
     harness.add_worker("w1")
     assert attempts(harness) == [(1, "w1", "LOST")]
     given_up = harness.orders[0].launch
-    harness.start(harness.orders[0])  # The agent had stood still, and begins what it finds in its buffers.
+    harness.start(harness.orders[0])  # The agent had stalled and now starts the buffered dispatch.
     harness.heartbeat("w1", given_up, slots_free=0)
     assert [stop.reason for stop in harness.stops] == ["attempt 1 was abandoned"]
     harness.advance(55)
@@ -124,7 +124,7 @@ def test_the_end_of_what_was_given_up_frees_its_slot() -> None:
 
 
 def test_an_order_on_its_way_counts() -> None:
-    """A heartbeat that was sent before the order came does not give its slot away twice."""
+    """A heartbeat sent before the dispatch arrived does not make the slot available again."""
     harness = declined_by_all(overlap=OverlapPolicy.ALLOW, start_deadline_s=300.0)
     harness.advance(60)
     harness.decline(harness.orders[-1])
@@ -135,7 +135,7 @@ def test_an_order_on_its_way_counts() -> None:
 
 
 def test_a_full_owner_is_not_asked() -> None:
-    """A launch that is due goes to the first worker that has told of a free slot; it waits if nobody has one."""
+    """A due launch goes to the first worker that reported a free slot, or waits if none did."""
     harness = CronHarness(minutely(overlap=OverlapPolicy.ALLOW))
     harness.lead()
     harness.heartbeat("w1", slots_free=0)
@@ -151,7 +151,7 @@ def test_a_full_owner_is_not_asked() -> None:
 
 
 def test_an_unfit_worker_is_not_asked_again() -> None:
-    """Workers that cannot run it are left out, free or not; when all have said so it is missed, with their words."""
+    """Workers that rejected the job are skipped; once all have, the launch is missed with their reasons."""
     harness = ordered(start=False, start_deadline_s=20.0)
     for name in ("w1", "w2", "w3"):
         assert harness.orders[-1].node_id == name
@@ -170,7 +170,7 @@ def test_an_unfit_worker_is_not_asked_again() -> None:
 
 
 def test_declines_leave_the_policy_its_attempts() -> None:
-    """Of two attempts none is used up by a decline; an attempt that is lost is."""
+    """A decline does not count toward attempts_max; a lost attempt does."""
     harness = ordered(start=False, attempts_max=2)
     harness.decline(harness.orders[-1])
     harness.start(harness.orders[-1])
@@ -184,11 +184,11 @@ def test_declines_leave_the_policy_its_attempts() -> None:
 
 
 def test_what_was_told_to_stop_ends_with_the_decline() -> None:
-    """A launch that nobody wants any more goes to nobody else."""
+    """A cancelled launch that is declined is not dispatched to another worker."""
     harness = ordered(start=False)
     harness.cancel(60)
     harness.decline(harness.orders[0])
-    assert attempts(harness) == [(1, "", "CANCELLED")]  # It ran nowhere.
+    assert attempts(harness) == [(1, "", "CANCELLED")]  # It never ran.
     assert harness.launch(60).reason == "enough"
     harness.advance(30)
     assert orders(harness) == [("w1", 1)]
@@ -196,7 +196,7 @@ def test_what_was_told_to_stop_ends_with_the_decline() -> None:
 
 @pytest.mark.parametrize("retry", RetryPolicy)
 def test_a_decline_in_doubt_is_never_ordered_again(retry: RetryPolicy) -> None:
-    """While nobody knows whether a decline is committed, a new session of its worker does not get the old order."""
+    """While the outcome of a decline is unknown, the old dispatch is not resent on a new session."""
     harness = ordered(start=False, retry=retry)
     harness.hold = True
     harness.decline(harness.orders[0])
@@ -213,7 +213,7 @@ def test_a_decline_in_doubt_is_never_ordered_again(retry: RetryPolicy) -> None:
 
 
 def test_a_decline_is_answered_whatever_became_of_its_launch() -> None:
-    """One that is said again, of an attempt that is over, needs no more; that of a stranger is refused."""
+    """A repeated decline of an ended attempt is acked; one from another worker is refused."""
     harness = ordered(start=False)
     first = harness.orders[0]
     harness.decline(first)
@@ -230,7 +230,7 @@ def test_a_decline_is_answered_whatever_became_of_its_launch() -> None:
 
 
 def test_slots_are_a_hint() -> None:
-    """Who has said nothing is taken to have some; what a worker is given and what ends there counts until it speaks."""
+    """A worker is assumed to have free slots until it reports; dispatches and results adjust the count in between."""
     slots = WorkerSlots()
     assert slots.choose(["w1", "w2"], avoid="w1") == "w2"
     assert slots.choose(["w1"], avoid="w1") == "w1"
@@ -247,7 +247,7 @@ def test_slots_are_a_hint() -> None:
 
 
 def test_a_worker_that_could_not_run_it_may_later() -> None:
-    """What workers cannot run is tried again once the job is another one, and by a worker that begins a new session."""
+    """A rejected launch is tried again after the job changes or the worker opens a new session."""
     harness = ordered(start=False, start_deadline_s=300.0)
     for name in ("w1", "w2", "w3"):
         harness.decline(harness.orders[-1], unfit=True)
@@ -263,7 +263,7 @@ def test_a_worker_that_could_not_run_it_may_later() -> None:
 
 
 def test_a_new_leader_does_not_flood_workers_that_have_not_said_how_much_they_take() -> None:
-    """Of many that wait, each worker gets as many as are assumed at most, the most urgent first."""
+    """A worker that has not reported its slots gets at most SLOTS_ASSUMED launches, the most urgent first."""
     allow = {"overlap": OverlapPolicy.ALLOW, "overlap_limit": 50, "command": ("true",), "start_deadline_s": 300.0}
     specs = [
         CronJobSpec(id=f"job-{n:02}", schedule="* * * * *", priority_class=n % 7, **allow)  # type: ignore[arg-type]
@@ -285,7 +285,7 @@ def test_a_new_leader_does_not_flood_workers_that_have_not_said_how_much_they_ta
 
 
 def test_starved_launches_stand_by_urgency() -> None:
-    """The lowest class is first, then what was due first, whatever comes and goes; what is filed anew counts once."""
+    """Starved launches are ordered by priority class, then due time; adding one twice has no effect."""
     harness = CronHarness(*(replace(minutely(), id=f"job-{n}", priority_class=n % 3) for n in range(6)))
     harness.lead()
     harness.advance(120)

@@ -1,4 +1,4 @@
-"""What `clusterctl cron logs` prints of the pieces that it gets; integration/test_launches.py has the whole way."""
+"""Output of `clusterctl cron logs`. integration/test_launches.py covers the end-to-end path."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ PIECES = (
 
 
 def test_people_get_the_bytes_and_a_word_about_what_was_not_kept(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
-    """The bytes go out as they are, letters that two pieces share too; the gap is told beside them."""
+    """Bytes are printed unchanged, even for a character split across pieces; gaps are reported on stderr."""
     printer = Printer("table")
     for piece in PIECES:
         printer.show(piece)
@@ -40,7 +40,7 @@ def test_people_get_the_bytes_and_a_word_about_what_was_not_kept(capfdbinary: py
 
 @pytest.mark.parametrize("output", ["json", "yaml"])
 def test_scripts_get_one_document_for_each_piece(output: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """Each piece says where it begins, in bytes, and its text; a letter stands where it ends."""
+    """Each document has a byte offset and text; a split character belongs to the piece where it ends."""
     printer = Printer(output)
     for piece in PIECES:
         printer.show(piece)
@@ -54,26 +54,26 @@ def test_scripts_get_one_document_for_each_piece(output: str, capsys: pytest.Cap
 
 
 def test_each_attempt_has_its_worker() -> None:
-    """The worker to ask is that of the attempt: of the launch itself, or of an earlier one; nobody's is none."""
+    """Each attempt, current or earlier, maps to its worker; an unknown attempt maps to none."""
     earlier = types_pb2.LaunchAttempt(attempt=1, worker="w1")
     launch = types_pb2.Launch(attempt=3, worker="w3", earlier_attempts=[earlier])
     assert [worker_of(launch, attempt) for attempt in (1, 2, 3, 4)] == ["w1", "", "w3", ""]
 
 
 class _Kept:
-    """A cluster that keeps these launches."""
+    """A fake client whose history has the given launches."""
 
     def __init__(self, *launches: types_pb2.Launch) -> None:
         self.cron = SimpleNamespace(history=self.list_launches)
         self._launches = launches
 
     def list_launches(self, **fields: object) -> cron_pb2.ListLaunchesResponse:
-        """All of them."""
+        """Return all launches."""
         return cron_pb2.ListLaunchesResponse(launches=self._launches)
 
 
 def test_the_latest_is_one_that_has_begun() -> None:
-    """A launch that its worker holds until it is due has printed nothing; it is taken only where no other has begun."""
+    """A launch held until it is due has no output, so it is chosen only if no other has started."""
     held = types_pb2.Launch(scheduled_at_unix_ms=3_000, worker="w1", state=types_pb2.LAUNCH_STATE_COMMITTED)
     running = types_pb2.Launch(scheduled_at_unix_ms=2_000, worker="w1", started_unix_ms=2_001)
     ended = types_pb2.Launch(scheduled_at_unix_ms=1_000, worker="w1", started_unix_ms=1_001, output=b"x")
@@ -83,7 +83,7 @@ def test_the_latest_is_one_that_has_begun() -> None:
 
 
 async def test_a_worker_that_is_away_is_named() -> None:
-    """Whoever reads from a worker that is down hears its name, not that masters are to be started."""
+    """The error for a worker that is down names the worker and does not suggest starting masters."""
 
     async def find_launch() -> types_pb2.Launch:
         return types_pb2.Launch(job_id="tick", attempt=1, worker="w1", state=types_pb2.LAUNCH_STATE_SUCCEEDED)
@@ -101,7 +101,7 @@ async def test_a_worker_that_is_away_is_named() -> None:
 
 
 class _Attempts(RunOutputReader):
-    """A reader of workers that are played: what each has printed, or that it does not know the attempt."""
+    """A reader of fake workers, which return the given output or do not know the attempt."""
 
     def __init__(self, launches: list[types_pb2.Launch], printed: dict[tuple[str, int], bytes]) -> None:
         async def find_launch() -> types_pb2.Launch:
@@ -121,7 +121,7 @@ class _Attempts(RunOutputReader):
 async def test_a_quiet_run_is_followed_across_connections_that_break_hours_apart(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The time to find the worker again counts from when the connection broke, not from what it printed last."""
+    """The reconnect timeout counts from when the connection broke, not from the last output."""
     loop, hours = asyncio.get_running_loop(), [0]
     real_time = loop.time
     monkeypatch.setattr(loop, "time", lambda: real_time() + 3_600 * hours[0])
@@ -142,7 +142,7 @@ async def test_a_quiet_run_is_followed_across_connections_that_break_hours_apart
 
 
 async def test_following_the_latest_goes_on_with_the_attempt_after_one_that_was_declined() -> None:
-    """It waits while no worker has the launch, and ends with the reason when none ever gets it."""
+    """Following waits while no worker has the launch, and fails with the reason if none ever gets it."""
     declined = types_pb2.Launch(job_id="tick", attempt=1, worker="w1", state=types_pb2.LAUNCH_STATE_COMMITTED)
     waits = types_pb2.Launch(job_id="tick", attempt=1, state=types_pb2.LAUNCH_STATE_WAITING)
     runs = types_pb2.Launch(job_id="tick", attempt=2, worker="w2", state=types_pb2.LAUNCH_STATE_RUNNING)

@@ -16,7 +16,7 @@ FAILED = types_pb2.LAUNCH_STATE_FAILED
 
 
 def cluster() -> tuple[MachineDriver, int]:
-    """Workers a and b, the job j, and a scheduled time that is still to come."""
+    """Return a driver with workers a and b and job j, and a future scheduled time."""
     driver = MachineDriver()
     driver.bootstrap()
     driver.add_worker("a")
@@ -27,7 +27,7 @@ def cluster() -> tuple[MachineDriver, int]:
 
 
 def commit(driver: MachineDriver, at: int, worker: str = "", **fields: object) -> Launch:
-    """Commits a launch; the launch."""
+    """Commit a launch and return it."""
     command = command_pb2.CommitLaunch(
         job_id="j",
         scheduled_at_unix_ms=at,
@@ -39,26 +39,26 @@ def commit(driver: MachineDriver, at: int, worker: str = "", **fields: object) -
 
 
 def launch_at(driver: MachineDriver, at: int) -> Launch:
-    """The launch at a scheduled time."""
+    """Return the launch at a scheduled time."""
     return LAUNCHES.of(driver.state)[("j", WallMs(at))]
 
 
 def assign(at: int, attempt: int, worker: str) -> command_pb2.AssignLaunch:
-    """The next attempt of a launch that waits."""
+    """Return a command that assigns the next attempt of a waiting launch."""
     return command_pb2.AssignLaunch(job_id="j", scheduled_at_unix_ms=at, attempt=attempt, worker=worker)
 
 
 def finish(
     at: int, attempt: int, state: types_pb2.LaunchState.ValueType, retry_at: int = 0
 ) -> command_pb2.FinishLaunch:
-    """The end of an attempt."""
+    """Return a command that ends an attempt."""
     return command_pb2.FinishLaunch(
         job_id="j", scheduled_at_unix_ms=at, attempt=attempt, state=state, exit_status=1, retry_at_unix_ms=retry_at
     )
 
 
 def lose(at: int, attempt: int, worker: str = "", retry_at: int = 0) -> command_pb2.LoseLaunch:
-    """The loss of an attempt."""
+    """Return a command that marks an attempt as lost."""
     return command_pb2.LoseLaunch(
         job_id="j",
         scheduled_at_unix_ms=at,
@@ -70,12 +70,12 @@ def lose(at: int, attempt: int, worker: str = "", retry_at: int = 0) -> command_
 
 
 def cancel(at: int) -> command_pb2.CancelLaunch:
-    """A cancellation."""
+    """Return a command that cancels a launch."""
     return command_pb2.CancelLaunch(job_id="j", scheduled_at_unix_ms=at, reason="enough")
 
 
 def test_a_launch_waits_until_it_is_assigned() -> None:
-    """Shows that a launch without a worker waits, cannot start or end, and begins attempt 1 once, where it is told."""
+    """A launch without a worker waits and cannot start or end; one assignment begins attempt 1."""
     driver, at = cluster()
     launch = commit(driver, at, due_unix_ms=at + 7, not_before_unix_ms=at + 9, reason="its turn")
     assert (launch.state, launch.attempt, launch.worker) == (LaunchState.WAITING, 0, "")
@@ -92,7 +92,7 @@ def test_a_launch_waits_until_it_is_assigned() -> None:
 
 
 def test_a_launch_that_nobody_can_begin_is_missed() -> None:
-    """Shows that a launch that is given up before its first attempt is MISSED with the reason."""
+    """A launch that is given up before its first attempt is MISSED with the reason."""
     driver, at = cluster()
     commit(driver, at)
     driver.accept(lose_launch=lose(at, 0))
@@ -101,7 +101,7 @@ def test_a_launch_that_nobody_can_begin_is_missed() -> None:
 
 
 def test_a_failed_attempt_waits_for_the_next() -> None:
-    """Shows that an end with a retry is kept among the attempts, and that the last attempt's end is the launch's."""
+    """A retried failure is kept in the earlier attempts, and the last attempt's result is the launch's."""
     driver, at = cluster()
     commit(driver, at, "a")
     driver.accept(finish_launch=finish(at, 1, FAILED, retry_at=at + 5_000))
@@ -116,7 +116,7 @@ def test_a_failed_attempt_waits_for_the_next() -> None:
 
 
 def test_only_failures_are_retried_by_a_finish() -> None:
-    """Shows that a success and a cancelled run cannot be followed by another attempt."""
+    """A success and a cancelled run cannot be followed by another attempt."""
     driver, at = cluster()
     commit(driver, at, "a")
     for state in (types_pb2.LAUNCH_STATE_SUCCEEDED, types_pb2.LAUNCH_STATE_CANCELLED):
@@ -125,7 +125,7 @@ def test_only_failures_are_retried_by_a_finish() -> None:
 
 
 def test_a_retry_that_nobody_takes_ends_as_its_last_attempt() -> None:
-    """Shows that a launch that waits after a loss ends as LOST, with both reasons."""
+    """A launch that waits after a loss ends as LOST, with both reasons."""
     driver, at = cluster()
     commit(driver, at, "a")
     driver.accept(lose_launch=lose(at, 1, retry_at=at + 5_000))
@@ -138,7 +138,7 @@ def test_a_retry_that_nobody_takes_ends_as_its_last_attempt() -> None:
 
 @pytest.mark.parametrize("attempts", [0, 1])
 def test_cancelling_what_waits_ends_it_at_once(attempts: int) -> None:
-    """Shows that a launch that waits, for its first or its next attempt, is CANCELLED by the command alone."""
+    """A launch that waits, for its first or its next attempt, is CANCELLED by the command alone."""
     driver, at = cluster()
     commit(driver, at, "a" if attempts else "")
     if attempts:
@@ -153,7 +153,7 @@ def test_cancelling_what_waits_ends_it_at_once(attempts: int) -> None:
 
 @pytest.mark.parametrize("end", ["finish", "lose to a worker", "lose for later"])
 def test_a_cancelled_launch_makes_no_further_attempt(end: str) -> None:
-    """Shows that what was told to stop ends with its attempt, whatever the leader wished to follow."""
+    """A cancelled launch ends with its current attempt, even if the command asks for a retry."""
     driver, at = cluster()
     commit(driver, at, "a")
     driver.accept(cancel_launch=cancel(at))
@@ -169,14 +169,14 @@ def test_a_cancelled_launch_makes_no_further_attempt(end: str) -> None:
 
 @pytest.mark.parametrize("everything", [False, True])
 def test_a_pause_drops_what_the_schedule_committed_and_nobody_began(everything: bool) -> None:
-    """Shows that a pause cancels launches that wait for their first attempt, and leaves retries and manual ones."""
+    """A pause cancels launches that wait for their first attempt, and leaves retries and manual ones."""
     driver, at = cluster()
     commit(driver, at, "a")
     driver.accept(lose_launch=lose(at, 1, retry_at=at + 5_000))
     commit(driver, at + 1_000)
     manual = command_pb2.CommitLaunch(job_id="j", trigger=types_pb2.LAUNCH_TRIGGER_MANUAL)
     by_hand = driver.accept(commit_launch=manual).result.applied.scheduled_at_unix_ms
-    driver.time_ms = WallMs(at + 2_000)  # All of it is due.
+    driver.time_ms = WallMs(at + 2_000)  # All launches are due.
     if everything:
         settings = types_pb2.Settings(replicas=2, cron_paused=True)
         driver.accept(change_settings=command_pb2.ChangeSettings(settings=settings))
@@ -188,7 +188,7 @@ def test_a_pause_drops_what_the_schedule_committed_and_nobody_began(everything: 
 
 
 def test_a_manual_launch_is_due_when_it_is_committed() -> None:
-    """Shows that lateness of a manual launch counts from its log entry, not from its made-up scheduled time."""
+    """Lateness of a manual launch counts from its log entry, not from its made-up scheduled time."""
     driver, _ = cluster()
     manual = command_pb2.CommitLaunch(job_id="j", worker="a", trigger=types_pb2.LAUNCH_TRIGGER_MANUAL)
     at = driver.accept(commit_launch=manual).result.applied.scheduled_at_unix_ms
@@ -201,7 +201,7 @@ def test_a_manual_launch_is_due_when_it_is_committed() -> None:
 
 
 def test_lateness_is_that_of_the_first_start() -> None:
-    """Shows that a retry does not make a launch later than it was."""
+    """A retry does not make a launch later than it was."""
     driver, at = cluster()
     commit(driver, at, "a", due_unix_ms=at + 500)
     end = finish(at, 1, FAILED, retry_at=at + 5_000)
@@ -216,7 +216,7 @@ def test_lateness_is_that_of_the_first_start() -> None:
 
 
 def test_launches_that_wait_survive_a_snapshot() -> None:
-    """Shows that slots, earlier attempts and cancellations are in the snapshot."""
+    """Slots, earlier attempts and cancellations are in the snapshot."""
     driver, at = cluster()
     commit(driver, at, "a")
     driver.accept(lose_launch=lose(at, 1, retry_at=at + 5_000))
@@ -227,7 +227,7 @@ def test_launches_that_wait_survive_a_snapshot() -> None:
 
 
 def test_many_due_launches_are_one_entry() -> None:
-    """Shows that what is due for many jobs in one instant can be committed by one batch, each with its own result."""
+    """One batch can commit many due launches, each with its own result."""
     driver, at = cluster()
     commits = [
         command_pb2.Command(
@@ -244,7 +244,7 @@ def test_many_due_launches_are_one_entry() -> None:
 
 
 def test_nothing_is_decided_long_before_its_time() -> None:
-    """Shows that what a leader with a fast clock decided is refused where the log has the right time."""
+    """A decision by a leader with a fast clock is refused if the log has the correct time."""
     driver, _ = cluster()
     at = driver.time_ms + 3_600_000
     launch = command_pb2.CommitLaunch(job_id="j", scheduled_at_unix_ms=at, worker="a")
@@ -256,14 +256,14 @@ def test_nothing_is_decided_long_before_its_time() -> None:
 
 
 def decline(at: int, attempt: int, worker: str = "") -> command_pb2.DeclineLaunch:
-    """A worker's word that it never starts an attempt."""
+    """Return a command that records a worker's decline of an attempt."""
     return command_pb2.DeclineLaunch(
         job_id="j", scheduled_at_unix_ms=at, attempt=attempt, next_worker=worker, reason="a declined"
     )
 
 
 def test_a_declined_attempt_uses_up_its_number_and_nothing_else() -> None:
-    """Shows that the next attempt follows on another worker, or waits, and that the declined one is filed nowhere."""
+    """After a decline, the next attempt goes to another worker or waits; the declined one is not recorded."""
     driver, at = cluster()
     commit(driver, at, "a")
     driver.accept(decline_launch=decline(at, 1, "b"))
@@ -288,7 +288,7 @@ def test_a_declined_attempt_uses_up_its_number_and_nothing_else() -> None:
 
 
 def test_what_runs_cannot_be_declined_and_what_shall_stop_ends() -> None:
-    """Shows that a decline of a run is refused, and that one of a cancelled launch cancels it."""
+    """A running launch cannot be declined, and declining a cancelled launch ends it."""
     driver, at = cluster()
     commit(driver, at, "a")
     driver.accept(start_launch=command_pb2.StartLaunch(job_id="j", scheduled_at_unix_ms=at, attempt=1))
@@ -303,13 +303,13 @@ def test_what_runs_cannot_be_declined_and_what_shall_stop_ends() -> None:
 @pytest.mark.parametrize("everything", [False, True])
 @pytest.mark.parametrize("is_offered", [False, True])
 def test_a_pause_ends_what_is_declined_after_it(everything: bool, is_offered: bool) -> None:
-    """Shows that nothing of the schedule begins in a pause because its first worker declined it; a retry goes on."""
+    """A scheduled launch declined during a pause is cancelled; a retry continues."""
     driver, at = cluster()
     commit(driver, at, "a")
     commit(driver, at + 60_000, "a")
     driver.accept(lose_launch=lose(at + 60_000, 1, retry_at=at + 61_000))
     driver.accept(assign_launch=assign(at + 60_000, 1, "b"))
-    driver.time_ms = WallMs(at + 62_000)  # All of it is due.
+    driver.time_ms = WallMs(at + 62_000)  # All launches are due.
     if everything:
         settings = types_pb2.Settings(replicas=2, cron_paused=True)
         driver.accept(change_settings=command_pb2.ChangeSettings(settings=settings))

@@ -1,4 +1,4 @@
-"""The state machine on what passed in a pause or under another schedule: noted, never launched, recorded in order."""
+"""Times that passed during a pause or under an old schedule: the state machine records them and never launches them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ STALE = command_pb2.REFUSAL_CODE_STALE
 
 
 def cluster(*jobs: str) -> MachineDriver:
-    """Two workers, and minutely jobs."""
+    """Return a driver with two workers and minutely jobs."""
     driver = MachineDriver()
     driver.bootstrap()
     driver.add_worker("a")
@@ -32,29 +32,29 @@ def cluster(*jobs: str) -> MachineDriver:
 
 
 def apply_job(driver: MachineDriver, job_id: str = "j", **fields: Any) -> None:
-    """Makes or edits a job."""
+    """Create or edit a job."""
     spec = types_pb2.CronJobSpec(**{"id": job_id, "schedule": MINUTELY, "command": ["true"], **fields})
     driver.accept(apply_job=command_pb2.ApplyJob(spec=spec))
 
 
 def pause(driver: MachineDriver, paused: bool = True, job_id: str = "j") -> None:
-    """Pauses or resumes a job."""
+    """Pause or resume a job."""
     driver.accept(set_job_paused=command_pb2.SetJobPaused(job_id=job_id, paused=paused))
 
 
 def pause_all(driver: MachineDriver, paused: bool = True) -> None:
-    """Pauses or resumes all jobs."""
+    """Pause or resume all jobs."""
     settings = types_pb2.Settings(replicas=2, cron_paused=paused)
     driver.accept(change_settings=command_pb2.ChangeSettings(settings=settings))
 
 
 def job(driver: MachineDriver, job_id: str = "j") -> CronJob:
-    """The job as it stands."""
+    """Return the job's current state."""
     return JOBS.of(driver.state)[job_id]
 
 
 def skip(at_ms: int, **fields: Any) -> command_pb2.RecordNoLaunch:
-    """A record that nothing was launched."""
+    """Return a command that records a skipped time."""
     skipped = types_pb2.LAUNCH_STATE_SKIPPED
     return command_pb2.RecordNoLaunch(
         job_id="j", scheduled_at_unix_ms=at_ms, state=skipped, reason="the job was paused", **fields
@@ -62,12 +62,12 @@ def skip(at_ms: int, **fields: Any) -> command_pb2.RecordNoLaunch:
 
 
 def launch(at_ms: int, **fields: Any) -> command_pb2.CommitLaunch:
-    """A launch by the schedule."""
+    """Return a command that commits a scheduled launch."""
     return command_pb2.CommitLaunch(job_id="j", scheduled_at_unix_ms=at_ms, worker="a", **fields)
 
 
 def test_what_passed_in_a_pause_is_recorded_in_order_and_never_launched() -> None:
-    """Shows that a resume keeps the watermark for the records, refuses every launch up to it, and then goes on."""
+    """After a resume, times in the pause can be recorded but not launched; later times launch normally."""
     driver = cluster()
     before = job(driver).decided_until_ms
     pause(driver)
@@ -90,7 +90,7 @@ def test_what_passed_in_a_pause_is_recorded_in_order_and_never_launched() -> Non
 
 
 def test_one_command_records_many_times_or_none() -> None:
-    """Shows that earlier times get records of their own, and that a list that is none, or late, changes nothing."""
+    """Each earlier time gets its own record; an invalid or stale list changes nothing."""
     driver = cluster()
     pause(driver)
     driver.time_ms = WallMs(driver.time_ms + 600_000)
@@ -107,7 +107,7 @@ def test_one_command_records_many_times_or_none() -> None:
 
 
 def test_a_later_launch_forgets_what_had_no_times() -> None:
-    """Shows that a stretch in which nothing was scheduled ends with the next decision."""
+    """A skipped interval without scheduled times is dropped by the next decision."""
     driver = cluster()
     pause(driver)
     pause(driver, False)
@@ -117,7 +117,7 @@ def test_a_later_launch_forgets_what_had_no_times() -> None:
 
 
 def test_an_edit_leaves_times_of_the_schedule_before_it() -> None:
-    """Shows that each stretch keeps its own schedule and zone, and says of a paused job that it was paused."""
+    """Each skipped interval keeps its own schedule, time zone and reason."""
     driver = cluster()
     apply_job(driver, schedule=OTHER)
     pause(driver)
@@ -135,7 +135,7 @@ def test_an_edit_leaves_times_of_the_schedule_before_it() -> None:
 
 
 def test_a_resume_of_all_leaves_paused_jobs_to_their_own() -> None:
-    """Shows that jobs paused by themselves are closed by their own resume, so that they say so."""
+    """A job paused on its own gets its skipped interval, and the reason, from its own resume."""
     driver = cluster("j", "k")
     pause(driver)
     pause_all(driver)
@@ -147,7 +147,7 @@ def test_a_resume_of_all_leaves_paused_jobs_to_their_own() -> None:
 
 
 def test_pauses_in_a_row_are_one() -> None:
-    """Shows that nothing piles up when a job is paused and resumed again and again."""
+    """Repeated pauses and resumes merge into one skipped interval."""
     driver = cluster()
     for _ in range(3 * SKIPPED_INTERVALS_MAX):
         pause(driver)
@@ -156,7 +156,7 @@ def test_pauses_in_a_row_are_one() -> None:
 
 
 def test_edits_within_a_second_are_one() -> None:
-    """Shows that a stretch without a whole second adds none, and still closes the times up to it."""
+    """An edit within the same second adds no interval but still closes the times up to it."""
     driver = cluster()
     for number in range(3 * SKIPPED_INTERVALS_MAX):
         driver.time_ms = WallMs(driver.time_ms - 999)
@@ -166,7 +166,7 @@ def test_edits_within_a_second_are_one() -> None:
 
 
 def test_edits_beyond_count_forget_the_first_and_say_so() -> None:
-    """Shows that the state stays bounded whatever is edited, and that the event log tells what has no record."""
+    """The number of skipped intervals is bounded, and the event log notes when one is dropped."""
     driver = cluster()
     for number in range(SKIPPED_INTERVALS_MAX):
         apply_job(driver, schedule=OTHER if number % 2 else "@hourly")
@@ -183,7 +183,7 @@ def test_edits_beyond_count_forget_the_first_and_say_so() -> None:
 
 @pytest.mark.parametrize("command", ["launch", "record"])
 def test_what_was_decided_before_an_edit_is_refused_after_it(command: str) -> None:
-    """Shows that a decision by the old schedule, or one that leaves out what closed meanwhile, does not count."""
+    """A decision made before an edit of the schedule is refused as stale."""
     driver = cluster()
     seen_ms = job(driver).closed_until_ms
     at_ms = driver.time_ms + 60_000  # The leader's clock was ahead of the edit's log time.
@@ -196,7 +196,7 @@ def test_what_was_decided_before_an_edit_is_refused_after_it(command: str) -> No
 
 
 def test_a_record_of_what_was_closed_already_counts_after_another_pause() -> None:
-    """Shows that records on their way are not lost to the next pause; a log without the field replays as ever."""
+    """Records in flight survive another pause, and log entries without `closed_until` still replay."""
     driver = cluster()
     pause(driver)
     driver.time_ms = WallMs(driver.time_ms + 600_000)
@@ -209,7 +209,7 @@ def test_a_record_of_what_was_closed_already_counts_after_another_pause() -> Non
 
 
 def test_what_passed_is_in_the_snapshot() -> None:
-    """Shows that the next leader finds it after a restart, and that a job of an older version has none."""
+    """Skipped intervals survive a snapshot, and a job from an older version has none."""
     driver = cluster()
     apply_job(driver, schedule=OTHER, time_zone="Europe/Berlin")
     pause(driver)

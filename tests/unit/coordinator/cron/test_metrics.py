@@ -1,4 +1,4 @@
-"""What a master counts of launches, and when."""
+"""A master's cron launch metrics."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ DUE_MS = WallMs(1_700_000_000_000)
 
 
 class Counted:
-    """The metrics of a master whose leadership the test decides on."""
+    """The metrics of a master whose leadership the test controls."""
 
     def __init__(self, *, leads: bool = True) -> None:
         self.leads = leads
@@ -26,7 +26,7 @@ class Counted:
         self.metrics = CronMetrics(self.registry, lambda: self.state, lambda: self.leads)
 
     def see(self, *states: Launch) -> None:
-        """A launch goes through states, the first from nothing."""
+        """Apply successive states of a launch, starting with its creation."""
         before = None
         for after in states:
             launches = LAUNCHES.of(self.state).set(after.key, after)
@@ -37,14 +37,14 @@ class Counted:
             before = after
 
     def value(self, name: str, **labels: str) -> float | None:
-        """A sample; None where there is none."""
+        """Return a sample's value, or None if it is absent."""
         return self.registry.get_sample_value(f"coordinator_{name}", labels)
 
 
 def launch(
     state: LaunchState, *, attempt: int = 1, started_ms: int = 0, earlier: tuple[LaunchAttempt, ...] = ()
 ) -> Launch:
-    """A launch that was due 100 ms after its scheduled time."""
+    """Return a launch that was due 100 ms after its scheduled time."""
     return Launch(
         job_id="tick",
         scheduled_at_ms=WallMs(DUE_MS - 100),
@@ -61,7 +61,7 @@ COMMITTED, RUNNING, SUCCEEDED = LaunchState.COMMITTED, LaunchState.RUNNING, Laun
 
 
 def test_a_launch_is_counted_once_as_it_starts_and_once_as_it_ends() -> None:
-    """Lateness counts from when it was due, once, also where the start is only known from the end; so does the end."""
+    """Lateness and the end are each counted once, even if the start is known only from the result."""
     counted = Counted()
     counted.see(launch(COMMITTED), launch(RUNNING, started_ms=DUE_MS + 15), launch(SUCCEEDED, started_ms=DUE_MS + 15))
     assert counted.value("cron_launch_lateness_seconds_count") == 1
@@ -75,7 +75,7 @@ def test_a_launch_is_counted_once_as_it_starts_and_once_as_it_ends() -> None:
 
 
 def test_retries_are_told_by_what_they_follow() -> None:
-    """A second attempt is one retry and no second lateness, whether it waited or not; the launch ends once."""
+    """A second attempt counts as one retry and adds no lateness sample; the launch ends once."""
     counted = Counted()
     lost = (LaunchAttempt(1, "w1", LaunchState.LOST, started_ms=WallMs(DUE_MS + 2)),)
     counted.see(
@@ -96,7 +96,7 @@ def test_retries_are_told_by_what_they_follow() -> None:
 
 
 def test_the_first_attempt_of_one_that_waited_is_no_retry() -> None:
-    """A launch that waited for its turn goes from attempt 0 to 1; one by hand has no lateness."""
+    """Going from attempt 0 to 1 is not a retry, and a manual launch adds no lateness sample."""
     counted = Counted()
     counted.see(launch(LaunchState.WAITING, attempt=0), launch(COMMITTED), launch(RUNNING, started_ms=DUE_MS + 1))
     assert counted.value("cron_retries_total", after="lost") == 0
@@ -108,7 +108,7 @@ def test_the_first_attempt_of_one_that_waited_is_no_retry() -> None:
 
 
 def test_declines_are_no_retries() -> None:
-    """An attempt that was declined is a decline, whether the next one is on its way or waits; a loss is none."""
+    """A decline is counted whether the next attempt is dispatched or waits; a loss is not a decline."""
     counted = Counted()
     waiting = launch(LaunchState.WAITING, attempt=2)
     counted.see(launch(COMMITTED), launch(COMMITTED, attempt=2), waiting, launch(COMMITTED, attempt=3))
@@ -121,7 +121,7 @@ def test_declines_are_no_retries() -> None:
 
 
 def test_only_the_leader_counts() -> None:
-    """A follower shows what is kept by state, but no gauge and no count of its own; a leader shows all."""
+    """A follower exports only the launch counts by state; a leader exports everything."""
     counted = Counted(leads=False)
     counted.see(launch(COMMITTED), launch(RUNNING, started_ms=DUE_MS))
     assert counted.value("cron_launch_lateness_seconds_count") == 0
@@ -133,7 +133,7 @@ def test_only_the_leader_counts() -> None:
 
 
 def test_a_scrape_does_not_look_at_the_launches() -> None:
-    """What a scrape costs does not grow with the launches that are kept: it reads the counts that the machine keeps."""
+    """A scrape reads the state machine's counts, so its cost does not grow with the history."""
     counted = Counted()
     counted.state = LAUNCH_COUNTS.with_rows(State(), Map({RUNNING: 2, SUCCEEDED: 100_000}))
     assert counted.value("launches", state="succeeded") == 100_000

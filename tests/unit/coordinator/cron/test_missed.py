@@ -1,4 +1,4 @@
-"""The leader's cron controller on what passed in a pause or under another schedule: a record each, or a shared one."""
+"""How the leader's cron controller records times that passed during a pause or under an old schedule."""
 
 from __future__ import annotations
 
@@ -19,30 +19,30 @@ WEEK_S = 7 * 86_400
 
 
 def pause(harness: CronHarness, paused: bool = True, job_id: str = "tick") -> None:
-    """Pauses or resumes a job."""
+    """Pause or resume a job."""
     harness.accept(set_job_paused=command_pb2.SetJobPaused(job_id=job_id, paused=paused))
 
 
 def pause_all(harness: CronHarness, paused: bool = True) -> None:
-    """Pauses or resumes all jobs."""
+    """Pause or resume all jobs."""
     settings = types_pb2.Settings(replicas=2, cron_paused=paused)
     harness.accept(change_settings=command_pb2.ChangeSettings(settings=settings))
 
 
 def edit(harness: CronHarness, spec: CronJobSpec) -> None:
-    """Changes a job."""
+    """Change a job."""
     harness.accept(apply_job=command_pb2.ApplyJob(spec=job_spec_to_proto(spec)))
 
 
 def reasons(harness: CronHarness) -> list[tuple[int, str]]:
-    """What was recorded: (seconds since the start, reason)."""
+    """Return (seconds since the start, reason) for each skipped time."""
     skipped = [launch for launch in harness.history() if launch.state is LaunchState.SKIPPED]
     return [((launch.scheduled_at_ms - START_MS) // 1_000, launch.reason) for launch in skipped]
 
 
 @pytest.mark.parametrize("catch_up", CatchUpPolicy)
 def test_a_pause_of_a_week_makes_few_records(catch_up: CatchUpPolicy) -> None:
-    """Of a job of every second the last times have a record each and the others share one; nothing is made up for."""
+    """The latest times get a record each and the rest share one; none is caught up."""
     harness = CronHarness(every_second(catch_up=catch_up))
     harness.lead()
     pause(harness)
@@ -65,7 +65,7 @@ def test_a_pause_of_a_week_makes_few_records(catch_up: CatchUpPolicy) -> None:
 
 
 def test_the_next_leader_goes_on_with_the_records() -> None:
-    """A leader that is lost within them, with one on its way, leaves the rest to the next; none is lost or doubled."""
+    """After a leader change with a record in flight, the next leader finishes without loss or duplicates."""
     for is_applied in (True, False):
         harness = CronHarness(every_second())
         harness.lead()
@@ -86,7 +86,7 @@ def test_the_next_leader_goes_on_with_the_records() -> None:
 
 
 def test_a_leader_that_comes_after_pause_and_edit_knows_all() -> None:
-    """What was paused, resumed and edited while nobody decided is recorded by the schedules of then, in order."""
+    """Times skipped without a leader are recorded in order, each by the schedule then in effect."""
     spec = every_second(overlap=OverlapPolicy.ALLOW)
     harness = CronHarness(spec)
     harness.clock.advance(2)
@@ -105,7 +105,7 @@ def test_a_leader_that_comes_after_pause_and_edit_knows_all() -> None:
 
 
 def test_an_edit_within_a_pause_is_recorded_at_once() -> None:
-    """What the old schedule left is recorded while the job is still paused; the rest after its resume."""
+    """Times of the old schedule are recorded during the pause, and the rest after the resume."""
     harness = CronHarness(every_second())
     harness.lead()
     pause_all(harness)
@@ -120,8 +120,10 @@ def test_an_edit_within_a_pause_is_recorded_at_once() -> None:
 
 @pytest.mark.parametrize("is_edited_first", [False, True])
 def test_a_decision_on_its_way_does_not_survive_an_edit(is_edited_first: bool) -> None:
-    """A launch by the old schedule that reaches the log after the edit is refused, also when the edit is the older one
-    and only its entry was on its way; the new schedule's times are launched."""
+    """A launch by the old schedule that reaches the log after an edit is refused; the new schedule's times launch.
+
+    This also holds if the edit has the earlier timestamp and its entry was still in flight.
+    """
     harness = CronHarness(every_second())
     harness.lead()
     harness.hold = True
@@ -139,7 +141,7 @@ def test_a_decision_on_its_way_does_not_survive_an_edit(is_edited_first: bool) -
 
 
 def test_a_clock_that_steps_over_a_pause_launches_nothing_of_it() -> None:
-    """Whatever the wall clock does around a resume, what lies before its log time is recorded and not launched."""
+    """Whatever the wall clock does around a resume, times before its log time are recorded and not launched."""
     for step_s in (-20.0, 20.0):
         harness = CronHarness(every_second(catch_up=CatchUpPolicy.ALL, overlap=OverlapPolicy.ALLOW))
         harness.lead()
@@ -158,7 +160,7 @@ def test_a_clock_that_steps_over_a_pause_launches_nothing_of_it() -> None:
 
 
 def test_a_job_that_waits_for_a_worker_says_why_it_was_not_launched() -> None:
-    """What waits for a worker when the job is paused is recorded with the pause, and starves no more after it."""
+    """Times waiting for a worker at a pause are recorded as paused, and stop waiting."""
     harness = CronHarness(every_second(start_deadline_s=10.0, catch_up=CatchUpPolicy.NONE), workers=("w1",))
     harness.suspect("w1")
     harness.lead()
@@ -171,7 +173,7 @@ def test_a_job_that_waits_for_a_worker_says_why_it_was_not_launched() -> None:
 
 
 def test_many_jobs_that_go_on_together_leave_the_event_loop_its_turns() -> None:
-    """A step counts at most a job beyond its share, some jobs record at once, and all come to their turn soon."""
+    """Work per step and the number of jobs recording at once are bounded, and every job finishes soon."""
     specs = [every_second(id=f"job_{number:02}") for number in range(JOBS_AT_ONCE + 10)]
     harness = CronHarness(*specs)
     pause_all(harness)
@@ -193,7 +195,7 @@ def test_many_jobs_that_go_on_together_leave_the_event_loop_its_turns() -> None:
 
 
 def test_records_are_those_of_each_stretch() -> None:
-    """Each stretch begins where the one before ended; one without times, or whose schedule cannot be read, has none."""
+    """Each interval starts where the previous one ended; one without times or a valid schedule has no records."""
     spec = every_second(schedule="*/10 * * * * *")
     ends = [(15, "*/5 * * * * *"), (16, "* * * *"), (18, "*/30 * * * * *"), (21, "* * * * * *")]
     skipped_intervals = tuple(

@@ -36,7 +36,7 @@ def test_jobs_wait_for_the_initial_shard_assignment() -> None:
 
 
 def test_jobs_get_owners_and_follow_a_lost_worker() -> None:
-    """A new job is given an owner at once, and another one when its owner is not heard."""
+    """A new job gets an owner at once, and another one when its owner is suspected."""
     scene = Scene("w1", "w2", "w3")
     scene.assign_shard()
     scene.add_job("j")
@@ -51,7 +51,7 @@ def test_jobs_get_owners_and_follow_a_lost_worker() -> None:
 
 
 def test_a_batch_of_jobs_is_proposed_once() -> None:
-    """While the owners of one batch are on their way no other batch is proposed."""
+    """No other batch is proposed while one is in flight."""
     scene = Scene("w1", "w2")
     scene.assign_shard()
     scene.add_job("j")

@@ -1,4 +1,4 @@
-"""Overlap policies, jitter, required labels and manual launches; the leader's cron controller over the real machine."""
+"""Overlap policies, jitter, required labels and manual launches, with the cron controller on the real machine."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ONE_AT_A_TIME = (OverlapPolicy.SKIP, OverlapPolicy.QUEUE, CANCEL)
 
 
 def led(seconds: float, **fields: object) -> CronHarness:
-    """A leader of an every-second job, so many seconds later; the first launch has started if there is one."""
+    """Lead an every-second job for `seconds`, and start its first launch if there is one."""
     harness = CronHarness(every_second(**fields))
     harness.lead(dispatch_timeout_s=1_000.0)
     harness.advance(min(seconds, 1))
@@ -27,7 +27,7 @@ def led(seconds: float, **fields: object) -> CronHarness:
 
 
 def begun(harness: CronHarness) -> list[tuple[int, int]]:
-    """What was ordered: scheduled second and attempt."""
+    """Return the scheduled second and attempt of each dispatch."""
     return [((o.launch.scheduled_at_ms - START_MS) // 1_000, o.launch.attempt) for o in harness.orders]
 
 
@@ -35,7 +35,7 @@ def begun(harness: CronHarness) -> list[tuple[int, int]]:
 
 
 def test_allow_is_bounded() -> None:
-    """With `allow` at most `overlap_limit` launches run at once; what comes beyond is recorded, until one ends."""
+    """With `allow`, at most `overlap_limit` launches run at once; further times are skipped until one ends."""
     harness = led(3, overlap=OverlapPolicy.ALLOW, overlap_limit=2)
     assert harness.event_log() == [(1, "RUNNING"), (2, "COMMITTED"), (3, "SKIPPED")]
     assert harness.launch(3).reason == "2 launches have not ended, overlap_limit = 2"
@@ -88,7 +88,7 @@ def test_a_queue_waits_for_retries() -> None:
 
 
 def test_a_queue_outlives_its_leader() -> None:
-    """What waits is in the state: the next leader begins it when the run before ends."""
+    """The queue is in the state, so the next leader starts the next launch when the previous run ends."""
     harness = led(3, overlap=OverlapPolicy.QUEUE)
     first = harness.orders[0].launch
     harness.lead(dispatch_timeout_s=1_000.0)
@@ -103,7 +103,7 @@ def test_a_queued_launch_that_finds_no_worker_is_missed() -> None:
     harness = led(2, overlap=OverlapPolicy.QUEUE, start_deadline_s=5.0, retry=RetryPolicy.NEVER, catch_up=catch_up)
     for worker in ("w2", "w3"):
         harness.expire(worker)
-    harness.advance(10)  # The run goes on: no deadline counts meanwhile.
+    harness.advance(10)  # No deadline applies while the previous run continues.
     assert harness.launch(2).state is LaunchState.WAITING
     harness.expire("w1")
     harness.advance(4.9)
@@ -114,7 +114,7 @@ def test_a_queued_launch_that_finds_no_worker_is_missed() -> None:
 
 
 def test_the_time_in_a_queue_does_not_count_for_the_start_deadline() -> None:
-    """What is asked to wait for its predecessor, or for that to stop, begins after it, however long that took."""
+    """A launch that waits for its predecessor to end or stop starts afterwards, however long that takes."""
     for overlap in (OverlapPolicy.QUEUE, CANCEL):
         fields = {"overlap": overlap, "catch_up": CatchUpPolicy.NONE, "schedule": "* * * * *"}
         harness = CronHarness(every_second(start_deadline_s=5.0, overlap_limit=1, **fields))
@@ -128,7 +128,7 @@ def test_the_time_in_a_queue_does_not_count_for_the_start_deadline() -> None:
         harness.report("w1", report_of(harness.orders[0].launch, state))
         assert harness.orders[-1].launch.key == waiting[0].key
         late_s = (harness.clock.wall_ms() - waiting[0].due_ms) / 1_000
-        assert late_s == (240 if overlap is OverlapPolicy.QUEUE else 0)  # There the newest takes the others' place.
+        assert late_s == (240 if overlap is OverlapPolicy.QUEUE else 0)  # With CANCEL, only the newest is kept.
 
 
 # Cancel previous
@@ -145,7 +145,7 @@ def test_cancel_previous_stops_the_run_and_then_launches() -> None:
 
 
 def test_the_newest_wins() -> None:
-    """While the old run takes its time to stop, of those that wait only the newest is kept; one runs at a time."""
+    """While the old run is stopping, only the newest waiting launch is kept."""
     harness = led(4, overlap=CANCEL)
     assert harness.event_log() == [(1, "RUNNING"), (2, "CANCELLED"), (3, "CANCELLED"), (4, "WAITING")]
     assert harness.launch(2).reason == "superseded by the launch of 12:00:03Z"
@@ -169,7 +169,7 @@ def test_the_next_leader_cancels_what_is_to_be_replaced() -> None:
     assert len(harness.stops) == 1
 
 
-# All of them
+# All policies
 
 
 @pytest.mark.parametrize("overlap", ONE_AT_A_TIME)
@@ -188,7 +188,7 @@ def test_one_at_a_time(overlap: OverlapPolicy) -> None:
 
 
 def test_a_change_of_the_policy_keeps_what_waits_in_order() -> None:
-    """After an edit from `queue` to `skip` what waits still runs, one at a time; later times are skipped meanwhile."""
+    """After an edit from `queue` to `skip`, queued launches still run in order; later times are skipped meanwhile."""
     harness = led(3, overlap=OverlapPolicy.QUEUE)
     edited = types_pb2.CronJobSpec(
         id="tick", schedule="* * * * * *", command=["true"], overlap=types_pb2.OVERLAP_POLICY_SKIP
@@ -255,7 +255,7 @@ def test_a_trigger_that_races_with_the_schedule_does_not_overlap() -> None:
 
 
 def test_a_pause_launches_nothing_that_waits() -> None:
-    """What a queue or a catch-up holds is dropped by a pause, and not brought back by the resume."""
+    """A pause cancels waiting launches, and the resume does not bring them back."""
     harness = led(3, overlap=OverlapPolicy.QUEUE)
     harness.accept(set_job_paused=command_pb2.SetJobPaused(job_id="tick", paused=True))
     assert harness.event_log() == [(1, "RUNNING"), (2, "CANCELLED"), (3, "CANCELLED")]
@@ -267,7 +267,7 @@ def test_a_pause_launches_nothing_that_waits() -> None:
 
 
 def test_a_pause_meets_a_begin_that_is_on_its_way() -> None:
-    """When the begin of a queued launch is applied after the pause it is refused, and the launch stays cancelled."""
+    """An assignment of a queued launch applied after the pause is refused, and the launch stays cancelled."""
     harness = led(2, overlap=OverlapPolicy.QUEUE)
     harness.hold = True
     harness.report("w1", report_of(harness.orders[0].launch, LaunchState.SUCCEEDED))
@@ -284,7 +284,7 @@ def test_a_pause_meets_a_begin_that_is_on_its_way() -> None:
 
 
 def jittered(job_id: str = "tick", **fields: object) -> CronJobSpec:
-    """A minutely job that starts up to 30 s late."""
+    """Return a minutely job that starts up to 30 s late."""
     return CronJobSpec(
         id=job_id,
         schedule="* * * * *",
@@ -305,7 +305,7 @@ def test_jitter_is_fixed_and_below_its_bound() -> None:
 
 
 def test_jitter_moves_the_start_and_not_the_identity() -> None:
-    """A launch is committed under its scheduled time when that and the jitter have come, and says when it was due."""
+    """A launch is committed after the jitter, under its scheduled time, and records when it was due."""
     spec = jittered()
     harness = CronHarness(spec)
     harness.lead()
@@ -316,7 +316,7 @@ def test_jitter_moves_the_start_and_not_the_identity() -> None:
     launch = harness.launch(60)
     assert launch.due_ms == START_MS + 60_000 + spec.jitter_ms == launch.committed_ms
     harness.finish(harness.orders[0])
-    assert harness.launch(60).lateness_ms == -spec.jitter_ms  # The test's worker says that it began on the dot.
+    assert harness.launch(60).lateness_ms == -spec.jitter_ms  # The fake worker reports the scheduled time.
 
 
 def test_the_start_deadline_counts_from_when_it_is_due() -> None:
@@ -354,7 +354,7 @@ def test_clock_steps_with_jitter_double_and_lose_nothing() -> None:
 
 
 def test_another_schedule_or_a_resume_within_the_jitter_never_launches_retroactively() -> None:
-    """What was scheduled before a change of the schedule or a resume, and due only after it, is recorded as skipped."""
+    """A time scheduled before an edit or resume, but due after it, is recorded as skipped."""
     spec = jittered()
     for change in ("edit", "resume"):
         harness = CronHarness(spec)
@@ -384,7 +384,7 @@ def test_an_edit_that_leaves_the_times_alone_drops_none() -> None:
         harness.advance(30)
         assert harness.event_log() == [(60, "COMMITTED")]
         assert harness.launch(60).due_ms == START_MS + 60_000 + edited.jitter_ms
-    # A master that begins with another cluster.toml applies it before it decides what passed while nobody led.
+    # A master that starts with a changed cluster.toml applies it before deciding the times that passed.
     harness = CronHarness(spec)
     harness.clock.advance(200)
     harness.accept(apply_job=command_pb2.ApplyJob(spec=job_spec_to_proto(replace(spec, catch_up=CatchUpPolicy.NONE))))
@@ -392,7 +392,7 @@ def test_an_edit_that_leaves_the_times_alone_drops_none() -> None:
     harness.advance(0.1)
     assert harness.event_log()[0] == (60, "MISSED")
     assert harness.launch(60).reason == "no leader"
-    # One that waits for a worker goes on to wait.
+    # A time that waits for a worker keeps waiting.
     spec = replace(spec, catch_up=CatchUpPolicy.NONE)
     harness = CronHarness(spec, workers=())
     harness.lead()

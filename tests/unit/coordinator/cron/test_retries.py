@@ -1,4 +1,4 @@
-"""What follows an attempt: retry policies, pauses, cancellation; the leader's cron controller over the real machine."""
+"""Retry policies, backoff and cancellation, with the leader's cron controller on the real state machine."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from tests.support.cron_harness import START_MS, CronHarness, report_of
 
 
 def minutely(**fields: object) -> CronJobSpec:
-    """A job that is due every minute."""
+    """Return a job that is due every minute."""
     return CronJobSpec(id="tick", schedule="* * * * *", command=("true",), **fields)  # type: ignore[arg-type]
 
 
 def ordered(*, start: bool, **fields: object) -> CronHarness:
-    """A cluster in which the first launch was ordered from w1, and has started when asked to."""
+    """Return a cluster whose first launch was dispatched to w1, and has started if `start` is set."""
     harness = CronHarness(minutely(**fields))
     harness.lead()
     harness.advance(60)
@@ -28,7 +28,7 @@ def ordered(*, start: bool, **fields: object) -> CronHarness:
 
 
 def attempts(harness: CronHarness, second: int = 60) -> list[tuple[int, str, str]]:
-    """Every attempt of a launch: number, worker, state."""
+    """Return the number, worker and state of every attempt of a launch."""
     launch = harness.launch(second)
     earlier = [(it.attempt, it.worker, it.state.name) for it in launch.earlier_attempts]
     return [*earlier, (launch.attempt, launch.worker, launch.state.name)]
@@ -55,7 +55,7 @@ def test_an_owner_lost_before_the_start(retry: RetryPolicy) -> None:
 
 @pytest.mark.parametrize("retry", RetryPolicy)
 def test_an_owner_lost_during_the_run(retry: RetryPolicy) -> None:
-    """A run is lost when its worker's lease has ended, not before; the next attempt follows after a pause."""
+    """A run is lost only when its worker's lease ends; the next attempt follows after a backoff."""
     harness = ordered(start=True, retry=retry)
     harness.suspect("w1")
     assert attempts(harness) == [(1, "w1", "RUNNING")]
@@ -76,7 +76,7 @@ def test_an_owner_lost_during_the_run(retry: RetryPolicy) -> None:
 
 @pytest.mark.parametrize("retry", RetryPolicy)
 def test_an_owner_lost_after_the_run_and_before_its_report(retry: RetryPolicy) -> None:
-    """A result that comes after the run was called lost is refused: what followed it counts, nothing twice."""
+    """A result that arrives after the run was declared lost is refused."""
     harness = ordered(start=True, retry=retry)
     harness.expire("w1")
     harness.add_worker("w1", incarnation="2")
@@ -106,7 +106,7 @@ def test_an_owner_that_is_back_in_time_tells_its_result(retry: RetryPolicy) -> N
 
 @pytest.mark.parametrize("retry", RetryPolicy)
 def test_a_run_that_a_heartbeat_does_not_name_is_lost(retry: RetryPolicy) -> None:
-    """A running launch that its worker no longer names is lost; one that it names, or has not confirmed, is not."""
+    """A running launch missing from a heartbeat is lost; a listed or unconfirmed one is not."""
     harness = ordered(start=False, retry=retry)
     harness.heartbeat("w1")
     assert attempts(harness) == [(1, "w1", "COMMITTED")]
@@ -155,7 +155,7 @@ def test_a_result_on_its_way_is_not_lost_by_a_heartbeat() -> None:
 @pytest.mark.parametrize("state", [LaunchState.FAILED, LaunchState.TIMED_OUT])
 @pytest.mark.parametrize("retry", RetryPolicy)
 def test_a_run_that_fails(retry: RetryPolicy, state: LaunchState) -> None:
-    """Only `on_failure` tries a failed run again, after a pause; the report has its ack at once."""
+    """Only `on_failure` retries a failed run, after a backoff; the report is acked at once."""
     harness = ordered(start=True, retry=retry)
     harness.report("w1", report_of(harness.orders[0].launch, state))
     assert [(ack.state, ack.refusal) for ack in harness.acks[1:]] == [(state.value, "")]
@@ -174,7 +174,7 @@ def test_a_run_that_fails(retry: RetryPolicy, state: LaunchState) -> None:
 
 
 def test_pauses_double_up_to_the_cap_and_attempts_end() -> None:
-    """Four attempts: pauses of about 2, 4 and 5 seconds, by the token's hash; the last failure is the launch's."""
+    """Four attempts back off for about 2, 4 and 5 seconds; the last failure is the launch's result."""
     harness = ordered(
         start=True, retry=RetryPolicy.ON_FAILURE, attempts_max=4, retry_backoff_s=2.0, retry_backoff_s_max=5.0
     )
@@ -192,7 +192,7 @@ def test_pauses_double_up_to_the_cap_and_attempts_end() -> None:
 
 
 def test_pauses_differ_between_tokens_and_never_between_leaders() -> None:
-    """The spread of the pauses comes from the token alone and fills its range."""
+    """The backoff jitter depends only on the launch token and covers its range."""
     spec = minutely(retry_backoff_s=10.0)
     pauses = [retry_delay_ms(spec, Launch(f"job_{number}", WallMs(START_MS))) for number in range(200)]
     assert pauses == [retry_delay_ms(spec, Launch(f"job_{number}", WallMs(START_MS))) for number in range(200)]
@@ -201,7 +201,7 @@ def test_pauses_differ_between_tokens_and_never_between_leaders() -> None:
 
 
 def test_a_pause_goes_on_under_the_next_leader() -> None:
-    """A retry that waits begins when its time has come, although the leader has changed meanwhile."""
+    """A waiting retry starts on time after a leader change."""
     harness = ordered(start=True, retry=RetryPolicy.ON_FAILURE, retry_backoff_s=10.0)
     harness.report("w1", report_of(harness.orders[0].launch, LaunchState.FAILED))
     wait_ms = harness.launch(60).not_before_ms - harness.clock.wall_ms()
@@ -226,7 +226,7 @@ def test_a_pause_is_not_stretched_by_a_step_of_the_wall_clock() -> None:
 
 
 def test_a_step_of_all_wall_clocks_does_not_stretch_a_pause_under_the_next_leader() -> None:
-    """The log has the wall clock's time of a retry; a leader that finds it far ahead waits one whole pause at most."""
+    """The log stores a retry's wall time; a new leader that finds it far ahead waits at most one full backoff."""
     harness = ordered(start=True, retry=RetryPolicy.ON_FAILURE, retry_backoff_s=10.0)
     harness.report("w1", report_of(harness.orders[0].launch, LaunchState.FAILED))
     harness.clock.step_wall(-3_600)
@@ -238,7 +238,7 @@ def test_a_step_of_all_wall_clocks_does_not_stretch_a_pause_under_the_next_leade
 
 
 def test_a_retry_goes_to_the_worker_that_is_there_then() -> None:
-    """The worker of the next attempt is chosen when it begins, not when the pause does."""
+    """The worker is chosen when the attempt starts, not when the backoff does."""
     harness = ordered(start=True)
     harness.expire("w1")
     harness.suspect("w2")
@@ -284,7 +284,7 @@ def test_a_cancelled_run_is_stopped() -> None:
 
 
 def test_a_new_leader_stops_what_was_cancelled_before() -> None:
-    """The stop follows from the state: a leader that was not there when it was asked for sends it."""
+    """The stop is derived from the state, so a later leader sends it too."""
     harness = ordered(start=True)
     harness.control = None
     harness.cancel(60)
@@ -294,7 +294,7 @@ def test_a_new_leader_stops_what_was_cancelled_before() -> None:
 
 
 def test_a_cancelled_order_is_stopped_and_never_ordered_again() -> None:
-    """What was cancelled before its start is not ordered in a new session, and its timeout makes no attempt."""
+    """A launch cancelled before its start is not dispatched on a new session or retried after the timeout."""
     harness = ordered(start=False)
     harness.cancel(60)
     harness.open_session("w1", session=2)
@@ -307,7 +307,7 @@ def test_a_cancelled_order_is_stopped_and_never_ordered_again() -> None:
 
 
 def test_a_stop_that_nobody_answers_is_sent_again() -> None:
-    """A worker that could not note the stop, as on a full disk, hears it again in the same session until it answers."""
+    """A stop is resent until the worker reports, since it may have failed to record it, as on a full disk."""
     harness = ordered(start=False)
     harness.cancel(60)
     assert len(harness.stops) == 1
@@ -325,7 +325,7 @@ def test_a_stop_that_nobody_answers_is_sent_again() -> None:
 
 @pytest.mark.parametrize("state", [LaunchState.SUCCEEDED, LaunchState.FAILED])
 def test_a_run_that_ended_before_its_stop_tells_how(state: LaunchState) -> None:
-    """A cancelled launch whose run had ended keeps that end, and is not tried again."""
+    """A cancelled launch whose run had already ended keeps that result and is not retried."""
     harness = ordered(start=True, retry=RetryPolicy.ON_FAILURE)
     harness.cancel(60)
     harness.report("w1", report_of(harness.orders[0].launch, state))
@@ -347,7 +347,7 @@ def test_a_cancelled_launch_whose_worker_is_lost_is_lost(start: bool) -> None:
 
 
 def test_a_retry_that_waits_is_cancelled_at_once() -> None:
-    """A launch between two attempts ends with the command; nothing begins afterwards."""
+    """A launch between two attempts is cancelled at once, and nothing is dispatched afterwards."""
     harness = ordered(start=True, retry=RetryPolicy.ON_FAILURE)
     harness.report("w1", report_of(harness.orders[0].launch, LaunchState.FAILED))
     harness.cancel(60)
@@ -358,7 +358,7 @@ def test_a_retry_that_waits_is_cancelled_at_once() -> None:
 
 
 def test_a_cancellation_meets_a_begin_that_is_on_its_way() -> None:
-    """When the begin of an attempt is applied after the cancellation it is refused, and nothing is ordered."""
+    """An assignment applied after the cancellation is refused, and nothing is dispatched."""
     harness = ordered(start=True, retry=RetryPolicy.ON_FAILURE)
     harness.report("w1", report_of(harness.orders[0].launch, LaunchState.FAILED))
     harness.hold = True
@@ -372,7 +372,7 @@ def test_a_cancellation_meets_a_begin_that_is_on_its_way() -> None:
 
 
 def test_what_was_given_up_is_told_to_stop() -> None:
-    """A worker whose heartbeat names an attempt that was given up is told to stop it, once per session."""
+    """A worker whose heartbeat lists an abandoned attempt is told to stop it, once per session."""
     harness = ordered(start=False)
     harness.expire("w1")
     harness.add_worker("w1")
@@ -390,7 +390,7 @@ def test_what_was_given_up_is_told_to_stop() -> None:
 
 
 def test_what_was_given_up_is_told_to_stop_beside_its_next_attempt() -> None:
-    """A worker that was given the next attempt too, for want of another one, stops the first and keeps the second."""
+    """A worker that also got the next attempt is told to stop only the abandoned one."""
     harness = ordered(start=False)
     harness.suspect("w2")
     harness.suspect("w3")
@@ -406,7 +406,7 @@ def test_what_was_given_up_is_told_to_stop_beside_its_next_attempt() -> None:
 
 
 def test_what_ended_is_not_told_to_stop() -> None:
-    """A heartbeat that names a failed attempt or an ended launch, whose ack is under way, stops nothing."""
+    """No stop is sent for a failed attempt or ended launch whose ack is still in flight."""
     harness = ordered(start=True, retry=RetryPolicy.ON_FAILURE, overlap=OverlapPolicy.ALLOW)
     first = harness.orders[0].launch
     harness.report("w1", report_of(first, LaunchState.FAILED))

@@ -16,12 +16,12 @@ DAY_MS = 86_400_000
 
 
 def at(text: str) -> WallMs:
-    """A moment from RFC 3339 without seconds or zone, in UTC."""
+    """Parse an RFC 3339 time without a zone as UTC."""
     return WallMs(round(datetime.fromisoformat(f"{text}+00:00").timestamp() * 1_000))
 
 
 def times(expression: str, time_zone: str, after: str, until: str) -> list[str]:
-    """The due moments in UTC, as day of the month, hour and minute."""
+    """Return the due times in UTC as day of the month, hour and minute."""
     found = Schedule(expression, time_zone).between(at(after), at(until), 1_000)
     return [format_wall(moment)[8:16].replace("T", " ") for moment in found]
 
@@ -49,7 +49,7 @@ def test_next_in_utc(expression: str, after: str, expected: str) -> None:
 
 
 def test_next_is_after_fractions_of_a_second() -> None:
-    """A moment within a second counts as after its beginning, and the next one is a whole second."""
+    """The next time after a fractional or whole second is the following whole second."""
     schedule = Schedule("* * * * * *", "UTC")
     assert schedule.next_after(WallMs(1_999)) == 2_000
     assert schedule.next_after(WallMs(2_000)) == 3_000
@@ -57,7 +57,7 @@ def test_next_is_after_fractions_of_a_second() -> None:
 
 @pytest.mark.parametrize("expression", ["30 2 * * *", "*/20 * * * *", "@every 7m"])
 def test_answers_do_not_depend_on_what_was_asked_before(expression: str) -> None:
-    """Shows that the remembered answer is given only where it holds, whatever the order of questions; clocks change."""
+    """The cached result is used only where it is valid, in any query order and across a DST change."""
     schedule = Schedule(expression, "Europe/Berlin")
     moments = [WallMs(at("2026-10-24T22:00") + number * 613_000) for number in range(200)]
     random.Random(1).shuffle(moments)
@@ -68,7 +68,7 @@ def test_answers_do_not_depend_on_what_was_asked_before(expression: str) -> None
 @pytest.mark.parametrize(
     ("expression", "time_zone", "after", "until", "expected"),
     [
-        # Gap of an hour: once, just after it; three times in it, once too.
+        # A one-hour gap: due once just after it, even if three times fall in it.
         ("30 2 * * *", "Europe/Berlin", "2024-03-30T12:00", "2024-04-01T12:00", ["31 01:00", "01 00:30"]),
         ("10,20,30 2 * * *", "Europe/Berlin", "2024-03-30T12:00", "2024-03-31T12:00", ["31 01:00"]),
         ("0 30 2 * * *", "Europe/Berlin", "2024-03-30T12:00", "2024-03-31T12:00", ["31 01:00"]),
@@ -100,7 +100,7 @@ def test_set_times_at_clock_changes(
         ("0 */2 * * *", "Europe/Berlin", "2024-10-26T21:00", "2024-10-27T04:00", ["22:00", "00:00", "01:00", "03:00"]),
         # From the first pass into the second: the walk must come back to local times that it has seen.
         ("*/20 1 * * *", "Australia/Lord_Howe", "2024-04-06T14:30", "2024-04-06T16:00", ["14:40", "15:10"]),
-        # The hour that follows the change of half an hour is whole.
+        # The hour after a half-hour change is complete.
         (
             "*/20 3 * * *",
             "Australia/Lord_Howe",
@@ -158,7 +158,7 @@ def test_latest_equals_the_end_of_between() -> None:
     ],
 )
 def test_problems_are_named(expression: str, words: str) -> None:
-    """A schedule that cannot be used is refused in one line that names the field, its value and what would be right."""
+    """An invalid schedule gives a one-line error with the field, its value and the accepted values."""
     problem = schedule_error(expression)
     assert problem is not None
     assert words in problem
@@ -169,21 +169,21 @@ def test_problems_are_named(expression: str, words: str) -> None:
 
 @pytest.mark.parametrize("time_zone", ["Europe", "", "Mars/Olympus", "../../etc/passwd"])
 def test_unknown_zones_are_named(time_zone: str) -> None:
-    """A name that is no zone's is refused."""
+    """An unknown time zone is refused."""
     assert zone_error(time_zone) == 'is not an IANA time zone; use one like "Europe/Berlin", or "UTC"'
     with pytest.raises(InvalidRequest, match=r"^time_zone '.*' is not an IANA"):
         Schedule("* * * * *", time_zone)
 
 
 def test_sound_schedules_have_no_problem() -> None:
-    """The fifteen loops' expressions, a six-field one, words and intervals are sound, and compiled once."""
+    """The default jobs' expressions, a six-field one, macros and intervals are valid and compiled once."""
     for expression in ("*/5 * * * *", "0 */3 * * *", "0 0 * * 0", "0 0 1 * *", "*/2 * * * * *", *MACROS, "@every 1h1s"):
         assert schedule_error(expression) is None
         assert compile_schedule(expression, "UTC") is compile_schedule(expression, "UTC")
 
 
 def test_words_stand_for_expressions() -> None:
-    """Each word gives what its expression gives, in the zone of the job."""
+    """Each macro is equivalent to its expression, in the job's time zone."""
     for word, expression in MACROS.items():
         after, until = at("2026-03-01T00:00"), at("2027-03-01T00:00")
         found = Schedule(word, "Europe/Berlin").between(after, until, 1_000)
@@ -195,7 +195,7 @@ def test_words_stand_for_expressions() -> None:
     [("@every 1s", 1), ("@every 90s", 90), ("@every 45m", 2_700), ("@every 1h30m", 5_400), ("@every 25h", 90_000)],
 )
 def test_intervals_are_multiples_from_the_epoch(expression: str, interval_s: int) -> None:
-    """An interval is due at its multiples since 1970 in every zone, from whenever one looks, whatever clocks do."""
+    """An interval is due at its multiples since 1970, regardless of time zone, query time and DST."""
     begin = at("2024-03-31T00:00")
     for time_zone in ("UTC", "Europe/Berlin", "Australia/Lord_Howe"):
         found = Schedule(expression, time_zone).between(WallMs(begin + 1), WallMs(begin + 3 * DAY_MS), 20)

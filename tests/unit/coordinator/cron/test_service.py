@@ -1,4 +1,4 @@
-"""CronService over the real state machine; what lies between them in a daemon is Raft."""
+"""CronService on the real state machine, without Raft."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ CALL = cast(Call, SimpleNamespace(auth_context=dict))
 
 
 class OneMaster:
-    """A master whose log has one copy."""
+    """A fake master that applies commands directly."""
 
     def __init__(self) -> None:
         harness = CronHarness()
@@ -39,20 +39,20 @@ class OneMaster:
         self.reads: list[int] = []
         self.commands: list[command_pb2.Command] = []
         self.fails_after: int | None = None
-        """After so many commands of the next `submit_all` the leader is lost."""
+        """The number of commands after which the next `submit_all` loses the leader."""
         self.meanwhile: Callable[[], Awaitable[None]] | None = None
-        """What the log gets just before the next `submit_all`."""
+        """Runs just before the next `submit_all`."""
 
     def heartbeat(self, node_id: str) -> None:
         return None
 
     async def read(self, consistency: cluster_pb2.Consistency.ValueType, call: Call | None) -> State:
-        """The state; notes how fresh it had to be."""
+        """Record the requested consistency and return the state."""
         self.reads.append(consistency)
         return self.state
 
     async def submit(self, command: command_pb2.Command, request_id: str, call: Call | None) -> command_pb2.Applied:
-        """Applies a command under its request id."""
+        """Apply a command under its request id."""
         command.request_id = request_id
         self.commands.append(command)
         transition = apply(self.state, command, self.state.index + 1, late_enough(command, self.clock.wall_ms()))
@@ -64,7 +64,7 @@ class OneMaster:
     async def submit_all(
         self, requests: Sequence[tuple[command_pb2.Command, str]], call: Call | None
     ) -> list[command_pb2.Applied]:
-        """Applies commands one after another, all of them whatever is refused."""
+        """Apply all commands in order, then raise the first refusal, if any."""
         meanwhile, self.meanwhile = self.meanwhile, None
         if meanwhile is not None:
             await meanwhile()
@@ -83,34 +83,34 @@ class OneMaster:
         return results
 
     async def run(self, **operation: Any) -> None:
-        """Applies somebody else's command."""
+        """Apply a command from another source."""
         await self.submit(command_pb2.Command(**operation), "", CALL)
 
 
 @pytest.fixture
 def master() -> OneMaster:
-    """A cluster with three workers and no job."""
+    """Return a cluster with three workers and no jobs."""
     return OneMaster()
 
 
 @pytest.fixture
 def service(master: OneMaster) -> CronService:
-    """The servicer under test."""
+    """Return the servicer under test."""
     return CronService(cast(Master, master))
 
 
 def spec(job_id: str = "tick", **fields: Any) -> types_pb2.CronJobSpec:
-    """A sound definition."""
+    """Return a valid job definition."""
     return types_pb2.CronJobSpec(**{"id": job_id, "schedule": "* * * * *", "command": ["true"], **fields})
 
 
 async def apply_jobs(service: CronService, *specs: types_pb2.CronJobSpec, **fields: Any) -> cron_pb2.ApplyJobsResponse:
-    """Applies definitions."""
+    """Apply job definitions."""
     return await service.ApplyJobs(cron_pb2.ApplyJobsRequest(jobs=specs, **fields), CALL)
 
 
 async def assign(master: OneMaster, job_id: str, owner: str, *backups: str) -> None:
-    """Gives a job its workers."""
+    """Assign a job's owner and backups."""
     assignment = command_pb2.AssignJobs.Assignment(job_id=job_id, owner=owner, backups=backups)
     await master.run(assign_jobs=command_pb2.AssignJobs(assignments=[assignment]))
 
@@ -126,7 +126,7 @@ async def test_apply_says_what_changed_and_applies_it(service: CronService, mast
 
 
 async def test_apply_tells_each_field_that_changes(service: CronService) -> None:
-    """Fields have their keys and values as in a file: of a new job what is no default, of a changed one both values."""
+    """Changes use job-file syntax: non-default fields for a new job, both values for a changed one."""
 
     async def told(*specs: types_pb2.CronJobSpec, **fields: Any) -> list[tuple[str, str, str, str]]:
         response = await apply_jobs(service, *specs, **fields)
@@ -158,7 +158,7 @@ async def test_apply_tells_each_field_that_changes(service: CronService) -> None
 
 
 async def test_prune_forgets_what_was_applied_before_and_nothing_else(service: CronService, master: OneMaster) -> None:
-    """With prune the API's jobs that are not named are told and deleted; those of the configuration stay."""
+    """Prune reports and deletes API jobs that are not in the request; jobs from the configuration stay."""
     in_file = CronJobSpec(id="edited", schedule="0 * * * *", command=("true",))
     master.config = ClusterConfig(cron=CronSettings(jobs=(in_file,)))
     await master.run(apply_job=command_pb2.ApplyJob(spec=spec("configured"), source="config"))
@@ -174,7 +174,7 @@ async def test_prune_forgets_what_was_applied_before_and_nothing_else(service: C
 
 
 async def test_lists_what_runs_and_waits(service: CronService, master: OneMaster) -> None:
-    """A job's launches on a worker and those that wait are counted; a pause of all schedules is told."""
+    """The list counts running and waiting launches, and reports a global pause."""
     await apply_jobs(service, spec())
     for minute, worker in ((1, "w1"), (2, "w2"), (3, ""), (4, "")):
         commit = command_pb2.CommitLaunch(
@@ -190,7 +190,7 @@ async def test_lists_what_runs_and_waits(service: CronService, master: OneMaster
     assert not view.HasField("lateness_ms")
     start = command_pb2.StartLaunch(job_id="tick", attempt=1)
     start.scheduled_at_unix_ms = START_MS + 120_001
-    start.started_unix_ms = START_MS + 17  # A launch by hand is due at once.
+    start.started_unix_ms = START_MS + 17  # A manual launch is due at once.
     await master.run(start_launch=start)
     answer = await service.ListJobs(cron_pb2.ListJobsRequest(), CALL)
     assert answer.jobs[0].lateness_ms == 17
@@ -202,7 +202,7 @@ async def test_lists_what_runs_and_waits(service: CronService, master: OneMaster
 
 
 async def test_cancelled_before_the_first_attempt_did_not_run(service: CronService, master: OneMaster) -> None:
-    """A launch that waited and was cancelled is among those that did not run; one that was told to stop is not."""
+    """The missed list includes a launch cancelled while waiting, but not one that was told to stop."""
     await apply_jobs(service, spec())
     master.clock.advance(120)
     for minute, worker in ((1, "w1"), (2, "")):
@@ -223,7 +223,7 @@ async def test_cancelled_before_the_first_attempt_did_not_run(service: CronServi
 
 
 async def test_what_was_declined_and_never_started_did_not_run(service: CronService, master: OneMaster) -> None:
-    """A launch that its worker declined and that was then missed or cancelled is among those that did not run."""
+    """The missed list includes a launch that was declined and then missed or cancelled."""
     await apply_jobs(service, spec())
     times = [START_MS + minute * 60_000 for minute in (1, 2, 3, 4)]
     for at in times:
@@ -250,7 +250,7 @@ async def test_what_was_declined_and_never_started_did_not_run(service: CronServ
 
 
 async def test_tells_what_waits_for_a_worker(service: CronService, master: OneMaster) -> None:
-    """A job that is due while no worker serves says since when and why, until one does or it is paused."""
+    """A due job without a worker reports since when and why, until it gets one or is paused."""
     await apply_jobs(service, spec(schedule="* * * * *"))
 
     async def view() -> cron_pb2.CronJobView:
@@ -270,7 +270,7 @@ async def test_tells_what_waits_for_a_worker(service: CronService, master: OneMa
 
 
 async def test_the_last_run_is_not_hidden_by_what_came_after_it(service: CronService, master: OneMaster) -> None:
-    """Beside the latest launch stands the latest that ran and ended, whatever was missed, runs or waits since."""
+    """`last_ended` is the latest launch that ran and ended, whatever came after it."""
     await apply_jobs(service, spec())
     for minute, state in ((1, types_pb2.LAUNCH_STATE_SUCCEEDED), (2, types_pb2.LAUNCH_STATE_FAILED)):
         at = START_MS + minute * 60_000
@@ -290,7 +290,7 @@ async def test_the_last_run_is_not_hidden_by_what_came_after_it(service: CronSer
 
 
 async def test_a_repeated_cancellation_goes_on_where_it_was_cut(service: CronService, master: OneMaster) -> None:
-    """With the same request id the launches that the first try did not reach are told, and none counts for another."""
+    """A retry with the same request id cancels the launches that the first try did not reach."""
     await apply_jobs(service, spec())
     master.clock.advance(120)
     for minute, worker in ((1, ""), (2, "w1")):
@@ -311,7 +311,7 @@ async def test_a_repeated_cancellation_goes_on_where_it_was_cut(service: CronSer
 
 
 async def test_what_is_not_due_yet_is_cancelled_only_by_its_name(service: CronService, master: OneMaster) -> None:
-    """Who cancels a job means what runs or waits now, also what was launched by hand when this clock is behind."""
+    """Cancelling a job affects launches that are already due, and manual ones even if this clock is behind."""
     await apply_jobs(service, spec())
     master.clock.advance(59.6)
     commit = command_pb2.CommitLaunch(job_id="tick", scheduled_at_unix_ms=START_MS + 60_000, worker="w1")
@@ -400,7 +400,7 @@ async def test_lists_jobs_with_their_next_times_and_latest_launch(service: CronS
 
 
 async def test_a_time_that_waits_for_its_jitter_is_the_next(service: CronService, master: OneMaster) -> None:
-    """The next time is the first that is not decided, also when it has come and its start has not."""
+    """The next time is the first undecided one, even if it has passed and only its jitter remains."""
     await apply_jobs(service, spec(jitter_s=50.0))
     jitter_ms = JOBS.of(master.state)["tick"].spec.jitter_ms
     assert jitter_ms > 1_000
@@ -415,7 +415,7 @@ async def test_a_time_that_waits_for_its_jitter_is_the_next(service: CronService
 async def test_a_launch_that_its_worker_holds_until_it_is_due_is_the_next(
     service: CronService, master: OneMaster
 ) -> None:
-    """What is committed ahead neither runs nor is the latest launch before its time has come."""
+    """A launch committed ahead counts as neither running nor latest until it is due."""
     await apply_jobs(service, spec())
     commit = command_pb2.CommitLaunch(job_id="tick", scheduled_at_unix_ms=START_MS + 60_000, worker="w1")
     master.clock.advance(59.6)
@@ -431,7 +431,7 @@ async def test_a_launch_that_its_worker_holds_until_it_is_due_is_the_next(
 
 
 async def test_a_time_that_passed_in_a_pause_is_not_the_next(service: CronService, master: OneMaster) -> None:
-    """After a resume the next time is one that will be launched, also while what passed is not recorded yet."""
+    """After a resume, the next time is one that will be launched, even before skipped times are recorded."""
     await apply_jobs(service, spec(jitter_s=50.0))
     await service.SetJobPaused(cron_pb2.SetJobPausedRequest(job_id="tick", paused=True), CALL)
     master.clock.advance(61)
@@ -442,7 +442,7 @@ async def test_a_time_that_passed_in_a_pause_is_not_the_next(service: CronServic
 
 
 async def test_a_trigger_goes_to_the_first_worker_that_serves(service: CronService, master: OneMaster) -> None:
-    """A forced launch is committed for a backup when the owner is not heard, and once per request id."""
+    """A forced launch goes to a backup if the owner is suspected, once per request id."""
     await apply_jobs(service, spec())
     await assign(master, "tick", "w1", "w2")
     await master.run(suspect_node=command_pb2.SuspectNode(node_id="w1", incarnation="1"))
@@ -455,7 +455,7 @@ async def test_a_trigger_goes_to_the_first_worker_that_serves(service: CronServi
 
 
 async def test_a_trigger_without_a_worker_is_refused(service: CronService) -> None:
-    """Without a serving worker the refusal says whom it looked at."""
+    """Without a serving worker, the refusal says why."""
     await apply_jobs(service, spec())
     with pytest.raises(Refused, match="now: it has no owner") as refused:
         await service.TriggerJob(cron_pb2.TriggerJobRequest(job_id="tick"), CALL)
@@ -463,7 +463,7 @@ async def test_a_trigger_without_a_worker_is_refused(service: CronService) -> No
 
 
 async def test_long_lists_leave_the_loop_its_turns(service: CronService, master: OneMaster) -> None:
-    """A thousand jobs with their histories are looked through a few at a time: the leader's heartbeats go on."""
+    """Listing many jobs or launches yields to the event loop, so the leader's heartbeats continue."""
     await apply_jobs(service, *(spec(f"job_{number}") for number in range(100)))
     for number in range(100):
         for minute in range(1, 21):
@@ -508,7 +508,7 @@ async def test_unknown_jobs_are_not_found(service: CronService) -> None:
 
 
 async def test_lists_launches_latest_first_across_jobs(service: CronService, master: OneMaster) -> None:
-    """The history is merged over jobs, bounded, and can show only what did not run."""
+    """The history is merged across jobs, bounded, and can be filtered to launches that did not run."""
     await apply_jobs(service, spec("a"), spec("b"))
     for minute, job_id in ((1, "a"), (1, "b"), (2, "a"), (3, "b")):
         at = START_MS + minute * 60_000
@@ -538,7 +538,7 @@ async def test_lists_launches_latest_first_across_jobs(service: CronService, mas
 async def test_outputs_never_make_an_answer_too_large(
     service: CronService, master: OneMaster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Jobs are told without what their runs printed; of a history the latest outputs are, as many as have room."""
+    """Job lists omit output; a history includes the latest outputs up to the size limit."""
     monkeypatch.setattr(cron, "OUTPUTS_BYTES_MAX", 20)
     await apply_jobs(service, spec())
     for minute in (1, 2, 3):

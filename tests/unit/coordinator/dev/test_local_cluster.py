@@ -1,4 +1,4 @@
-"""Waiting for a cluster of real processes: what is said when it takes too long."""
+"""Timeout errors while waiting for a cluster of real processes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from coordinator.model.errors import Unreachable
 
 @pytest.mark.parametrize(("answers", "said"), [((False, True), True), ((True, False), False)])
 def test_only_an_error_that_lasts_is_named(answers: tuple[bool, ...], said: bool) -> None:
-    """Shows that masters that did not answer at first are not blamed for what they answer later."""
+    """A timeout mentions a connection error only if the last attempt still failed with it."""
     looks = iter(answers)
     is_down = False
 

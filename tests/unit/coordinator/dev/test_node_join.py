@@ -22,7 +22,7 @@ CLUSTER = ClusterConfig(masters=(MASTER,), security=SecuritySettings(mode="plain
 def test_the_clusters_file_comes_before_the_workers_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Shows that what the command, the environment or the folder names is taken, and said, before the old copy is."""
+    """The option, the environment and the working directory take precedence over the worker's saved copy."""
 
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.delenv("CLUSTER_CONFIG", raising=False)
@@ -46,7 +46,7 @@ def test_the_clusters_file_comes_before_the_workers_copy(
 
 
 def test_a_repeated_join_keeps_what_the_first_was_told(tmp_path: Path) -> None:
-    """Shows that the worker's zone and address hold under the cluster's newer file, until it or an option differs."""
+    """The saved zone and address survive a newer cluster file, unless that file or an option overrides them."""
     local = LocalWorker("w9", tmp_path)
 
     local.save_config(local.build_config(CLUSTER, zone="b", grpc_address="127.0.0.1:7999"))
@@ -60,7 +60,7 @@ def test_a_repeated_join_keeps_what_the_first_was_told(tmp_path: Path) -> None:
 
 
 def test_a_daemon_is_known_by_its_file_however_that_was_named(tmp_path: Path) -> None:
-    """Two clusters on one machine are started from their folders with the same words; none is taken for the other."""
+    """Two clusters started with the same relative path from different directories are told apart."""
     script = tmp_path / "worker-agent"
     script.write_text("import sys; print('up', flush=True); sys.stdin.read()")
     configs = [tmp_path / name / "cluster.toml" for name in ("one", "other")]

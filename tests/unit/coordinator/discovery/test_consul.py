@@ -1,4 +1,4 @@
-"""The Consul backend against a server that answers as Consul does, where no real one is needed."""
+"""The Consul backend against a fake Consul server."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ ENTRY = {
 
 
 class FakeConsul:
-    """Shows one healthy worker until the token is revoked."""
+    """Reports one healthy worker until the token is revoked."""
 
     def __init__(self) -> None:
         self.is_revoked = False
         self._answered: asyncio.Queue[int] = asyncio.Queue()
 
     async def answer(self, request: web.Request) -> web.Response:
-        """Answers any question."""
+        """Answer any request."""
         if request.path == "/v1/health/service/worker-agent":
             self._answered.put_nowait(403 if self.is_revoked else 200)
         if self.is_revoked:
@@ -39,7 +39,7 @@ class FakeConsul:
         return web.json_response([ENTRY] if is_about_health else {}, headers={"X-Consul-Index": "7"})
 
     async def was_heard(self, status: int) -> None:
-        """Returns once such an answer about the workers was taken in: whoever asks again has done that."""
+        """Wait until the client has processed a health response with this status, as shown by its next request."""
         for _ in range(2):
             while await self._answered.get() != status:
                 pass
@@ -47,7 +47,7 @@ class FakeConsul:
 
 @asynccontextmanager
 async def asked(consul: FakeConsul) -> AsyncIterator[ConsulDiscovery]:
-    """Discovery that has begun to ask."""
+    """Yield a discovery backend that has started polling."""
     application = web.Application()
     application.router.add_route("*", "/{path:.*}", consul.answer)
     runner = web.AppRunner(application, access_log=None, shutdown_timeout=0.1)
@@ -66,7 +66,7 @@ async def asked(consul: FakeConsul) -> AsyncIterator[ConsulDiscovery]:
 
 
 async def test_a_revoked_token_takes_away_the_opinion() -> None:
-    """While Consul refuses to tell who is healthy its last answer does not count, and the reason is known."""
+    """While Consul denies the health query, its last answer is discarded and the reason is reported."""
     consul = FakeConsul()
     async with asked(consul) as discovery:
         assert discovery.healthy("worker-agent") == HealthySet(known=True, ids=frozenset({"w1"}))
@@ -76,7 +76,7 @@ async def test_a_revoked_token_takes_away_the_opinion() -> None:
 
 
 def test_an_empty_variable_is_no_token(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Containers often have CONSUL_HTTP_TOKEN set to nothing; the token of the configuration counts then."""
+    """Containers often set CONSUL_HTTP_TOKEN to an empty string; the configured token then applies."""
     monkeypatch.setenv("CONSUL_HTTP_TOKEN", "")
 
     async def token() -> str | None:

@@ -29,7 +29,7 @@ async def test_masters_are_those_of_the_configuration() -> None:
 
 
 async def test_it_has_no_opinion_on_health() -> None:
-    """Without a backend nobody is dropped and nobody kept out, registered or not."""
+    """The embedded backend reports health as unknown, even for a registered worker."""
     discovery = make_discovery(CONFIG)
     await discovery.start()
     await discovery.register(Registration("worker-agent", "w1", "127.0.0.1:7301", "127.0.0.1:7401"))

@@ -1,4 +1,4 @@
-"""A batch: many commands in one log entry, each as if it had come alone."""
+"""Batches: many commands in one log entry, each applied as if it were alone."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.machine_driver import START_MS, MachineDriver
 def apply_job(
     job_id: str, *, request_id: str = "", cause: str = "", schedule: str = "* * * * *"
 ) -> command_pb2.Command:
-    """A command that makes or changes a job; an empty schedule is refused."""
+    """Return a command that creates or updates a job; an empty schedule is refused."""
     spec = types_pb2.CronJobSpec(
         id=job_id,
         schedule=schedule,
@@ -40,12 +40,12 @@ def apply_job(
 
 
 def batch_of(*commands: command_pb2.Command) -> command_pb2.Batch:
-    """The commands as one."""
+    """Wrap the commands in a batch."""
     return command_pb2.Batch(commands=commands)
 
 
 def test_each_command_has_its_own_result_and_cause() -> None:
-    """Shows that a refused command stops no other, that results stand in order, and where the cause comes from."""
+    """A refused command does not affect the others, results keep their order, and the batch's cause is the default."""
     driver = MachineDriver()
     driver.bootstrap()
     done = driver.accept(
@@ -61,7 +61,7 @@ def test_each_command_has_its_own_result_and_cause() -> None:
 
 
 def test_a_later_command_sees_what_an_earlier_one_did() -> None:
-    """Shows that the commands of a batch are applied one after another."""
+    """The commands of a batch are applied one after another."""
     driver = MachineDriver()
     driver.bootstrap()
     paused = command_pb2.Command(set_job_paused=command_pb2.SetJobPaused(job_id="a", paused=True))
@@ -71,7 +71,7 @@ def test_a_later_command_sees_what_an_earlier_one_did() -> None:
 
 
 def test_a_command_is_applied_once_whether_alone_or_in_a_batch() -> None:
-    """Shows that request ids count inside a batch as they do outside, in both orders."""
+    """Request ids are deduplicated across batched and single commands, in both orders."""
     driver = MachineDriver()
     driver.bootstrap()
     first = driver.accept(batch=batch_of(apply_job("a", request_id="r1"), apply_job("b", request_id="r2")))
@@ -96,7 +96,7 @@ def test_a_command_is_applied_once_whether_alone_or_in_a_batch() -> None:
     ids=["empty", "too many", "nested", "with a request id"],
 )
 def test_what_is_no_batch_is_refused_whole(batch: command_pb2.Batch, request_id: str, words: str) -> None:
-    """Shows that a batch that breaks a rule changes nothing, not even by its sound commands."""
+    """An invalid batch changes nothing, even if some of its commands are valid."""
     driver = MachineDriver()
     driver.bootstrap()
     refusal = driver.refuse(batch=batch, request_id=request_id)
@@ -108,7 +108,7 @@ def test_what_is_no_batch_is_refused_whole(batch: command_pb2.Batch, request_id:
 @settings(max_examples=100, deadline=None)
 @given(st.lists(commands(), min_size=1, max_size=40))
 def test_a_batch_is_its_commands_one_after_another(entries: list[command_pb2.Command]) -> None:
-    """Shows for random commands that state, results, changes and event log are those of the sequence, byte by byte."""
+    """A batch of random commands gives the same state, results, changes and event log as applying them one by one."""
     started = State()
     for number, entry in enumerate(beginning(), start=1):
         started = apply(started, entry, number, START_MS).state
@@ -132,12 +132,12 @@ def test_a_batch_is_its_commands_one_after_another(entries: list[command_pb2.Com
 
 
 def sizes(entries: Sequence[tuple[command_pb2.Command, int]]) -> list[int]:
-    """How many commands each entry carries."""
+    """Return the number of commands in each entry."""
     return [count for _, count in entries]
 
 
 def test_batches_keep_order_and_both_bounds() -> None:
-    """Shows that commands are split by count and by bytes, in order, and that one alone stays as it is."""
+    """Commands are split by count and by bytes, in order; a single command is not wrapped."""
     many = [apply_job(f"j{number}") for number in range(2_500)]
     by_count = list(batches(many, 8 << 20))
     assert sizes(by_count) == [ENTRY_COMMANDS_MAX] * 12 + [100]
@@ -152,7 +152,7 @@ def test_batches_keep_order_and_both_bounds() -> None:
 
 
 def test_results_of_an_entry_belong_to_its_commands() -> None:
-    """Shows that a batch's answers come apart, and that a refusal of the whole is everybody's."""
+    """A batch's result is split per command, and a refusal of the batch applies to each command."""
     one, two = (command_pb2.CommandResult(applied=command_pb2.Applied(index=index)) for index in (1, 2))
     assert results_of(one, 1) == [one]
     whole = command_pb2.CommandResult(applied=command_pb2.Applied(index=2, results=[one, two]))

@@ -56,13 +56,13 @@ def remove(driver: MachineDriver, move_id: int) -> None:
 
 
 def test_every_operation_has_a_handler() -> None:
-    """Shows that the list of handlers and the contract name the same operations."""
+    """The list of handlers and the contract name the same operations."""
     operations = {field.name for field in command_pb2.Command.DESCRIPTOR.oneofs_by_name["operation"].fields}
     assert operations == {*handlers(), "batch"}
 
 
 def test_bootstrap_cuts_the_whole_space_once() -> None:
-    """Shows that a new cluster's ranges cover the hash space, and that a second bootstrap is refused."""
+    """A new cluster's ranges cover the hash space, and a second bootstrap is refused."""
     driver = MachineDriver()
     driver.bootstrap(shards=7)
     assert len(driver.state.shards) == 7
@@ -71,7 +71,7 @@ def test_bootstrap_cuts_the_whole_space_once() -> None:
 
 
 def test_bytes_that_are_no_command_are_refused() -> None:
-    """Shows that rubbish in the log becomes a refusal and not an exception."""
+    """An undecodable log entry causes a refusal, not an exception."""
     transition = apply_bytes(State(), b"\xff\xff\xff", 5, START_MS)
     assert transition.result.refusal.code == command_pb2.REFUSAL_CODE_INVALID
     assert transition.state.index == 5
@@ -84,7 +84,7 @@ def test_a_command_without_an_operation_is_refused() -> None:
 
 
 def test_time_never_runs_backwards() -> None:
-    """Shows that an entry with an earlier wall time leaves the machine's time where it was."""
+    """An entry with an earlier wall time leaves the machine's time where it was."""
     driver = MachineDriver()
     driver.bootstrap()
     late = driver.state.time_ms
@@ -93,7 +93,7 @@ def test_time_never_runs_backwards() -> None:
 
 
 def test_a_request_id_is_applied_once() -> None:
-    """Shows that a retried request gets the first answer and changes nothing the second time."""
+    """A retried request gets the first answer and changes nothing the second time."""
     driver = cluster()
     first = driver.run(request_id="r1", split_shard=command_pb2.SplitShard(shard_id=2))
     shards = driver.state.shards
@@ -104,7 +104,7 @@ def test_a_request_id_is_applied_once() -> None:
 
 
 def test_remembered_results_are_bounded_by_count_and_age(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Shows that the table of results forgets the oldest beyond its size, and all that are too old."""
+    """The table of results forgets the oldest beyond its size, and all that are too old."""
     kept = 3 * EVICTIONS_PER_COMMAND_MAX
     monkeypatch.setattr("coordinator.machine.machine.RESULTS_KEPT", kept)
     driver = MachineDriver()
@@ -129,7 +129,7 @@ def test_remembered_results_are_bounded_by_count_and_age(monkeypatch: pytest.Mon
 
 
 def test_the_expiry_of_request_ids_is_documented() -> None:
-    """Shows that whoever writes a client, or reads the map, finds how long a retry is safe."""
+    """The API contract and the client document how long a retry is safe."""
     root = Path(__file__).parents[4]
     contract = "proto/coordinator/api/v1"
     for name in (f"{contract}/cluster.proto", f"{contract}/command.proto", "coordinator/client/client.py"):
@@ -139,7 +139,7 @@ def test_the_expiry_of_request_ids_is_documented() -> None:
 
 
 def test_a_worker_joins_in_two_steps() -> None:
-    """Shows that a worker registers as JOINING and receives shards only once it is admitted."""
+    """A worker registers as JOINING and receives shards only once it is admitted."""
     driver = MachineDriver()
     driver.bootstrap()
     node = types_pb2.Node(id="a", incarnation="1", weight=2.0, zone="z1")
@@ -153,7 +153,7 @@ def test_a_worker_joins_in_two_steps() -> None:
 
 
 def test_bad_names_and_weights_are_refused() -> None:
-    """Shows that a worker with an impossible name or weight does not get in."""
+    """A worker with an invalid name or weight cannot register."""
     driver = MachineDriver()
     driver.bootstrap()
     for name, weight in (("", 1.0), ("a b", 1.0), ("x" * 64, 1.0), ("a", 0.0), ("a", float("nan")), ("a", 1e9)):
@@ -163,7 +163,7 @@ def test_bad_names_and_weights_are_refused() -> None:
 
 
 def test_a_suspect_worker_loses_its_primaries_at_once() -> None:
-    """Shows that suspicion hands the role to the in-sync worker, keeps the place, and is taken back when heard."""
+    """A suspect primary fails over to the in-sync replica but keeps its placement; activation clears the suspicion."""
     driver = cluster()
     epoch = driver.shard(1).epoch
     driver.accept(suspect_node=command_pb2.SuspectNode(node_id="a", incarnation="1", reason="silent"))
@@ -175,7 +175,7 @@ def test_a_suspect_worker_loses_its_primaries_at_once() -> None:
 
 
 def test_the_last_copy_stays_where_it_is() -> None:
-    """Shows that a shard whose only good copy is on a lost worker keeps naming it."""
+    """A shard whose only good copy is on a lost worker keeps naming it."""
     driver = cluster()
     driver.accept(suspect_node=command_pb2.SuspectNode(node_id="b", incarnation="1"))
     driver.accept(expire_node=command_pb2.ExpireNode(node_id="a", incarnation="1"))
@@ -186,7 +186,7 @@ def test_the_last_copy_stays_where_it_is() -> None:
 
 
 def test_another_incarnation_is_stale() -> None:
-    """Shows that what was decided about an earlier process of a worker does not touch the present one."""
+    """A decision about an earlier incarnation of a worker does not affect the current one."""
     driver = cluster()
     driver.add_worker("a", incarnation="2")
     refusal = driver.refuse(expire_node=command_pb2.ExpireNode(node_id="a", incarnation="1"))
@@ -194,7 +194,7 @@ def test_another_incarnation_is_stale() -> None:
 
 
 def test_a_restarted_worker_must_be_confirmed_again() -> None:
-    """Shows that a new incarnation of an active worker gives up its roles and keeps its place."""
+    """A new incarnation of an active worker loses its roles but keeps its placement."""
     driver = cluster()
     node = types_pb2.Node(id="a", incarnation="2", weight=1.0)
     driver.accept(register_node=command_pb2.RegisterNode(node=node))
@@ -204,7 +204,7 @@ def test_a_restarted_worker_must_be_confirmed_again() -> None:
 
 
 def test_an_operators_weight_survives_a_restart() -> None:
-    """Shows that registering again keeps the operator's weight until the worker's own configuration changes."""
+    """Registering again keeps the operator's weight until the worker's own configuration changes."""
     driver = cluster()
     driver.accept(set_node_weight=command_pb2.SetNodeWeight(node_id="a", weight=3.0))
     for weight, expected in ((1.0, 3.0), (2.0, 2.0)):
@@ -214,7 +214,7 @@ def test_an_operators_weight_survives_a_restart() -> None:
 
 
 def test_a_drain_survives_a_restart() -> None:
-    """Shows that a worker that is to be drained is draining again after it came back."""
+    """A worker that is to be drained is draining again after it came back."""
     driver = cluster()
     driver.accept(drain_node=command_pb2.DrainNode(node_id="a"))
     assert driver.state.nodes["a"].state is NodeState.DRAINING
@@ -226,7 +226,7 @@ def test_a_drain_survives_a_restart() -> None:
 
 
 def test_leaving_needs_empty_hands() -> None:
-    """Shows that a worker with shards cannot leave, and one without can, and be removed."""
+    """A worker with shards cannot leave, and one without can, and be removed."""
     driver = cluster()
     assert "drain" in driver.refuse(leave_node=command_pb2.LeaveNode(node_id="a")).message
     driver.accept(leave_node=command_pb2.LeaveNode(node_id="c"))
@@ -236,7 +236,7 @@ def test_leaving_needs_empty_hands() -> None:
 
 
 def test_a_whole_move_of_a_primary() -> None:
-    """Shows every phase of a move of the primary, with one epoch for each change of the replica set."""
+    """A primary's move goes through every phase, with one epoch for each change of the replica set."""
     driver = cluster()
     epoch = driver.shard(1).epoch
     move_id = driver.start_move(1, "a", "c", BALANCE)
@@ -256,7 +256,7 @@ def test_a_whole_move_of_a_primary() -> None:
 
 
 def test_a_cutover_behind_the_fact_removes_the_source_too() -> None:
-    """Shows that a target that serves already ends the move in one step, at an epoch behind its own."""
+    """If the target already serves, the cutover ends the move in one step, one epoch after the target's."""
     driver = cluster()
     move_id = driver.start_move(1, "a", "c", BALANCE)
     promote(driver, move_id)
@@ -269,7 +269,7 @@ def test_a_cutover_behind_the_fact_removes_the_source_too() -> None:
 
 @pytest.mark.parametrize("is_draining", [False, True])
 def test_a_source_stays_where_its_shard_has_none_to_spare(is_draining: bool) -> None:
-    """Shows that a replica that was lost during a move is replaced by the source, also by one that is to be emptied."""
+    """The source, even a draining one, replaces a replica that was lost during the move."""
     driver = cluster()
     move_id = driver.start_move(1, "a", "c", BALANCE)
     promote(driver, move_id)
@@ -285,7 +285,7 @@ def test_a_source_stays_where_its_shard_has_none_to_spare(is_draining: bool) -> 
 
 
 def test_a_move_of_a_backup_needs_no_cutover() -> None:
-    """Shows that a replica that is not primary is replaced without touching the primary."""
+    """A replica that is not primary is replaced without touching the primary."""
     driver = cluster()
     move_id = driver.start_move(1, "b", "c", BALANCE)
     promote(driver, move_id)
@@ -295,7 +295,7 @@ def test_a_move_of_a_backup_needs_no_cutover() -> None:
 
 
 def test_a_transfer_changes_only_the_role() -> None:
-    """Shows that the primary role changes hands between in-sync workers."""
+    """A transfer moves the primary role between in-sync replicas."""
     driver = cluster()
     move_id = driver.start_move(1, "a", "b", TRANSFER)
     cut_over(driver, move_id)
@@ -303,7 +303,7 @@ def test_a_transfer_changes_only_the_role() -> None:
 
 
 def test_a_surplus_copy_is_removed_and_never_the_primary() -> None:
-    """Shows that only a copy that is not primary and not the last can be given up."""
+    """Only a copy that is not primary and not the last can be given up."""
     driver = cluster()
     promote(driver, driver.start_move(1, "", "c", REPAIR))
     primary = command_pb2.StartMove(shard_id=1, source="a", kind=SURPLUS, expected_epoch=driver.shard(1).epoch)
@@ -313,14 +313,14 @@ def test_a_surplus_copy_is_removed_and_never_the_primary() -> None:
 
 
 def test_a_stale_epoch_is_refused() -> None:
-    """Shows that a move decided on an older configuration of the shard changes nothing."""
+    """A move decided on an older configuration of the shard changes nothing."""
     driver = cluster()
     stale = command_pb2.StartMove(shard_id=1, source="a", target="c", kind=BALANCE, expected_epoch=0)
     assert driver.refuse(start_move=stale).code == command_pb2.REFUSAL_CODE_STALE
 
 
 def test_a_shard_has_one_move_at_a_time() -> None:
-    """Shows that a second move of a shard is refused while the first one runs."""
+    """A second move of a shard is refused while the first one runs."""
     driver = cluster("abcd")
     driver.start_move(1, "a", "c", BALANCE)
     second = command_pb2.StartMove(
@@ -330,9 +330,9 @@ def test_a_shard_has_one_move_at_a_time() -> None:
 
 
 def test_aborting_before_the_cutover_restores_the_replicas() -> None:
-    """Shows that a move rolled back while copying or handing off leaves the replicas as they were, at a later epoch.
+    """A move aborted during copy or handoff restores the replicas at a later epoch.
 
-    While the primary was to hand off, the next one was the target's, which may have begun it.
+    During handoff the next epoch is skipped: it was reserved for the target, which may have started using it.
     """
     for promoted in (False, True):
         driver = cluster()
@@ -346,7 +346,7 @@ def test_aborting_before_the_cutover_restores_the_replicas() -> None:
 
 
 def test_losing_the_target_rolls_back() -> None:
-    """Shows that a move whose target is lost while copying or handing off ends aborted, with its old replicas."""
+    """A move whose target is lost while copying or handing off ends aborted, with its old replicas."""
     for promoted in (False, True):
         driver = cluster()
         move_id = driver.start_move(1, "a", "c", BALANCE)
@@ -358,7 +358,7 @@ def test_losing_the_target_rolls_back() -> None:
 
 
 def test_losing_the_source_goes_on_without_it() -> None:
-    """Shows what becomes of a move whose source is lost: a repair while copying, the end once the target is in sync."""
+    """Losing the source turns a copying move into a repair, and completes a move whose target is in sync."""
     driver = cluster()
     move_id = driver.start_move(1, "a", "c", BALANCE)
     driver.accept(suspect_node=command_pb2.SuspectNode(node_id="a", incarnation="1"))
@@ -389,7 +389,7 @@ def test_losing_the_source_goes_on_without_it() -> None:
 def test_a_loss_after_the_cutover(
     copies: str, lost: str, phase: MovePhase, outcome: str, primary: str, in_sync: str
 ) -> None:
-    """Shows that the new primary's loss keeps the source, that any other lets it go, and what is told of the move."""
+    """Losing the new primary keeps the source's copy, any other loss releases it, and the outcome says which."""
     driver = cluster(replicas=copies)
     move_id = driver.start_move(1, "a", "c", BALANCE)
     promote(driver, move_id)
@@ -402,7 +402,7 @@ def test_a_loss_after_the_cutover(
 
 
 def test_what_was_never_initialized_is_cut_and_joined_at_once() -> None:
-    """Shows that a cut keeps the replicas under new ids, and that only neighbours on the same workers are joined."""
+    """A split keeps the replicas under new ids, and only neighbors on the same workers can be merged."""
     driver = MachineDriver()
     driver.bootstrap()
     for name in "ab":
@@ -434,7 +434,7 @@ def commit(driver: MachineDriver, at_ms: int, worker: str = "a") -> None:
 
 
 def test_a_scheduled_time_is_decided_once_and_in_order() -> None:
-    """Shows that a launch at or before the watermark is refused, whether it was launched or recorded as missed."""
+    """A launch at or before the watermark is refused, whether it was launched or recorded as missed."""
     driver = cluster()
     job(driver)
     at = driver.time_ms + 60_000
@@ -451,7 +451,7 @@ def test_a_scheduled_time_is_decided_once_and_in_order() -> None:
 
 
 def test_another_schedule_and_a_resume_never_launch_retroactively() -> None:
-    """Shows that what was due before a change of the times or during a pause is refused afterwards."""
+    """Times that were due before a schedule change or during a pause are refused afterwards."""
     driver = cluster()
     job(driver)
     for time_zone in ("UTC", "Europe/Berlin"):
@@ -468,7 +468,7 @@ def test_another_schedule_and_a_resume_never_launch_retroactively() -> None:
 
 
 def test_an_edit_that_leaves_the_times_alone_decides_none() -> None:
-    """Shows that the watermark stays where it is when neither schedule nor time zone changes."""
+    """The watermark stays where it is when neither schedule nor time zone changes."""
     driver = cluster()
     job(driver)
     before = JOBS.of(driver.state)["j"].decided_until_ms
@@ -477,7 +477,7 @@ def test_an_edit_that_leaves_the_times_alone_decides_none() -> None:
 
 
 def test_a_lost_attempt_is_fenced() -> None:
-    """Shows that after an attempt is given to another worker the old one can no longer report."""
+    """After an attempt is given to another worker the old one can no longer report."""
     driver = cluster()
     job(driver)
     at = driver.time_ms + 5_000
@@ -497,7 +497,7 @@ def test_a_lost_attempt_is_fenced() -> None:
 
 
 def test_a_manual_launch_leaves_the_schedule_alone() -> None:
-    """Shows that a trigger makes a launch of its own and does not decide any scheduled time."""
+    """A trigger makes a launch of its own and does not decide any scheduled time."""
     driver = cluster()
     job(driver)
     before = JOBS.of(driver.state)["j"].decided_until_ms
@@ -510,7 +510,7 @@ def test_a_manual_launch_leaves_the_schedule_alone() -> None:
 
 
 def test_history_is_bounded_and_keeps_what_runs() -> None:
-    """Shows that old launches are forgotten beyond the setting, but never one that has not ended."""
+    """Old launches are forgotten beyond the setting, but never one that has not ended."""
     driver = cluster()
     driver.accept(change_settings=command_pb2.ChangeSettings(settings=types_pb2.Settings(replicas=2, launches_kept=5)))
     job(driver)
@@ -528,7 +528,7 @@ def test_history_is_bounded_and_keeps_what_runs() -> None:
 
 
 def test_a_history_that_was_made_shorter_is_forgotten_in_steps() -> None:
-    """Shows that no single command forgets thousands of launches: every master stands still for it."""
+    """No single command prunes thousands of launches, since that would stall every master."""
     driver = cluster()
     job(driver)
 
@@ -556,7 +556,7 @@ def test_a_history_that_was_made_shorter_is_forgotten_in_steps() -> None:
 
 
 def test_the_result_of_a_long_run_outlives_what_was_skipped_behind_it() -> None:
-    """Shows that a run that ends behind more records than are kept is in the history, for as many records again."""
+    """A run that ends after more records than are kept stays in the history for that many records again."""
     driver = cluster()
     driver.accept(change_settings=command_pb2.ChangeSettings(settings=types_pb2.Settings(replicas=2, launches_kept=5)))
     job(driver)
@@ -587,7 +587,7 @@ def test_the_result_of_a_long_run_outlives_what_was_skipped_behind_it() -> None:
 
 
 def test_history_forgets_by_age_and_keeps_the_latest() -> None:
-    """Shows that what is older than the setting goes with the next launch, what runs stays, and one is always there."""
+    """Each new record prunes launches older than the limit, except running ones and the latest."""
     driver = cluster()
     settings = types_pb2.Settings(replicas=2, launches_kept=100, launches_kept_s=3_600.0)
     driver.accept(change_settings=command_pb2.ChangeSettings(settings=settings))
@@ -615,7 +615,7 @@ def test_history_forgets_by_age_and_keeps_the_latest() -> None:
 
 
 def test_deleting_a_job_forgets_its_launches() -> None:
-    """Shows that nothing of a deleted job stays behind."""
+    """Nothing of a deleted job stays behind."""
     driver = cluster()
     job(driver)
     commit(driver, driver.time_ms + 5_000)
@@ -625,16 +625,16 @@ def test_deleting_a_job_forgets_its_launches() -> None:
 
 
 def test_a_fault_in_a_handler_becomes_a_refusal() -> None:
-    """Shows that an exception inside a handler is answered and changes nothing, instead of stopping every master."""
+    """An exception inside a handler is answered and changes nothing, instead of stopping every master."""
     driver = cluster()
-    # MoveKind 99 is not in the vocabulary, so building it raises inside the handler.
+    # MoveKind 99 is not a valid value, so converting it raises inside the handler.
     odd = command_pb2.StartMove(shard_id=1, source="a", target="c", expected_epoch=driver.shard(1).epoch)
     odd.kind = 99  # type: ignore[assignment]
     assert "internal error" in driver.refuse(start_move=odd).message
 
 
 def test_a_command_hands_every_field_of_the_state_on() -> None:
-    """A draft that changes nothing ends as the state that it began with, field by field, but for index and time."""
+    """An unchanged draft preserves every field of the state except index and time."""
     state = State()
     for field in fields(State):
         object.__setattr__(state, field.name, object())

@@ -1,4 +1,4 @@
-"""Which shard takes workers down: by example, and by how often the answer is right."""
+"""Detection of a shard that crashes its workers: examples and accuracy."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ RANDOM_LOSSES = 12
 
 
 def losses(*shards: str) -> dict[int, list[LostPrimary]]:
-    """By shard: which worker was lost at each moment while it was primary, "-" for another one's."""
+    """Build the losses per shard. Each character is a lost primary, or "-" for a loss that spared this shard."""
     return {
         number: [LostPrimary(name, WallMs(at)) for at, name in enumerate(shard) if name != "-"]
         for number, shard in enumerate(shards)
@@ -49,19 +49,19 @@ def losses(*shards: str) -> dict[int, list[LostPrimary]]:
     ],
 )
 def test_who_is_blamed(shards: tuple[str, ...], expected: int | None) -> None:
-    """Shows that a shard is blamed only when it was there each time, and every other one was not, twice at least."""
+    """A shard is blamed only if it was involved in every loss and each other shard missed at least two."""
     assert culprit(losses(*shards), 3) == expected
 
 
 def test_the_latest_losses_count() -> None:
-    """Shows that a loss before the latest ones no longer speaks for the shard that was not there."""
+    """A loss older than the latest LOSSES_KEPT no longer clears a shard that was not involved."""
     event_log = "abc" * LOSSES_KEPT
     assert culprit(losses("-" + event_log[: LOSSES_KEPT - 1], "d"), 3) is None
     assert culprit(losses("-" + event_log[:LOSSES_KEPT], "d"), 3) == 0
 
 
 def series(rng: random.Random, *, is_guilty: bool) -> Iterator[dict[int, list[LostPrimary]]]:
-    """Worker after worker is lost, at random or each time the primary of shard 0; copies and roles move on."""
+    """Yield the losses as workers fail one by one, at random or always as the primary of shard 0."""
     names = range(WORKERS)
     replicas = [rng.sample(names, 2) for _ in range(SHARDS)]
     found: dict[int, list[LostPrimary]] = {number: [] for number in range(SHARDS)}
@@ -77,7 +77,7 @@ def series(rng: random.Random, *, is_guilty: bool) -> Iterator[dict[int, list[Lo
 
 
 def test_random_losses_blame_hardly_any_shard_and_a_guilty_one_is_found() -> None:
-    """Shows what the rule is for: a dozen workers killed at random hold no shard back, a dozen that one killed do."""
+    """A dozen random worker losses rarely quarantine a shard; a dozen caused by one shard always do."""
     rng = random.Random(1)
     blamed = sum(any(culprit(found, 3) is not None for found in series(rng, is_guilty=False)) for _ in range(SERIES))
     guilty = [

@@ -1,4 +1,4 @@
-"""The state machine on shards that hold data: forming, failing replicas, successors, quarantine, cuts and joins."""
+"""The state machine for shards with data: initialization, replica loss, failover, quarantine, split and merge."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ STRICT = command_pb2.LossRules(quarantine_workers=3, quarantine_window_ms=60_000
 def cluster(
     workers: str = "abcd", replicas: str = "abc", shards: int = 4, held: tuple[int, ...] = (1, 2)
 ) -> MachineDriver:
-    """Shards 1 and 2 on the same workers."""
+    """Return a cluster with the `held` shards on the same workers."""
     driver = MachineDriver()
     driver.bootstrap(shards=shards, replicas=len(replicas))
     for name in workers:
@@ -52,10 +52,10 @@ def merge(driver: MachineDriver) -> int:
 
 
 class TestForming:
-    """Nothing is served, moved or counted as lost before every first replica has its store."""
+    """Nothing is served, moved or counted as lost until every initial replica has its store."""
 
     def test_only_the_present_epoch_counts(self) -> None:
-        """Shows that a report of an older set of replicas forms nothing."""
+        """A report from an older epoch does not initialize the shard."""
         driver = cluster()
         driver.assign(3, "a", "b", is_initialized=False)
         suspect(driver, "b")
@@ -67,7 +67,7 @@ class TestForming:
         assert driver.shard(3).epoch == 2
 
     def test_an_unformed_shard_does_not_move(self) -> None:
-        """Shows that a move of a shard that is still being made is refused."""
+        """A shard cannot move while it is initializing."""
         driver = cluster()
         driver.assign(3, "a", "b", is_initialized=False)
         move = command_pb2.StartMove(
@@ -80,7 +80,7 @@ class TestLosses:
     """A replica leaves, another takes over, and the last one stays."""
 
     def test_a_dropped_replica_keeps_its_place(self) -> None:
-        """Shows that a replica that lags leaves the set, at a new epoch, and may come back to where it was."""
+        """A lagging replica leaves the in-sync set at a new epoch but keeps its placement."""
         driver = cluster()
         driver.accept(drop_replica=drop(driver, "b"))
         shard = driver.shard(1)
@@ -88,7 +88,7 @@ class TestLosses:
 
     @pytest.mark.parametrize("lost", ["", "b"])
     def test_a_rolled_back_move_takes_no_copy_that_is_needed(self, lost: str) -> None:
-        """Shows that a target that is in sync leaves with its move, but takes the place of a replica lost meanwhile."""
+        """An aborted move removes its in-sync target, unless the target replaces a replica lost meanwhile."""
         driver = cluster("abc", "ab")
         move_id = driver.start_move(1, "a", "c", types_pb2.MOVE_KIND_BALANCE)
         promote = command_pb2.PromoteReplica(move_id=move_id, expected_epoch=driver.shard(1).epoch)
@@ -100,7 +100,7 @@ class TestLosses:
         assert (shard.primary, shard.in_sync, shard.absent) == ("a", ("a", "c") if lost else ("a", "b"), ())
 
     def test_a_primary_without_data_hands_its_role_on(self) -> None:
-        """Shows that the replica that the leader wishes follows, and that a wish that does not fit is passed over."""
+        """The leader's successor hint is followed, unless it names an ineligible worker."""
         driver = cluster()
         driver.accept(drop_replica=drop(driver, "a", successor="c"))
         assert driver.shard(1).primary == "c"
@@ -109,7 +109,7 @@ class TestLosses:
         assert driver.shard(1).primary == "b"
 
     def test_the_last_one_that_serves_is_never_dropped(self) -> None:
-        """Shows that a shard keeps a replica, whatever is said of it."""
+        """The last replica of a shard cannot be dropped."""
         driver = cluster(replicas="ab")
         driver.accept(drop_replica=drop(driver, "b"))
         assert "last copy" in driver.refuse(drop_replica=drop(driver, "a")).message
@@ -117,13 +117,13 @@ class TestLosses:
         assert driver.refuse(drop_replica=stale).code == command_pb2.REFUSAL_CODE_STALE
 
     def test_the_furthest_log_takes_over(self) -> None:
-        """Shows that the leader's wish decides who follows a lost worker, shard by shard."""
+        """The leader's successor hints choose the new primary of each shard."""
         driver = cluster()
         suspect(driver, "a", command_pb2.LossRules(successors={1: "c", 2: "nobody"}))
         assert (driver.shard(1).primary, driver.shard(2).primary) == ("c", "b")
 
     def test_a_move_takes_no_copy_away_while_nobody_serves(self) -> None:
-        """Shows that after a power cut the old copy of a shard that moved stays until the new primary is back."""
+        """After a power cut, a moved shard keeps its old copy until the new primary is back."""
         driver = cluster(replicas="a")
         move_id = driver.start_move(1, "a", "b", types_pb2.MOVE_KIND_BALANCE)
         epoch = driver.shard(1).epoch
@@ -139,7 +139,7 @@ class TestLosses:
 
     @pytest.mark.parametrize("loss", ["suspect", "down", "restarted"])
     def test_a_process_never_serves_in_its_predecessors_epoch(self, loss: str) -> None:
-        """Shows that the epoch of a shard that nobody takes over grows with the end of its process, and only then."""
+        """Without a failover, a shard's epoch increases when its primary's process ends, and only then."""
         driver = cluster(replicas="a")
         if loss == "suspect":
             suspect(driver, "a")
@@ -152,7 +152,7 @@ class TestLosses:
         assert shard.epoch == (1 if loss == "suspect" else 2)
 
     def test_a_kept_epoch_ends_with_the_process_that_may_have_begun_it(self) -> None:
-        """Shows that a shard's next epoch, kept for who is to become primary, is left out once that worker restarts."""
+        """The epoch reserved for the next primary is skipped once that worker restarts."""
         driver = cluster(replicas="a")
         move_id = driver.start_move(1, "a", "b", types_pb2.MOVE_KIND_BALANCE)
         promote = command_pb2.PromoteReplica(move_id=move_id, expected_epoch=driver.shard(1).epoch)
@@ -165,7 +165,7 @@ class TestLosses:
         assert (shard.primary, shard.in_sync, shard.epoch) == ("a", ("a", "b"), epoch + 2)
 
     def test_a_kept_epoch_ends_with_a_process_that_the_masters_gave_up(self) -> None:
-        """Shows that it does so too where that one was down by then: its peers may have heard it all the same."""
+        """The reserved epoch is skipped even if that worker was marked down, since its peers may have heard it."""
         driver = cluster()
         driver.start_move(1, "a", "b", types_pb2.MOVE_KIND_TRANSFER)
         epoch = driver.shard(1).epoch
@@ -181,7 +181,7 @@ class TestLosses:
         assert driver.shard(1).epoch == down.epoch + 2
 
     def test_a_restart_before_the_admission_counts_too(self) -> None:
-        """Shows that a worker that restarts twice before it is admitted gets a new epoch each time."""
+        """A worker that restarts twice before it is admitted gets a new epoch each time."""
         driver = cluster(replicas="a")
         for incarnation in ("2", "3"):
             node = types_pb2.Node(id="a", incarnation=incarnation, weight=1.0)
@@ -190,10 +190,10 @@ class TestLosses:
 
 
 class TestQuarantine:
-    """A shard that takes workers down one after the other gets no further one."""
+    """A shard that crashes one worker after another is not given to any more workers."""
 
     def test_the_loss_that_is_one_too_many_promotes_nobody(self) -> None:
-        """Shows that the third lost primary keeps the shard although a replica could serve; and it moves no more."""
+        """After the third lost primary the shard neither fails over nor moves, although a replica could serve."""
         driver = cluster("abcd", "abcd", held=(1,))
         for name in "abc":
             suspect(driver, name, STRICT)
@@ -208,7 +208,7 @@ class TestQuarantine:
         assert "quarantine" in driver.refuse(drop_replica=drop(driver, "c")).message
 
     def test_who_had_a_copy_may_have_it_again(self) -> None:
-        """Shows that a restart of another replica costs no copy for as long as the quarantine lasts."""
+        """A quarantined shard may be repaired on a restarted replica, but not on a new worker."""
         driver = cluster("abcde", "abcd", held=(1,))
         for name in "abc":
             suspect(driver, name, STRICT)
@@ -227,14 +227,14 @@ class TestQuarantine:
         driver.accept(start_move=move)
 
     def test_workers_that_are_lost_with_all_that_they_have_blame_no_shard(self) -> None:
-        """Shows that nothing is held back when workers fall one after another, as in a power failure that spreads."""
+        """No shard is quarantined when workers with the same shards fail one by one, as in a power failure."""
         driver = cluster("abcd", "abcd")
         for name in "abc":
             suspect(driver, name, STRICT)
         assert [driver.shard(shard_id).primary for shard_id in (1, 2)] == ["d", "d"]
 
     def test_a_loss_blames_no_shard_that_was_elsewhere(self) -> None:
-        """Shows that a shard that serves is left alone, although it stands alone once the window is past the rest."""
+        """A serving shard is not quarantined by an unrelated loss, even after the losses that cleared it expire."""
         driver = cluster("abcdef", "abcd", held=(1,))
         driver.assign(2, "e", "d")
         for name in "eabc":
@@ -246,7 +246,7 @@ class TestQuarantine:
         assert (driver.shard(1).primary, driver.shard(1).quarantine) == ("d", "")
 
     def test_the_others_are_cleared(self) -> None:
-        """Shows that losses that have their reason count for no other shard, and that a process is lost once."""
+        """Losses attributed to one shard do not count against others, and each process is counted once."""
         driver = cluster("abcd", "abcd", held=(1,))
         driver.assign(2, "a", "d")
         for name in "abc":
@@ -257,14 +257,14 @@ class TestQuarantine:
         assert driver.shard(2).lost_primaries == ()
 
     def test_a_worker_that_was_primary_of_nothing_is_no_part_of_it(self) -> None:
-        """Shows that its loss clears no shard, and that the reason which people read does not speak of it."""
+        """Losing a worker without primaries clears no shard, and the quarantine reason does not mention it."""
         driver = cluster("abcde", "abcd", held=(1,))
         for name in "eabc":
             suspect(driver, name, STRICT)
         assert driver.shard(1).quarantine == "every primary lost within 60 s was serving this shard: a, b, c"
 
     def test_a_release_gives_it_to_who_serves(self) -> None:
-        """Shows that a release ends it, promotes a replica that serves, and forgets the losses."""
+        """A release ends the quarantine, promotes a serving replica, and forgets the losses."""
         driver = cluster("abcd", "abcd", held=(1,))
         for name in "abc":
             suspect(driver, name, STRICT)
@@ -274,7 +274,7 @@ class TestQuarantine:
         assert "not in quarantine" in driver.refuse(release_shard=command_pb2.ReleaseShard(shard_id=1)).message
 
     def test_old_losses_and_losses_of_one_worker_do_not_count(self) -> None:
-        """Shows that only different workers within the window count."""
+        """Only different workers within the window count."""
         driver = cluster("abcd", "abcd", held=(1,))
         suspect(driver, "a", STRICT)
         suspect(driver, "b", STRICT)
@@ -290,14 +290,14 @@ class TestQuarantine:
         assert not driver.shard(1).quarantine
 
     def test_a_loss_that_says_nothing_of_the_shard_is_not_counted(self) -> None:
-        """Shows that a command without rules, as after a clean stop, leaves no trace."""
+        """A command without rules, as after a clean stop, leaves no trace."""
         driver = cluster("abcd", "abcd", held=(1,))
         for name in "abc":
             suspect(driver, name)
         assert (driver.shard(1).primary, driver.shard(1).lost_primaries) == ("d", ())
 
     def test_who_is_heard_again_was_not_lost(self) -> None:
-        """Shows that a suspicion that was wrong is forgiven, together with the quarantine that it caused."""
+        """A false suspicion is undone, together with the quarantine that it caused."""
         driver = cluster("abcd", "abcd", held=(1,))
         for name in "abc":
             suspect(driver, name, STRICT)
@@ -307,7 +307,7 @@ class TestQuarantine:
         assert [lost.node_id for lost in shard.lost_primaries] == ["a", "b"]
 
     def test_a_move_ends_with_the_quarantine(self) -> None:
-        """Shows that what moves when the quarantine begins is rolled back, and that a snapshot keeps it all."""
+        """Quarantine aborts a running move and survives a snapshot."""
         driver = cluster("abcde", "abcd", held=(1,))
         for name in "ab":
             suspect(driver, name, STRICT)
@@ -319,10 +319,10 @@ class TestQuarantine:
 
 
 class TestSplitMerge:
-    """Cuts and joins of shards that hold data."""
+    """Splits and merges of shards that hold data."""
 
     def test_a_cut_is_sealed_first(self) -> None:
-        """Shows that the shard stands until its seal is reported, and that its halves know whom they come from."""
+        """The shard is unchanged until its seal is reported, and the halves record their parent."""
         driver = cluster()
         move_id = split(driver)
         move = driver.state.moves[move_id]
@@ -336,7 +336,7 @@ class TestSplitMerge:
         assert driver.state.ended_moves[move_id].created_shard_ids == (lower, upper)
 
     def test_parents_are_forgotten_once_every_replica_has_its_store(self) -> None:
-        """Shows that a shard is not cut again before it stands on its own."""
+        """A shard cannot be split again until it is initialized."""
         driver = cluster()
         lower, _ = driver.finish_split_merge(split(driver))
         assert "still initializing" in driver.refuse(split_shard=command_pb2.SplitShard(shard_id=lower)).message
@@ -345,7 +345,7 @@ class TestSplitMerge:
         assert split(driver, lower)
 
     def test_a_join_needs_both_seals(self) -> None:
-        """Shows that both shards wait, whoever their primaries are, and that neither can move meanwhile."""
+        """A merge waits for both shards, whoever their primaries are, and neither can move meanwhile."""
         driver = cluster()
         transfer = driver.start_move(2, "a", "b", types_pb2.MOVE_KIND_TRANSFER)
         driver.accept(cut_over=command_pb2.CutOver(move_id=transfer, expected_epoch=driver.shard(2).epoch))
@@ -360,7 +360,7 @@ class TestSplitMerge:
         assert (shard.primary, shard.epoch, shard.parents) == ("a", 3, (1, 2))
 
     def test_a_seal_of_an_older_epoch_cuts_nothing(self) -> None:
-        """Shows that the command is a compare-and-set on the epoch."""
+        """The command is a compare-and-set on the epoch."""
         driver = cluster()
         move_id = split(driver)
         old = command_pb2.FinishSplitMerge(move_id=move_id, expected_epochs=[driver.shard(1).epoch - 1])
@@ -369,7 +369,7 @@ class TestSplitMerge:
     @pytest.mark.parametrize("kind", ["split", "merge"])
     @pytest.mark.parametrize("fault", ["abort", "suspect", "restart", "drop"])
     def test_every_fault_lets_the_shards_serve_again(self, kind: str, fault: str) -> None:
-        """Shows that a cut or join that ends early raises every epoch, so that sealed primaries go on."""
+        """An aborted split or merge raises every epoch, so that sealed primaries resume serving."""
         driver = cluster()
         move_id = split(driver) if kind == "split" else merge(driver)
         shard_ids = driver.state.moves[move_id].shard_ids
@@ -386,14 +386,14 @@ class TestSplitMerge:
         assert all(driver.shard(shard_id).epoch > epoch for shard_id, epoch in zip(shard_ids, before, strict=True))
 
     def test_the_only_replica_comes_back_to_a_shard_that_is_whole(self) -> None:
-        """Shows that a cut whose only worker is lost is rolled back, and not left waiting."""
+        """A split whose only worker is lost is aborted, not left waiting."""
         driver = cluster(replicas="a")
         move_id = split(driver)
         suspect(driver, "a")
         assert driver.state.ended_moves[move_id].phase is MovePhase.ABORTED
 
     def test_what_cannot_be_joined_is_refused_with_the_reason(self) -> None:
-        """Shows that shards on other workers, or still being made, are not joined."""
+        """Shards that are on different workers or still initializing cannot be merged."""
         driver = cluster()
         driver.assign(3, "a", "b")
         other = command_pb2.MergeShards(lower_shard_id=2, upper_shard_id=3)
@@ -403,7 +403,7 @@ class TestSplitMerge:
         assert "still initializing" in driver.refuse(merge_shards=young).message
 
     def test_no_other_command_pushes_a_reshape_on(self) -> None:
-        """Shows that a cut is not cut over, promoted or removed, and that a move is not reshaped."""
+        """Move commands do not apply to a split, and split commands do not apply to a move."""
         driver = cluster()
         move_id, epoch = split(driver), driver.shard(1).epoch
         driver.refuse(cut_over=command_pb2.CutOver(move_id=move_id, expected_epoch=epoch))

@@ -17,7 +17,7 @@ from tests.unit.coordinator.machine.test_machine import BALANCE, cluster, commit
 
 
 def test_snapshots_round_trip_byte_for_byte() -> None:
-    """Shows that a state with something of everything survives a snapshot, and encodes to the same bytes again."""
+    """A state with every kind of record survives a snapshot and encodes to the same bytes again."""
     driver = cluster()
     job(driver)
     commit(driver, driver.time_ms + 5_000)
@@ -31,7 +31,7 @@ def test_snapshots_round_trip_byte_for_byte() -> None:
 
 
 def test_snapshots_are_made_in_small_pieces() -> None:
-    """Shows that no step of the encoding takes many items: the leader's event loop waits for it."""
+    """Each encoding step handles a bounded number of items, because it blocks the leader's event loop."""
     driver = cluster()
     for number in range(PIECE_ITEMS + 50):
         driver.run(request_id=f"r{number}", change_settings=command_pb2.ChangeSettings())
@@ -42,7 +42,7 @@ def test_snapshots_are_made_in_small_pieces() -> None:
 
 
 def test_snapshots_are_read_in_small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Shows that it does not matter where pieces end, and that what was cut or is something else is corrupted."""
+    """Decoding works with any piece size, and truncated or invalid data raises CorruptData."""
     data = encode_snapshot(cluster().state)
     for piece_bytes in (1, 100, len(data)):
         monkeypatch.setattr(snapshot, "PIECE_BYTES", piece_bytes)
@@ -53,7 +53,7 @@ def test_snapshots_are_read_in_small_pieces(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_a_snapshot_of_the_first_format_still_loads() -> None:
-    """Shows that a snapshot written by the first version of the software is read, and keeps every invariant."""
+    """A snapshot written by the first version of the software is read, and keeps every invariant."""
     data = (Path(__file__).parents[3] / "data" / "snapshot_v1.bin").read_bytes()
     state = decode_snapshot(data)
     validate(state)
@@ -64,7 +64,7 @@ def test_a_snapshot_of_the_first_format_still_loads() -> None:
 
 
 def test_a_snapshot_of_a_newer_format_is_refused() -> None:
-    """Shows that a snapshot from the future is refused with what to do, instead of being half understood."""
+    """A snapshot in a newer format is refused with advice instead of being partly read."""
     data = snapshot_pb2.Snapshot(format_version=FORMAT_VERSION + 1).SerializeToString()
     with pytest.raises(CorruptData, match="format version"):
         decode_snapshot(data)

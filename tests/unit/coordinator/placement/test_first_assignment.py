@@ -1,4 +1,4 @@
-"""The first workers of new shards."""
+"""The initial assignment of new shards to workers."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_the_first_assignment_is_even() -> None:
 
 
 def test_nothing_is_assigned_while_nobody_may_receive() -> None:
-    """Workers that join, drain or are suspect get nothing; the plan says why nothing happens."""
+    """Joining, draining and suspect workers get no shards, and the plan says why."""
     workers = [worker("w1", state=NodeState.JOINING), worker("w2", state=NodeState.DRAINING)]
     state = cluster([*workers, replace(worker("w3"), suspect_since_ms=NOW_MS)])
     assert PLANNER.assign_initial(state) == []
@@ -41,7 +41,7 @@ def test_nothing_is_assigned_while_nobody_may_receive() -> None:
 
 
 def test_one_worker_gets_everything_and_a_second_repairs() -> None:
-    """Fewer workers than wanted copies: what is possible is assigned, the rest follows when a worker comes."""
+    """With too few workers, shards get the copies that are possible and are repaired when another joins."""
     state = assigned(cluster(named(1)), PLANNER)
     assert {shard.in_sync for shard in state.shards.values()} == {("w1",)}
     assert PLANNER.plan(state, NOW_MS).refusals == (
@@ -52,6 +52,6 @@ def test_one_worker_gets_everything_and_a_second_repairs() -> None:
 
 
 def test_assigned_shards_are_not_assigned_again() -> None:
-    """Only shards without an epoch are first assignments; the others keep what they have and count as load."""
+    """Only shards without an epoch get an initial assignment; the others are unchanged and count as load."""
     state = with_shard(cluster(named(3), shards=3), 2, "w1", "w2")
     assert [shard_id for shard_id, _ in PLANNER.assign_initial(state)] == [1, 3]

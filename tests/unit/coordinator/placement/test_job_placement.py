@@ -24,7 +24,7 @@ def test_jobs_are_spread_with_backups_elsewhere() -> None:
 
 
 def test_backups_prefer_other_zones() -> None:
-    """With a backup fewer than there are workers in the owner's zone, backups are in other zones."""
+    """With enough zones, the owner and its backups are all in different zones."""
     workers = [worker("w1", "a"), worker("w2", "a"), worker("w3", "b"), worker("w4", "c")]
     state = with_job_decisions(with_jobs(cluster(workers), *(f"job_{n}" for n in range(12))), PLANNER)
     zone = {node.id: node.zone for node in workers}
@@ -33,7 +33,7 @@ def test_backups_prefer_other_zones() -> None:
 
 
 def test_the_first_good_backup_takes_over() -> None:
-    """A suspect owner loses the job to its first backup that may receive; jobs of others stay."""
+    """A suspect owner's job goes to its first eligible backup."""
     spec = CronJobSpec("job", "* * * * *")
     state = with_jobs(cluster(named(4)), CronJob(spec, owner="w1", backups=("w2", "w3")))
     state = with_node(state, replace(state.nodes["w1"], suspect_since_ms=NOW_MS))
@@ -55,14 +55,14 @@ def test_a_suspect_backup_changes_nothing() -> None:
 
 
 def test_jobs_stay_while_nobody_can_take_them() -> None:
-    """With no worker that may receive, owners stay, so that one that returns goes on."""
+    """Without an eligible worker the owner stays, so that it continues when it returns."""
     spec = CronJobSpec("job", "* * * * *")
     state = with_jobs(cluster(named(1)), CronJob(spec, owner="w1"))
     assert place_jobs(PLANNER, with_node(state, replace(state.nodes["w1"], suspect_since_ms=NOW_MS))) == []
 
 
 def test_a_newcomer_takes_only_what_is_above_the_bound() -> None:
-    """Fifteen jobs on three workers, a fourth comes: each gives one, nothing else changes owner."""
+    """When a fourth worker joins three with five jobs each, each gives up one and nothing else moves."""
     jobs = with_jobs(cluster(named(3)), *(f"loop_{n:02}" for n in range(1, 16)))
     before = with_job_decisions(jobs, PLANNER)
     after = with_job_decisions(with_node(before, worker("w4")), PLANNER)
@@ -76,17 +76,17 @@ NVME = (("disk", "nvme"),)
 
 
 def labelled(name: str, zone: str = "", **fields: object) -> Node:
-    """A worker with a fast disk."""
+    """Return a worker with the nvme label."""
     return replace(worker(name, zone), labels=(("disk", "nvme"), ("site", "x")), **fields)  # type: ignore[arg-type]
 
 
 def needs_nvme(name: str, **fields: object) -> CronJob:
-    """A job for workers with a fast disk."""
+    """Return a job that requires the nvme label."""
     return CronJob(CronJobSpec(name, "* * * * *", required_labels=NVME), **fields)  # type: ignore[arg-type]
 
 
 def test_a_job_with_labels_goes_only_where_they_are() -> None:
-    """Owner and backups of a job with required labels have them all; fewer such workers are fewer backups."""
+    """The owner and backups have all required labels, even if that means fewer backups."""
     state = with_jobs(cluster([*named(4), labelled("x1"), labelled("x2")]), *(needs_nvme(f"job_{n}") for n in range(9)))
     state = with_job_decisions(state, PLANNER)
     for job in JOBS.of(state).values():
@@ -95,7 +95,7 @@ def test_a_job_with_labels_goes_only_where_they_are() -> None:
 
 
 def test_a_job_whose_labels_nobody_has_has_no_owner() -> None:
-    """Without a worker that has the labels there is no owner; the first one that has them becomes it."""
+    """A job has no owner until a worker with its labels joins."""
     state = with_jobs(cluster(named(3)), needs_nvme("job", owner="w1", backups=("w2", "w3")), "other")
     state = with_job_decisions(state, PLANNER)
     assert (JOBS.of(state)["job"].owner, JOBS.of(state)["job"].backups) == ("", ())
@@ -121,7 +121,7 @@ def test_a_label_that_is_taken_away_takes_the_job_along() -> None:
 
 
 def test_labelled_jobs_do_not_wander_above_the_bound() -> None:
-    """Many jobs for two of six workers: they stay where they are, and jobs without labels make room elsewhere."""
+    """Labelled jobs stay on their two eligible workers, even above the load bound."""
     jobs: list[CronJob | str] = [*(needs_nvme(f"job_{n:02}") for n in range(12)), *(f"any_{n:02}" for n in range(12))]
     state = with_job_decisions(with_jobs(cluster([*named(4), labelled("x1"), labelled("x2")]), *jobs), PLANNER)
     for _ in range(3):

@@ -39,24 +39,24 @@ PLANNER = Planner(SETTINGS)
 
 
 def plan_of(state: State, now_ms: int = NOW_MS, planner: Planner = PLANNER) -> Plan:
-    """The plan, after checking what every plan must keep."""
+    """Return the plan, after checking its invariants."""
     plan = planner.plan(state, WallMs(now_ms))
     check_plan(state, plan, SETTINGS)
     return plan
 
 
 def summary(plan: Plan) -> list[tuple[MoveKind, int, str, str]]:
-    """Kind, shard, source and target of each move."""
+    """Return the kind, shard, source and target of each move."""
     return [(move.kind, move.shard_id, move.source, move.target) for move in plan.moves]
 
 
 def drained(node: Node) -> Node:
-    """The worker once an operator asked for it to be emptied."""
+    """Return the worker in the draining state."""
     return replace(node, state=NodeState.DRAINING, drain_requested=True)
 
 
 def one_shard(*in_sync: str, workers: list[Node], replicas: int = 2, absent: tuple[str, ...] = ()) -> State:
-    """A cluster with a single shard."""
+    """Return a cluster with a single shard."""
     return with_shard(cluster(workers, shards=1, replicas=replicas), 1, *in_sync, absent=absent)
 
 
@@ -64,15 +64,14 @@ def one_shard(*in_sync: str, workers: list[Node], replicas: int = 2, absent: tup
 
 
 def test_the_last_copy_is_repaired_at_once() -> None:
-    """With one copy left nobody waits for the lost worker."""
+    """With one copy left, the repair does not wait for the lost worker."""
     state = one_shard("w1", workers=named(3), absent=("w2",))
     state = with_node(state, replace(state.nodes["w2"], suspect_since_ms=WallMs(NOW_MS - 100)))
     assert summary(plan_of(state)) == [(MoveKind.REPAIR, 1, "", "w3")]
 
 
 def test_a_lost_worker_keeps_its_place_for_the_hold_time() -> None:
-    """With two of three copies left the planner waits `repair_delay_s`, says so and says until when, then copies
-    elsewhere."""
+    """With two of three copies left, the planner reports that it waits `repair_delay_s`, then copies elsewhere."""
     state = one_shard("w1", "w2", workers=named(4), replicas=3, absent=("w3",))
     gone = replace(state.nodes["w3"], state=NodeState.DOWN, state_since_ms=WallMs(NOW_MS - 1_000))
     plan = plan_of(with_node(state, gone))
@@ -90,7 +89,7 @@ def test_a_worker_that_is_back_gets_its_place_again() -> None:
 
 
 def test_a_repair_goes_to_who_has_room() -> None:
-    """One that is back and could not write lately is chosen where nobody else can take the copy, and only there."""
+    """A recently unwritable worker is chosen only if no other can take the copy."""
     state, full = one_shard("w1", workers=named(3), absent=("w2",)), Exclusions(unwritable=frozenset({"w2"}))
     assert summary(PLANNER.plan(state, NOW_MS, full)) == [(MoveKind.REPAIR, 1, "", "w3")]
     state = one_shard("w1", workers=named(2), absent=("w2",))
@@ -105,7 +104,7 @@ def test_a_worker_that_drains_keeps_no_place() -> None:
 
 
 def test_a_refused_repair_names_every_worker_and_its_state() -> None:
-    """When nobody can receive, the sentence says why for each."""
+    """If no worker can receive the copy, the refusal gives the reason for each."""
     workers = [worker("w1"), worker("w2", state=NodeState.DRAINING), worker("w3", state=NodeState.DOWN)]
     assert plan_of(one_shard("w1", workers=workers)).refusals == (
         "shard 1 needs 1 more copy: no worker can receive it (w2 is draining, w3 is down)",
@@ -128,7 +127,7 @@ def test_repairs_begin_with_the_fewest_copies() -> None:
 
 
 def test_a_short_absence_moves_nothing_else() -> None:
-    """While a worker is suspect, those that took its primaries over are not balanced against each other."""
+    """While a worker is suspect, the workers that took over its primaries are not rebalanced by copying."""
     state = assigned(cluster(named(4), 64, replicas=3), PLANNER)
     state = lose(state, "w2", replace(state.nodes["w2"], suspect_since_ms=WallMs(NOW_MS - 2_000)))
     assert {move.kind for move in plan_of(state).moves} <= {MoveKind.TRANSFER}
@@ -206,7 +205,7 @@ def test_first_copies_are_in_distinct_zones() -> None:
 
 
 def test_a_small_zone_is_not_overrun() -> None:
-    """One worker in its zone against nine takes twice its plain share, not everything; the rest is explained."""
+    """A zone with one worker against nine takes only twice its plain share, and the plan explains the rest."""
     state = assigned(cluster([worker("w0", "a"), *(worker(f"w{n}", "b") for n in range(1, 10))], 90), PLANNER)
     assert loads(state)["w0"] <= 40
     plan = plan_of(state)
@@ -242,7 +241,7 @@ def test_the_newcomer_gets_what_the_ring_prefers_for_it() -> None:
 
 
 def test_a_lighter_worker_is_relieved_down_to_its_bound() -> None:
-    """A worker whose weight was cut gives up what is above its bound, and no more."""
+    """A worker whose weight was lowered gives up only what is above its bound."""
     state = assigned(cluster(named(4), 128), PLANNER)
     state = with_node(state, replace(state.nodes["w1"], weight=0.5))
     after, _ = settle(state, PLANNER, SETTINGS)
@@ -304,7 +303,7 @@ def test_roles_are_evened_out_without_copying() -> None:
 
 
 def test_roles_are_passed_on_along_a_path() -> None:
-    """w1 shares nothing with w3, but w2 does: it takes from w1 and gives to w3."""
+    """w1 shares no shard with w3, so w2 takes a primary from w1 and gives one to w3."""
     state = cluster(named(3), shards=3)
     state = with_shard(state, 1, "w1", "w2")
     state = with_shard(state, 2, "w1", "w2")
@@ -337,7 +336,7 @@ def test_a_surplus_copy_on_a_draining_worker_goes_first() -> None:
 
 
 def test_budgets_mark_what_may_start() -> None:
-    """All moves are listed in the order in which they would start; the budgets of cluster and workers cut the rest."""
+    """All moves are listed in start order; the cluster and worker budgets limit how many may start."""
     state = with_node(assigned(cluster(named(8), 256), PLANNER), worker("w9"))
     plan = plan_of(state)
     assert len(plan.startable) == SETTINGS.moves_in_max < len(plan.moves)
@@ -365,7 +364,7 @@ def test_urgent_moves_come_first() -> None:
 
 
 def test_repairs_do_not_wait_for_long_copies() -> None:
-    """While as many shards move for balance as may, one that has lost a copy is copied all the same."""
+    """A repair starts even when balance moves have used up the budget."""
     settings = replace(SETTINGS, moves_max=2)
     state = with_node(assigned(cluster(named(4), 64), PLANNER), worker("w5"))
     for move in Planner(settings).plan(state, NOW_MS).startable:

@@ -12,7 +12,7 @@ from coordinator.placement.shares import band_around, divide_by_weight, fair_sha
 
 
 def members(*weights: float, zones: str = "") -> list[RingMember]:
-    """Members w0, w1, ... with these weights; `zones` has one letter each."""
+    """Return members w0, w1, ... with these weights; `zones` has one letter per member."""
     return [RingMember(f"w{number}", zones[number : number + 1], weight) for number, weight in enumerate(weights)]
 
 
@@ -60,7 +60,7 @@ def test_a_worker_without_a_zone_is_a_zone_of_its_own() -> None:
 
 
 def test_full_workers_are_passed_over() -> None:
-    """Bounded loads: who is not open is no choice, and its place goes to the next."""
+    """Bounded loads: a full worker is skipped in favor of the next one."""
     ring = Ring(members(1, 1, 1))
     position = shard_position(7)
     first, second, third = ring.preference(position, 3)
@@ -81,14 +81,14 @@ def test_distance_agrees_with_the_walk() -> None:
 
 
 def test_an_empty_ring_prefers_nobody() -> None:
-    """Nobody is a proper answer when there is nobody."""
+    """An empty ring returns no workers instead of raising."""
     ring = Ring([])
     assert ring.preference(1, 2) == []
     assert ring.first(1, lambda name: True) is None
 
 
 def test_bad_members_are_refused() -> None:
-    """Two workers of one name, and weights that give no share, are mistakes of the caller."""
+    """Duplicate ids and a zero weight are rejected."""
     with pytest.raises(ValueError, match="same id"):
         Ring([RingMember("w1"), RingMember("w1", zone="a")])
     with pytest.raises(ValueError, match="weight"):
@@ -96,7 +96,7 @@ def test_bad_members_are_refused() -> None:
 
 
 def test_large_weights_are_scaled() -> None:
-    """Weights given in gigabytes do not make a ring of gigabytes."""
+    """Very large weights are scaled down, so the number of tokens stays bounded."""
     ring = Ring([RingMember(f"w{number}", weight=1_000.0) for number in range(50)])
     assert len(ring._tokens) <= TOKENS_MAX + 50
 
@@ -126,12 +126,12 @@ def test_fair_shares(weights: list[float], zones: str, shards: int, replicas: in
     [(0.0, 0, 0, 0), (0.5, 0, 1, 1), (5.0, 5, 5, 5), (10.0, 9, 10, 11), (32.0, 29, 32, 35), (131.072, 118, 132, 144)],
 )
 def test_bands(fair: float, low: int, middle: int, high: int) -> None:
-    """The band is 10 % to either side in whole copies, and never so narrow that nothing fits."""
+    """The band is 10 % to either side, in whole copies, and is never empty."""
     band = band_around(fair, 1.10)
     assert (band.low, band.middle, band.high) == (low, middle, high)
 
 
 def test_fill_spreads_what_is_cut_off() -> None:
-    """What a limit cuts off goes to the others, by weight, also when that brings them to their limits."""
+    """The excess over a limit goes to the others by weight, up to their own limits."""
     assert divide_by_weight([1, 1, 2], [10, 100, 10], 40) == pytest.approx([10, 20, 10])
     assert divide_by_weight([3, 1], [10, 10], 20) == pytest.approx([10, 10])

@@ -13,7 +13,7 @@ from coordinator.placement import ShardMap
 
 
 def equal(count: int) -> list[Shard]:
-    """Shards of equal range, in descending order of id."""
+    """Return shards with equal ranges, in descending order of id."""
     ranges = [(number * HASH_SPACE // count, (number + 1) * HASH_SPACE // count) for number in range(count)]
     return [Shard(count - number, lo, hi) for number, (lo, hi) in enumerate(ranges)]
 
@@ -50,7 +50,7 @@ def test_many_keys_agree_with_one_key() -> None:
 
 @pytest.mark.parametrize("bad", ["", "x" * 513, "ü" * 257, "\ud800"])
 def test_a_bad_key_is_refused_alone_and_in_a_batch(bad: str) -> None:
-    """A key that is empty, too long in bytes, or not Unicode is refused wherever it stands."""
+    """A key that is empty, too long in bytes, or invalid Unicode is refused, alone or in a batch."""
     found = ShardMap(equal(4))
     with pytest.raises(InvalidRequest):
         found.locate_key(bad)
@@ -68,7 +68,7 @@ def test_gaps_and_overlaps_are_refused() -> None:
 
 
 def test_an_empty_map_says_that_there_are_no_shards() -> None:
-    """Before the cluster is made, a lookup is refused, not answered wrongly."""
+    """Before the bootstrap, a lookup is refused."""
     for ask in (lambda: ShardMap([]).locate(1), lambda: ShardMap([]).locate_many(["a"])):
         with pytest.raises(Refused, match="no shards yet"):
             ask()

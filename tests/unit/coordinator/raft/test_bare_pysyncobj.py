@@ -1,7 +1,7 @@
 """Defects of unmodified PySyncObj 0.3.17 that can be shown without a cluster.
 
-Each test shows a fact on the bare library, not on our code; should one fail after a new version was pinned, the library
-has changed there, and what we do about it may go. tests/sim/test_raft_mutations.py lists all rows and their tests.
+These tests exercise the library, not our code. If one fails after an upgrade, the library has changed and our
+workaround may be obsolete. tests/sim/test_raft_mutations.py lists all defects and their tests.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptio
 
 
 class Nowhere(Transport):  # type: ignore[misc]
-    """Sends nothing, and is told of nobody."""
+    """A transport that sends nothing and has no peers."""
 
     def __init__(self) -> None:
         super().__init__(None, None, None)
@@ -57,7 +57,7 @@ class Bare(SyncObj):  # type: ignore[misc]
 
 @contextmanager
 def alone(monkeypatch: pytest.MonkeyPatch, now_s: list[float], **settings: Any) -> Iterator[Bare]:
-    """A cluster of one, leading."""
+    """Yield the leader of a single-node cluster."""
     monkeypatch.setattr("pysyncobj.syncobj.monotonicTime", lambda: now_s[0])
     master = Bare([], **settings)
     try:
@@ -87,7 +87,7 @@ def compact(master: Bare, now_s: list[float]) -> None:
 
 
 def test_the_journal_is_never_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Neither an entry nor a vote is on the disk when the library goes on."""
+    """The library syncs neither entries nor votes to disk."""
     synced: list[int] = []
     monkeypatch.setattr(os, "fsync", synced.append)
     monkeypatch.setattr(os, "fdatasync", synced.append, raising=False)
@@ -101,7 +101,7 @@ def test_the_journal_is_never_synced(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 def test_the_journal_has_no_checksums(tmp_path: Path) -> None:
-    """A flipped bit is taken for another command."""
+    """A corrupted entry is read back as a different command."""
     path = tmp_path / "journal"
     journal = FileJournal(str(path))
     journal.add(b"give 1", 1, 1)
@@ -113,7 +113,7 @@ def test_the_journal_has_no_checksums(tmp_path: Path) -> None:
 
 
 def test_a_kill_in_the_middle_of_a_compaction_loses_the_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Entries that stay are written again, in place: who is killed meanwhile has lost the rest of them."""
+    """Compaction rewrites the remaining entries in place, so a kill loses those not yet rewritten."""
     path = tmp_path / "journal"
     journal = FileJournal(str(path))
     for index in range(1, 51):
@@ -137,7 +137,7 @@ def test_a_kill_in_the_middle_of_a_compaction_loses_the_log(tmp_path: Path, monk
 
 
 def test_an_append_that_overlaps_truncates_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A shorter append that comes again takes away what was acknowledged since, without any conflict."""
+    """A repeated, shorter append removes acknowledged entries even though nothing conflicts."""
     monkeypatch.setattr("pysyncobj.syncobj.monotonicTime", lambda: 0.0)
     leader = Node("m2")
     follower = Bare([leader, Node("m3")])
@@ -151,7 +151,7 @@ def test_an_append_that_overlaps_truncates_the_log(monkeypatch: pytest.MonkeyPat
 
 
 def test_a_method_that_raises_is_tried_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One bad command stops the cluster: nothing behind it is ever applied."""
+    """One failing command blocks the cluster: no later command is applied."""
     now_s = [1_000.0]
     with alone(monkeypatch, now_s) as master:
         master.fail()
@@ -165,7 +165,7 @@ def test_a_method_that_raises_is_tried_for_ever(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_a_snapshot_that_does_not_load_is_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The library logs it and goes on with an empty state."""
+    """The library logs the error and continues with an empty state."""
     now_s = [1_000.0]
     path = tmp_path / "dump"
     with alone(monkeypatch, now_s, fullDumpFile=str(path), useFork=False) as master:
@@ -177,7 +177,7 @@ def test_a_snapshot_that_does_not_load_is_skipped(tmp_path: Path, monkeypatch: p
 
 
 def test_attributes_made_early_are_left_out_of_snapshots(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What was set before `super().__init__()` is silently not there after a restart."""
+    """Attributes set before `super().__init__()` are silently lost on restart."""
     now_s = [1_000.0]
     path = str(tmp_path / "dump")
     with alone(monkeypatch, now_s, fullDumpFile=path, useFork=False) as master:
@@ -191,7 +191,7 @@ def test_attributes_made_early_are_left_out_of_snapshots(tmp_path: Path, monkeyp
 def test_a_journal_without_a_snapshot_file_loses_what_is_compacted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The snapshot is in memory, the entries go from the disk."""
+    """Compaction deletes entries from disk while the snapshot exists only in memory."""
     now_s = [1_000.0]
     path = str(tmp_path / "journal")
     with alone(monkeypatch, now_s, journalFile=path) as master:
@@ -207,7 +207,7 @@ def test_a_journal_without_a_snapshot_file_loses_what_is_compacted(
 
 
 def test_snapshots_fork_by_default() -> None:
-    """Forking under gRPC hangs; the engine switches it off."""
+    """Forking under gRPC hangs, so the engine disables it."""
     assert SyncObjConf().useFork
 
 
@@ -219,14 +219,14 @@ def spring(where: str) -> None:
 
 
 class Trap:
-    """Leaves a trace where it is unpickled."""
+    """Records that it was unpickled."""
 
     def __reduce__(self) -> tuple[Any, tuple[str]]:
         return (spring, ("here",))
 
 
 def test_a_peer_is_unpickled(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An entry that comes in parts is a pickle of the sender's making; frames.py refuses such messages."""
+    """The library unpickles a multi-part entry from a peer; frames.py rejects such messages."""
     monkeypatch.setattr("pysyncobj.syncobj.monotonicTime", lambda: 0.0)
     peer = Node("m2")
     master = Bare([peer])

@@ -1,4 +1,4 @@
-"""When a leader appends: a lone caller's command at once, those of many callers together, and none ever late."""
+"""Append batching: a single caller is not delayed, concurrent callers share a batch, and every wait is bounded."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def batcher_with(queued: int) -> Batcher:
 
 
 def after_a_crowd(callers: int) -> Batcher:
-    """So many were seen at once, in two batches; the second, of entries up to 10, is committed and nobody is back."""
+    """Return a batcher that saw `callers` concurrent callers, has committed up to index 10, and has an empty queue."""
     batcher = batcher_with(1)
     batcher.appended(1, NOW_S - 0.002)
     batcher.queued = callers - 1
@@ -27,12 +27,12 @@ def after_a_crowd(callers: int) -> Batcher:
 
 
 def test_the_first_command_is_appended_at_once() -> None:
-    """Nothing is on its way, so there is nothing to wait for."""
+    """No batch is in flight, so there is nothing to wait for."""
     assert not batcher_with(1).should_wait(0, NOW_S)
 
 
 def test_a_lone_caller_never_waits() -> None:
-    """Its next command comes when the one before is committed, and finds nothing to wait for."""
+    """A sequential caller proposes after its previous command commits, so there is nothing to wait for."""
     batcher = Batcher()
     for index in range(1, 6):
         batcher.queued += 1
@@ -43,7 +43,7 @@ def test_a_lone_caller_never_waits() -> None:
 
 
 def test_commands_queue_while_a_batch_is_in_flight() -> None:
-    """What is proposed before the commit is held, and not longer than COMMIT_WAIT_S_MAX where no commit comes."""
+    """A command is held until the batch in flight commits, for at most COMMIT_WAIT_S_MAX."""
     batcher = batcher_with(1)
     batcher.appended(1, NOW_S)
     batcher.queued += 1
@@ -52,7 +52,7 @@ def test_commands_queue_while_a_batch_is_in_flight() -> None:
 
 
 def test_the_next_batch_waits_for_as_many_as_were_seen_at_once() -> None:
-    """Two got their answer and three wait already: five may be expected."""
+    """Two callers were answered and three are queued, so the batcher expects five."""
     batcher = batcher_with(2)
     batcher.appended(2, NOW_S)
     batcher.queued = 3
@@ -64,7 +64,7 @@ def test_the_next_batch_waits_for_as_many_as_were_seen_at_once() -> None:
 
 
 def test_callers_that_do_not_come_back_are_not_waited_for() -> None:
-    """The wait ends LINGER_S after the commit, and the batch after it expects only who was there."""
+    """The wait ends LINGER_S after the commit, and the next batch expects only the callers that were seen."""
     batcher = batcher_with(8)
     batcher.appended(8, NOW_S)
     batcher.queued = 1
@@ -81,7 +81,7 @@ def test_callers_that_do_not_come_back_are_not_waited_for() -> None:
 
 
 def test_callers_who_are_answered_all_at_once_are_expected_again() -> None:
-    """Nothing is queued when their batch is committed, as all of them were in it; the first to be back is not alone."""
+    """When all callers were in the committed batch, the first one to return waits for the others."""
     batcher = after_a_crowd(5)
     batcher.queued = 1
     assert batcher.should_wait(10, NOW_S)
@@ -90,7 +90,7 @@ def test_callers_who_are_answered_all_at_once_are_expected_again() -> None:
 
 
 def test_a_caller_who_is_left_alone_waits_once() -> None:
-    """After a batch that its company did not come for it is taken for a lone one."""
+    """After one batch without other callers, the remaining caller is no longer delayed."""
     batcher = after_a_crowd(5)
     batcher.queued = 1
     assert batcher.should_wait(10, NOW_S + LINGER_S - INSTANT_S)
@@ -103,7 +103,7 @@ def test_a_caller_who_is_left_alone_waits_once() -> None:
 
 
 def test_calls_that_come_close_together_are_waited_for() -> None:
-    """Both waits go on while each call follows the one before within BURST_GAP_S, to BURST_S_MAX."""
+    """Waiting continues while calls arrive within BURST_GAP_S of each other, up to BURST_S_MAX."""
     batcher = batcher_with(50)
     batcher.appended(50, NOW_S)
     batcher.queued = 1
@@ -116,7 +116,7 @@ def test_calls_that_come_close_together_are_waited_for() -> None:
 
 
 def test_an_urgent_command_waits_for_nobody() -> None:
-    """Neither for a batch on its way nor for company; what is queued goes with it, and the next one waits again."""
+    """An urgent command is appended at once with everything queued; the next command waits again."""
     batcher = batcher_with(4)
     batcher.appended(4, NOW_S)
     batcher.queued = 1
@@ -133,7 +133,7 @@ def test_an_urgent_command_waits_for_nobody() -> None:
 
 
 def test_a_lone_caller_does_not_wait_for_what_was_urgent() -> None:
-    """The leader's own command is no caller who comes back: whoever came behind it goes as soon as it is committed."""
+    """The leader's own command does not count as a caller, so the next one is appended as soon as it commits."""
     batcher = batcher_with(1)
     batcher.is_urgent = True
     batcher.appended(1, NOW_S)
@@ -143,9 +143,9 @@ def test_a_lone_caller_does_not_wait_for_what_was_urgent() -> None:
 
 
 def test_a_new_term_owes_nothing_to_the_one_before() -> None:
-    """A leader that was deposed with a batch on its way, and leads again, appends its first command without a wait."""
+    """A leader deposed with a batch in flight appends its first command at once after re-election."""
     batcher = batcher_with(4)
     batcher.appended(50, NOW_S)
     batcher.queued = 1
-    # A shorter log took the place of its own: the batch's index is never reached.
+    # Its log was replaced by a shorter one, so the batch's index is never reached.
     assert not batcher.should_wait(40, NOW_S + 2.0)

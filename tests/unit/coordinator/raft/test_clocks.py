@@ -1,4 +1,4 @@
-"""What masters know of each other's wall clocks, what they hold of their own, and what follows, in virtual time."""
+"""Wall-clock offset estimation between masters, skew detection, and its effect on leadership, in virtual time."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SETTINGS = RaftSettings()
 
 
 class Side:
-    """One master's clocks, with times of its own."""
+    """One master's `Clocks`, driven by its own manual clock."""
 
     def __init__(self, wall_offset_s: float = 0.0, *peers: str) -> None:
         self.clock = ManualClock()
@@ -47,7 +47,7 @@ def advance(seconds: float, *sides: Side) -> None:
 
 
 def exchange(one: Side, one_id: str, other: Side, other_id: str, delay_s: float = 0.01) -> None:
-    """There, back and there again, so that both know each other's clock."""
+    """Exchange three messages, so that each side knows the other's clock."""
     for sender, sender_id, receiver, receiver_id in (
         (one, one_id, other, other_id),
         (other, other_id, one, one_id),
@@ -63,7 +63,7 @@ def exact(seconds: float) -> Interval:
 
 
 def test_an_answer_tells_the_offset_within_the_round_trip() -> None:
-    """Shows that the offset is known within half of what the answer took, however long it was held at the peer."""
+    """The offset is known to within half the round trip, however long the peer held the reply."""
     one, other = Side(), Side(3.0)
     reading = one.stamp("m2")
     advance(0.02, one, other)
@@ -79,7 +79,7 @@ def test_an_answer_tells_the_offset_within_the_round_trip() -> None:
 
 
 def test_a_step_of_the_own_clock_shows_at_once() -> None:
-    """Shows that what was heard before a step is right after it: peers are measured by the monotonic clock."""
+    """Samples stay valid after a local wall-clock step, because peers are measured against the monotonic clock."""
     one, other = Side(), Side()
     exchange(one, "m1", other, "m2")
     one.clock.step_wall(-10.0)
@@ -89,7 +89,7 @@ def test_a_step_of_the_own_clock_shows_at_once() -> None:
 
 
 def test_samples_expire() -> None:
-    """Shows that a clock that was not heard for SAMPLE_TTL_S is not known any more, and less certain before."""
+    """A sample grows less certain with age and expires after SAMPLE_TTL_S."""
     one, other = Side(), Side()
     exchange(one, "m1", other, "m2")
     before = one.offset("m2").uncertainty_s
@@ -103,7 +103,7 @@ def test_samples_expire() -> None:
 
 
 def test_clock_samples_are_relayed() -> None:
-    """Shows that a follower learns of another follower's clock from the leader, and that its own word comes first."""
+    """The leader relays one follower's clock to another; direct samples take precedence over relayed ones."""
     leader, two, three = Side(), Side(1.0), Side(-4.0)
     exchange(leader, "m1", three, "m3")
     advance(0.02, two)
@@ -121,7 +121,7 @@ def test_clock_samples_are_relayed() -> None:
 
 
 def test_a_new_connection_echoes_nothing_old() -> None:
-    """Shows that a stamp from before a restart, of another monotonic clock, is not echoed."""
+    """A timestamp from before a reconnect is not echoed, since it may come from another monotonic clock."""
     one, other = Side(), Side()
     other.receive("m1", one.stamp("m2"))
     assert other.stamp("m1").echo_us
@@ -131,7 +131,7 @@ def test_a_new_connection_echoes_nothing_old() -> None:
 
 @pytest.mark.parametrize("echo_us", [2**64 - 1, 1, 2_000_000_000])
 def test_implausible_readings_are_ignored(echo_us: int) -> None:
-    """Shows that an echo of what was never sent, or of what is long over, tells nothing."""
+    """An echo of a timestamp that was never sent, or is too old, is ignored."""
     side = Side()
     reading = peer_pb2.ClockReading(wall_unix_ms=2**63 - 1, sent_at_us=2**64 - 1, echo_us=echo_us, held_us=0)
     reading.others.add(id="m3", offset_us=2**63 - 1, uncertainty_us=2**64 - 1, age_us=2**64 - 1)
@@ -142,7 +142,7 @@ def test_implausible_readings_are_ignored(echo_us: int) -> None:
 
 
 def test_readings_of_any_size_can_be_passed_on() -> None:
-    """Shows that an absurd clock and absurd words about others are stamped, sent and evaluated without harm."""
+    """Extreme values, direct or relayed, are stamped, sent and evaluated without error."""
     side = Side()
     for _ in range(3):
         echo = side.stamp("m2").sent_at_us
@@ -155,14 +155,14 @@ def test_readings_of_any_size_can_be_passed_on() -> None:
     assert side.clocks.status(side.now_s).known == 3
 
 
-# The verdict
+# Skew evaluation
 
 
 @pytest.mark.parametrize(
     ("wall_offset_s", "others_s", "offset_s", "is_skewed", "refuses_to_lead"),
     [
         (0.0, [], 0.0, False, False),
-        (0.0, [10.0], -10.0, True, False),  # Of two nobody can tell which is wrong.
+        (0.0, [10.0], -10.0, True, False),  # With two clocks, either could be the wrong one.
         (0.0, [0.1, -0.1], 0.0, False, False),
         (0.0, [0.4, 0.4], -0.4, False, False),
         (0.0, [0.6, 0.6], -0.6, True, False),
@@ -177,14 +177,14 @@ def test_readings_of_any_size_can_be_passed_on() -> None:
 def test_the_reference_is_the_median(
     wall_offset_s: float, others_s: list[float], offset_s: float, is_skewed: bool, refuses_to_lead: bool
 ) -> None:
-    """Shows the verdict on one clock among exactly known ones."""
+    """A clock is evaluated against the median of exactly known clocks."""
     found = evaluate_clock(exact(wall_offset_s), [exact(one) for one in (wall_offset_s, *others_s)], SETTINGS)
     assert found.offset_s == pytest.approx(offset_s)
     assert (found.known, found.is_skewed, found.refuses_to_lead) == (1 + len(others_s), is_skewed, refuses_to_lead)
 
 
 def test_an_offset_counts_only_beyond_its_uncertainty() -> None:
-    """Shows that clocks that may be the same are not called different, and that certain ones are."""
+    """A clock counts as skewed only if the offset exceeds the uncertainty."""
     unsure, sure = Interval(-1.0, 19.0), Interval(5.1, 12.9)
     assert not evaluate_clock(EXACT, (EXACT, unsure, unsure), SETTINGS).is_skewed
     assert evaluate_clock(EXACT, (EXACT, sure, unsure), SETTINGS) == ClockStatus(-9.0, 3)
@@ -192,7 +192,7 @@ def test_an_offset_counts_only_beyond_its_uncertainty() -> None:
 
 
 def test_status_changes_are_logged_once() -> None:
-    """Shows one line when a clock goes wrong, one when it is worse, one when it is right, and none for trembling."""
+    """Skew, refusal to lead and recovery are each logged once; jitter around a threshold is not logged."""
     side = Side()
 
     def poll_status_change(offset_s: float) -> str | None:
@@ -217,7 +217,7 @@ def test_status_changes_are_logged_once() -> None:
     assert poll_status_change(0.1) is None
 
 
-# What follows, with real masters
+# Effect on leadership, with real masters
 
 
 def others(net: Network, id: str) -> list[str]:
@@ -236,7 +236,7 @@ def status(net: Network, id: str) -> ClockStatus:
 
 @pytest.mark.parametrize("step_s", [10.0, -10.0])
 def test_a_leader_whose_clock_steps_transfers_leadership(tmp_path: Path, step_s: float) -> None:
-    """Shows that a leader whose clock steps by 10 s is followed within 2 s by another one, and nothing is lost."""
+    """A leader whose clock steps by 10 s is replaced within 2 s, and no command is lost."""
     with network(tmp_path) as net:
         old = net.elect()
         net.commit(old, "before")
@@ -252,7 +252,7 @@ def test_a_leader_whose_clock_steps_transfers_leadership(tmp_path: Path, step_s:
 
 @pytest.mark.parametrize("turns", range(3))
 def test_no_entry_gets_the_time_of_a_clock_that_stepped(tmp_path: Path, turns: int) -> None:
-    """Shows that commands that come at the step, at any place between two looks at the clock, wait for a better one."""
+    """Commands proposed right after a step, at any point between two clock checks, never get the stepped time."""
     with network(tmp_path) as net:
         old = net.elect()
         net.commit(old, "before")
@@ -267,7 +267,7 @@ def test_no_entry_gets_the_time_of_a_clock_that_stepped(tmp_path: Path, turns: i
 
 
 def test_all_masters_know_all_clocks(tmp_path: Path) -> None:
-    """Shows that followers, which do not speak with each other, know each other's clocks, and the bad one its own."""
+    """Followers learn each other's clocks without talking directly, and the skewed one detects its own skew."""
     with network(tmp_path) as net:
         bad = others(net, net.elect())[0]
         net.clocks[bad].step_wall(0.8)
@@ -281,7 +281,7 @@ def test_all_masters_know_all_clocks(tmp_path: Path) -> None:
 
 
 def test_a_bad_clock_does_not_lead_from_the_start(tmp_path: Path) -> None:
-    """Shows that of masters that all start, one whose clock is far off waits for all clocks and is not elected."""
+    """When all masters start together, one whose clock is far off waits for all samples and is not elected."""
     for seed in range(20):
         directory = tmp_path / str(seed)
         directory.mkdir()
@@ -294,7 +294,7 @@ def test_a_bad_clock_does_not_lead_from_the_start(tmp_path: Path) -> None:
 
 
 def test_a_candidate_waits_for_all_clocks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Shows that a majority is not enough while a connected master's clock is unknown: it may be the one that tells."""
+    """A candidate waits for the clock of every connected master, since the missing one may reveal its skew."""
     with network(tmp_path) as net:
         net.clocks["m2"].step_wall(-10.0)
         turn_for(net, 0.3)
@@ -322,7 +322,7 @@ def test_a_candidate_waits_for_all_clocks(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 def test_when_the_leader_dies_the_good_clock_takes_over(tmp_path: Path) -> None:
-    """Shows that of two followers the one with the bad clock does not stand, though it alone asks at first."""
+    """Of two followers, the one with the skewed clock does not campaign, even if it requests pre-votes first."""
     for seed in range(10):
         directory = tmp_path / str(seed)
         directory.mkdir()
@@ -337,7 +337,7 @@ def test_when_the_leader_dies_the_good_clock_takes_over(tmp_path: Path) -> None:
 
 
 def test_two_masters_with_two_times_still_have_a_leader(tmp_path: Path) -> None:
-    """Shows that of two neither refuses, and that both say that they differ."""
+    """With two masters, both report the skew and neither refuses to lead."""
     with network(tmp_path, ids=("m1", "m2")) as net:
         net.clocks["m2"].step_wall(3_600.0)
         net.commit(net.elect(), "on")
@@ -349,8 +349,7 @@ def test_two_masters_with_two_times_still_have_a_leader(tmp_path: Path) -> None:
 
 
 def test_a_bad_clock_with_the_only_whole_log_leads_in_the_end(tmp_path: Path) -> None:
-    """Shows that an entry is worth more than a clock: who alone has it leads after REFUSAL_TIMEOUTS, and then hands
-    over."""
+    """A skewed master with the only complete log leads after REFUSAL_TIMEOUTS, then hands off."""
     ids = ("m1", "m2", "m3", "m4", "m5")
     with network(tmp_path, ids=ids) as net:
         old = net.elect()
@@ -373,13 +372,13 @@ def test_a_bad_clock_with_the_only_whole_log_leads_in_the_end(tmp_path: Path) ->
 
 
 def test_without_a_good_follower_the_leader_goes_on(tmp_path: Path) -> None:
-    """Shows that a leader that refuses and finds nobody to take over still commits, and hands over once it can."""
+    """A leader with a skewed clock and no eligible successor still commits, and hands off once it can."""
     with network(tmp_path) as net:
         old = net.elect()
         bad, good = others(net, old)
         net.clocks[bad].step_wall(-20.0)
         turn_for(net, 1.0)
-        # Of three times the middle one is that of `good`, which cannot be reached.
+        # The median of the three clocks is that of `good`, which is unreachable.
         net.cut(old, good)
         net.clocks[old].step_wall(20.0)
         net.commit(old, "on")
@@ -389,7 +388,7 @@ def test_without_a_good_follower_the_leader_goes_on(tmp_path: Path) -> None:
 
 
 def test_a_transfer_to_nobody_in_particular_avoids_bad_clocks(tmp_path: Path) -> None:
-    """Shows that a leader that leaves prefers a follower with a good clock, and knows which one not to ask."""
+    """A transfer without a target skips the follower whose clock is skewed."""
     with network(tmp_path) as net:
         old = net.elect()
         bad = others(net, old)[1]  # The one that PySyncObj would choose.

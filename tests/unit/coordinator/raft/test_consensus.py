@@ -1,4 +1,4 @@
-"""The rules that PySyncObj is held to, on a network and a clock of the test."""
+"""The Raft rules enforced on top of PySyncObj, on a simulated network and clock."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ from tests.support.raft_network import Network, network
 
 
 def followers(net: Network, leader: str) -> list[str]:
-    """The others, sorted."""
+    """Return the ids of all masters except the leader, sorted."""
     return [id for id in net.ids if id != leader]
 
 
 def converge(net: Network) -> None:
-    """Turns until every master has applied the same."""
+    """Run until every master has applied the same entries."""
     net.run(lambda: len({(master.applied_index, master.commit_index) for master in net.masters.values()}) == 1)
     assert len({master.state for master in net.masters.values()}) == 1
 
 
 def last_message(net: Network, from_id: str, to_id: str) -> Message:
-    """The newest message on its way from one master to another."""
+    """Return the newest message queued from one master to another."""
     message = to_message(parse(net.queue(from_id, to_id)[-1][4:]))
     assert message is not None
     return message
@@ -72,7 +72,7 @@ def test_a_commit_needs_no_heartbeat(tmp_path: Path) -> None:
 
 
 def test_a_commit_is_sent_with_the_next_append(tmp_path: Path) -> None:
-    """Shows that a command through the leader costs a follower one message, and that the news is not long in coming."""
+    """A command costs one message per follower; its commit follows with the next append or after a short delay."""
     with network(tmp_path) as net:
         leader = net.elect()
         converge(net)
@@ -107,7 +107,7 @@ def test_commands_of_one_turn_are_one_append(tmp_path: Path) -> None:
 
 
 def test_leader_readiness_waits_for_older_terms(tmp_path: Path) -> None:
-    """A new leader does not say that it leads before it has applied what its predecessors committed."""
+    """A new leader reports leadership only after applying what its predecessors committed."""
     with network(tmp_path) as net:
         old = net.elect()
         for number in range(10):
@@ -143,7 +143,7 @@ def test_refused_append_resumes_at_the_commit_index(tmp_path: Path) -> None:
 
 
 def test_overwritten_commands_are_definitely_not_applied(tmp_path: Path) -> None:
-    """A deposed leader tells DISCARDED for a command whose place another one took."""
+    """A deposed leader reports DISCARDED for a command whose entry was overwritten."""
     with network(tmp_path) as net:
         old = net.elect()
         left, right = followers(net, old)
@@ -163,7 +163,7 @@ def test_overwritten_commands_are_definitely_not_applied(tmp_path: Path) -> None
 
 
 def test_command_without_link_to_the_leader_is_definitely_not_applied(tmp_path: Path) -> None:
-    """A follower that still believes in a leader it cannot reach says at once that nothing was sent."""
+    """A follower that is disconnected from its leader reports at once that the command was not sent."""
     with network(tmp_path) as net:
         leader = net.elect()
         asked = followers(net, leader)[0]
@@ -174,7 +174,7 @@ def test_command_without_link_to_the_leader_is_definitely_not_applied(tmp_path: 
 
 
 def test_command_whose_answer_is_lost_may_be_applied(tmp_path: Path) -> None:
-    """A follower that loses the leader after it forwarded says that the outcome is unknown."""
+    """A follower that loses the leader after forwarding a command reports an unknown outcome."""
     with network(tmp_path) as net:
         leader = net.elect()
         asked = followers(net, leader)[0]
@@ -185,7 +185,7 @@ def test_command_whose_answer_is_lost_may_be_applied(tmp_path: Path) -> None:
 
 
 def test_stale_acknowledgement_does_not_count(tmp_path: Path) -> None:
-    """An answer of an older term is dropped; the bare library would take it as proof of what the follower has now."""
+    """An ack from an older term is dropped; unmodified PySyncObj would count it as the follower's current position."""
     with network(tmp_path) as net:
         leader = net.elect()
         master = net.masters[leader]
@@ -207,7 +207,7 @@ def test_stale_acknowledgement_does_not_count(tmp_path: Path) -> None:
 
 
 def test_acknowledgement_beyond_the_log_is_a_violation(tmp_path: Path) -> None:
-    """A peer that acknowledges what was never sent is cut off; it could commit anything."""
+    """A peer that acknowledges entries never sent is disconnected, since it could commit anything."""
     with network(tmp_path) as net:
         master = net.masters[net.elect()]
         answer = {"type": "next_node_idx", "next_node_idx": 10**9, "reset": False, "success": True, "sent_at_us": 0}
@@ -241,7 +241,7 @@ def test_only_commands_are_taken_from_peers(tmp_path: Path, kind: bytes) -> None
 
 
 def test_commit_index_covers_only_what_an_append_showed(tmp_path: Path) -> None:
-    """Entries behind an append may differ from the leader's, so its commit index must not reach them."""
+    """Entries after an append may differ from the leader's, so the leader's commit index must not cover them."""
     with network(tmp_path) as net:
         leader = net.elect()
         converge(net)
@@ -263,7 +263,7 @@ def test_commit_index_covers_only_what_an_append_showed(tmp_path: Path) -> None:
 
 
 def test_leader_that_contradicts_committed_entries_stops_the_follower(tmp_path: Path) -> None:
-    """Two masters that committed different entries is lost data: nobody may go on quietly."""
+    """Conflicting committed entries mean data loss, so the follower must stop."""
     with network(tmp_path) as net:
         leader = net.elect()
         net.commit(leader, "kept")
@@ -284,7 +284,7 @@ def test_leader_that_contradicts_committed_entries_stops_the_follower(tmp_path: 
 
 
 def test_machine_that_raises_stops_the_master(tmp_path: Path) -> None:
-    """An exception in the machine is not retried for ever; it ends the master with the entry named."""
+    """An exception in the state machine is not retried; it stops the master and names the entry."""
     with network(tmp_path) as net:
         leader = net.elect()
         net.propose(leader, POISON)
@@ -293,7 +293,7 @@ def test_machine_that_raises_stops_the_master(tmp_path: Path) -> None:
 
 
 def test_far_behind_follower_gets_the_snapshot(tmp_path: Path) -> None:
-    """Logs are cut after a snapshot; who was away catches up through it, and sees one transition for all."""
+    """After log compaction, a lagging follower catches up from the snapshot and sees it as one transition."""
     settings = RaftSettings(snapshot_entries=20)
     with network(tmp_path, settings=settings) as net:
         leader = net.elect()
@@ -313,7 +313,7 @@ def test_far_behind_follower_gets_the_snapshot(tmp_path: Path) -> None:
 
 
 def test_everything_survives_a_restart_of_all(tmp_path: Path) -> None:
-    """All masters are killed at once, between snapshots and after: each acknowledged command is there again."""
+    """Every acknowledged command survives killing all masters at once, before or after a snapshot."""
     settings = RaftSettings(snapshot_entries=20)
     with network(tmp_path, settings=settings) as net:
         for round_number in range(4):
@@ -331,7 +331,7 @@ def test_everything_survives_a_restart_of_all(tmp_path: Path) -> None:
 
 
 def test_a_lower_limit_stops_nobody_over_larger_commands_in_the_log(tmp_path: Path) -> None:
-    """Shows that masters start with a smaller `command_bytes_max`, and take what one with the larger one appends."""
+    """Masters restart with a smaller `command_bytes_max` and still accept larger entries from the leader."""
     with network(tmp_path) as net:
         large = "x" * 5_000
         net.commit(net.elect(), large)
@@ -354,7 +354,7 @@ def test_single_master_commits_alone(tmp_path: Path) -> None:
 
 
 def test_log_without_its_snapshot_refuses_to_start(tmp_path: Path) -> None:
-    """Journal and snapshot are one unit: the rest of a log alone is not a state."""
+    """A compacted log is not enough to rebuild the state without its snapshot."""
     with network(tmp_path) as net:
         net.stop("m1")
         for path in (tmp_path / "m1").glob("journal-*.log"):
@@ -366,7 +366,7 @@ def test_log_without_its_snapshot_refuses_to_start(tmp_path: Path) -> None:
 
 
 def test_messages_after_close_are_ignored(tmp_path: Path) -> None:
-    """Shows that an append that arrives while a stopped master closes its connections touches no closed file."""
+    """An append that arrives while a stopped master closes its connections touches no closed file."""
     with network(tmp_path) as net:
         leader = net.elect()
         follower = next(id for id in net.ids if id != leader)
@@ -382,7 +382,7 @@ def test_messages_after_close_are_ignored(tmp_path: Path) -> None:
 
 
 def test_an_answer_to_a_command_of_an_earlier_process_acknowledges_nothing(tmp_path: Path) -> None:
-    """Shows that a follower that was killed with a command on its way does not take its answer for a later one's."""
+    """A restarted follower does not mistake the reply to a command of its previous process for a later command's."""
     with network(tmp_path) as net:
         leader = net.elect()
         follower = next(id for id in net.ids if id != leader)
@@ -415,7 +415,7 @@ def test_an_answer_to_a_command_of_an_earlier_process_acknowledges_nothing(tmp_p
 
 
 def test_a_deposed_leader_that_leads_again_commits_as_fast_as_before(tmp_path: Path) -> None:
-    """Shows that appends which nobody answered in its earlier term are not waited for in the later one."""
+    """Unacknowledged appends from a leader's earlier term do not delay commits in its new term."""
     with network(tmp_path) as net:
         leader = net.elect()
         others = [id for id in net.ids if id != leader]

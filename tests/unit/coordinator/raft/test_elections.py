@@ -1,4 +1,4 @@
-"""Pre-votes, steady voters, the leader's lease, and what is on disk before it is acknowledged, in virtual time."""
+"""Pre-votes, leader stickiness, the leader lease, and syncing before acknowledging, in virtual time."""
 
 from __future__ import annotations
 
@@ -33,21 +33,21 @@ def bring_back(net: Network, id: str) -> None:
 
 
 def turn_for(net: Network, seconds: float) -> None:
-    """Lets virtual time pass."""
+    """Advance virtual time."""
     end_s = net.now_s + seconds
     while net.now_s < end_s:
         net.turn()
 
 
 def elect_and_be_heard(net: Network) -> str:
-    """The leader, which all others have heard a moment ago: they know that its first entry is committed."""
+    """Elect a leader, wait until all followers know that its first entry is committed, and return it."""
     leader = net.elect()
     net.run(lambda: {master.commit_index for master in net.masters.values()} == {net.masters[leader].commit_index})
     return leader
 
 
 def test_a_master_that_was_cut_off_deposes_nobody(tmp_path: Path) -> None:
-    """Shows that a follower comes back from a partition with the term it left with, and the leader stays."""
+    """A follower comes back from a partition with the term it left with, and the leader stays."""
     with network(tmp_path) as net:
         leader = net.elect()
         away = others(net, leader)[0]
@@ -62,19 +62,19 @@ def test_a_master_that_was_cut_off_deposes_nobody(tmp_path: Path) -> None:
 
 
 def test_without_pre_vote_a_rejoining_master_deposes_the_leader(tmp_path: Path) -> None:
-    """Shows what the protection is for: with it switched off the same partition costs the leader its place."""
+    """With the protection disabled, a partitioned follower deposes the leader."""
     with network(tmp_path, protections=Protections(leader_stickiness=False)) as net:
         leader = net.elect()
         away = others(net, leader)[0]
         term = net.masters[leader].term
-        # One of two links stays, so that PySyncObj stands for election again and again.
+        # Keep one of the two links, so that PySyncObj campaigns repeatedly.
         net.cut(leader, away)
         turn_for(net, 5.0)
         assert max(master.term for master in net.masters.values()) > term
 
 
 def test_a_partly_partitioned_follower_does_not_depose_the_leader(tmp_path: Path) -> None:
-    """Shows that a follower that reaches another follower but not the leader gets no vote, however long it asks."""
+    """A follower that reaches another follower but not the leader gets no vote, however long it asks."""
     with network(tmp_path) as net:
         leader = net.elect()
         term = net.masters[leader].term
@@ -86,7 +86,7 @@ def test_a_partly_partitioned_follower_does_not_depose_the_leader(tmp_path: Path
 
 @pytest.mark.parametrize("ids", [("m1", "m2", "m3"), ("m1", "m2", "m3", "m4", "m5")])
 def test_simultaneous_pre_votes_elect_one_leader(tmp_path: Path, ids: tuple[str, ...]) -> None:
-    """Shows that the followers of a lost leader whose timeouts end together need one election, not another timeout."""
+    """Followers whose election timeouts expire together elect a leader in one round."""
     with network(tmp_path, ids) as net:
         leader = elect_and_be_heard(net)
         term = net.masters[leader].term
@@ -101,7 +101,7 @@ def test_simultaneous_pre_votes_elect_one_leader(tmp_path: Path, ids: tuple[str,
 
 
 def test_granting_a_pre_vote_delays_campaigning(tmp_path: Path) -> None:
-    """Shows that a voter whose own timeout ends with the candidate's question does not stand in the same term."""
+    """A voter whose timeout expires as it receives a pre-vote request does not campaign in the same term."""
     with network(tmp_path) as net:
         leader = elect_and_be_heard(net)
         term = net.masters[leader].term
@@ -120,7 +120,7 @@ def test_granting_a_pre_vote_delays_campaigning(tmp_path: Path) -> None:
 
 
 def test_a_voter_with_an_active_leader_ignores_candidates(tmp_path: Path) -> None:
-    """Shows that a request for a vote in a later term changes neither term nor leader while a leader is heard."""
+    """A vote request for a later term changes neither term nor leader while the leader is active."""
     with network(tmp_path) as net:
         leader = net.elect()
         voter, candidate = others(net, leader)
@@ -134,7 +134,7 @@ def test_a_voter_with_an_active_leader_ignores_candidates(tmp_path: Path) -> Non
 
 
 def test_a_voter_that_has_just_started_waits(tmp_path: Path) -> None:
-    """Shows that a voter does not vote while a leader that it heard before its restart may still have a lease."""
+    """A restarted voter does not vote while the leader from before its restart may still hold a lease."""
     with network(tmp_path) as net:
         leader = net.elect()
         voter, candidate = others(net, leader)
@@ -147,7 +147,7 @@ def test_a_voter_that_has_just_started_waits(tmp_path: Path) -> None:
 
 
 def test_a_later_term_of_a_follower_makes_the_leader_campaign_again(tmp_path: Path) -> None:
-    """Shows that a follower with a later term, which the leader could never command, is in again after an election."""
+    """A follower with a later term, which would reject the leader forever, rejoins after an election."""
     with network(tmp_path) as net:
         leader = net.elect()
         odd = others(net, leader)[0]
@@ -158,7 +158,7 @@ def test_a_later_term_of_a_follower_makes_the_leader_campaign_again(tmp_path: Pa
 
 
 def test_the_lease_counts_from_the_sending(tmp_path: Path) -> None:
-    """Shows that a leader that hears nobody has no lease when the lease's time has passed since its last sending."""
+    """A partitioned leader loses its lease one lease duration after sending its last acknowledged append."""
     with network(tmp_path) as net:
         leader = net.elect()
         turn_for(net, 0.5)
@@ -170,7 +170,7 @@ def test_the_lease_counts_from_the_sending(tmp_path: Path) -> None:
 
 
 def test_an_answer_that_comes_late_gives_no_lease(tmp_path: Path) -> None:
-    """Shows that an answer which lay in the network for seconds counts from its append, and not from its arrival."""
+    """An ack that was delayed for seconds counts from when the append was sent, not from its arrival."""
     for protections, expected in ((Protections(), False), (Protections(lease_from_send_time=False), True)):
         directory = tmp_path / str(expected)
         directory.mkdir()
@@ -187,7 +187,7 @@ def test_an_answer_that_comes_late_gives_no_lease(tmp_path: Path) -> None:
 
 
 def test_a_refused_append_gives_no_lease(tmp_path: Path) -> None:
-    """Shows that the answer to an append of an older term, which the voter did not hear, names no time of sending."""
+    """The reply to a rejected append from an older term carries no send time."""
     with network(tmp_path) as net:
         leader = net.elect()
         voter = others(net, leader)[0]
@@ -203,7 +203,7 @@ def test_a_refused_append_gives_no_lease(tmp_path: Path) -> None:
 
 
 def test_a_new_leader_is_elected_only_after_the_old_ones_lease(tmp_path: Path) -> None:
-    """Shows over many seeds that the lease of a cut-off leader has run out before another one leads."""
+    """For every seed, a partitioned leader's lease expires before another master leads."""
     for seed in range(30):
         directory = tmp_path / str(seed)
         directory.mkdir()
@@ -219,7 +219,7 @@ def test_a_new_leader_is_elected_only_after_the_old_ones_lease(tmp_path: Path) -
 
 @pytest.mark.parametrize("seed", range(10))
 def test_a_lease_goes_by_the_shortest_election_timeout(tmp_path: Path, seed: int) -> None:
-    """Shows that a leader that was restarted with longer timeouts counts on those that the others still have."""
+    """A leader restarted with longer election timeouts bases its lease on the shorter ones of its peers."""
     with network(tmp_path, seed=seed) as net:
         first = net.elect()
         net.stop(first)
@@ -237,14 +237,14 @@ def test_a_lease_goes_by_the_shortest_election_timeout(tmp_path: Path, seed: int
 
 
 def test_a_single_master_always_has_its_lease(tmp_path: Path) -> None:
-    """Shows that a cluster of one needs nobody's answer."""
+    """A single-node cluster needs no acks for its lease."""
     with network(tmp_path, ids=("m1",)) as net:
         assert net.masters[net.elect()].has_lease
         net.commit("m1", "alone")
 
 
 def test_a_transfer_needs_no_timeout_and_ends_the_lease(tmp_path: Path) -> None:
-    """Shows that the asked follower leads at once although all hear the old leader, which drops its lease first."""
+    """The transfer target is elected at once despite the active leader, which drops its lease first."""
     with network(tmp_path) as net:
         old = net.elect()
         net.commit(old, "before")
@@ -257,7 +257,7 @@ def test_a_transfer_needs_no_timeout_and_ends_the_lease(tmp_path: Path) -> None:
 
 
 def test_voting_for_another_master_cancels_a_pending_transfer(tmp_path: Path) -> None:
-    """Shows that a request to take over ends with its term, also where the next thing that comes is another's."""
+    """A transfer request expires with its term, even if the next message comes from another candidate."""
     with network(tmp_path) as net:
         old = net.elect()
         turn_for(net, 0.5)
@@ -274,7 +274,7 @@ def test_voting_for_another_master_cancels_a_pending_transfer(tmp_path: Path) ->
 
 
 def test_nothing_is_appended_while_a_transfer_is_in_flight(tmp_path: Path) -> None:
-    """Commands that come in after the target was asked wait, so it lacks nothing, wins, and they are applied there."""
+    """Commands proposed during a transfer are held back, so the target has the whole log and wins."""
     with network(tmp_path) as net:
         old = net.elect()
         target = others(net, old)[0]
@@ -285,7 +285,7 @@ def test_nothing_is_appended_while_a_transfer_is_in_flight(tmp_path: Path) -> No
         net.masters[old].step()
         assert net.masters[old]._last_index == last >= index
         net.run(lambda: net.masters[target].is_ready_leader and all(outcomes))
-        # Definitely not applied, so whoever proposed them does so again, at the new leader.
+        # MISSING_LEADER means definitely not applied, so the caller retries at the new leader.
         assert {reason for outcome in outcomes for _, reason in outcome} <= {
             FAIL_REASON.MISSING_LEADER,
             FAIL_REASON.SUCCESS,
@@ -293,7 +293,7 @@ def test_nothing_is_appended_while_a_transfer_is_in_flight(tmp_path: Path) -> No
 
 
 def test_a_transfer_that_fails_costs_an_election_and_not_the_lease(tmp_path: Path) -> None:
-    """Shows that a leader whose successor never came leads again in a new term, with a lease."""
+    """If the transfer target never campaigns, a leader with a lease is elected in a new term."""
     with network(tmp_path) as net:
         old = net.elect()
         turn_for(net, 0.5)
@@ -308,7 +308,7 @@ def test_a_transfer_that_fails_costs_an_election_and_not_the_lease(tmp_path: Pat
 
 
 def test_nothing_is_acknowledged_before_it_is_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Shows that followers answer, and the leader commits, only after a sync that came after the write."""
+    """Followers answer, and the leader commits, only after a sync that came after the write."""
     with network(tmp_path) as net:
         leader = net.elect()
         turn_for(net, 0.3)
@@ -335,7 +335,7 @@ def test_nothing_is_acknowledged_before_it_is_synced(tmp_path: Path, monkeypatch
 
 
 def test_one_sync_serves_all_that_came_in_together(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Shows group commit: a hundred commands of one turn cost the leader one sync."""
+    """Group commit: a hundred commands in one turn cost the leader one sync."""
     with network(tmp_path) as net:
         leader = net.elect()
         turn_for(net, 0.3)
@@ -349,7 +349,7 @@ def test_one_sync_serves_all_that_came_in_together(tmp_path: Path, monkeypatch: 
 
 
 def test_a_disk_that_fails_stops_the_master(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Shows that an error of the sync comes out of the step with nothing acknowledged; RaftNode stops on it."""
+    """A sync error propagates from the step and nothing is acknowledged; RaftNode then stops."""
     with network(tmp_path) as net:
         leader = net.elect()
         outcome = net.propose(leader, "lost")
@@ -366,7 +366,7 @@ def test_a_disk_that_fails_stops_the_master(tmp_path: Path, monkeypatch: pytest.
 
 
 def test_a_master_that_is_cut_off_names_no_leader(tmp_path: Path) -> None:
-    """Shows that nobody is sent to a leader that this master cannot reach: PySyncObj alone would name it for ever."""
+    """A master does not report a leader that it cannot reach; unmodified PySyncObj would do so forever."""
     with network(tmp_path) as net:
         leader = net.elect()
         away = others(net, leader)[0]

@@ -1,4 +1,4 @@
-"""The seam to PySyncObj: its private names are where engine.py expects them, and nowhere else in our code."""
+"""PySyncObj's private names exist where engine.py expects them, and no other module uses them."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ PRIVATE = re.compile(r"_SyncObj(__\w+)")
 
 
 def test_version_is_the_one_that_was_read() -> None:
-    """Another version must be read again before it is trusted."""
+    """A new version must be reviewed before it is used."""
     assert importlib.metadata.version("pysyncobj") == "0.3.17"
 
 
 @pytest.mark.parametrize("name", sorted(set(PRIVATE.findall(inspect.getsource(engine)))))
 def test_private_name_exists(name: str) -> None:
-    """Each private name that engine.py overrides or reads stands in PySyncObj's source."""
+    """Each private name that engine.py overrides or reads appears in PySyncObj's source."""
     assert re.search(rf"\bself\.{name}\b", inspect.getsource(pysyncobj.syncobj))
 
 
@@ -35,12 +35,12 @@ def test_addresses_can_still_be_read() -> None:
 
 
 def test_only_the_engine_knows_private_names() -> None:
-    """Whoever raises the version has one file to compare."""
+    """An upgrade of PySyncObj requires reviewing only one file."""
     used = re.compile(rf"{PRIVATE.pattern}|engine\._[a-z]")
     users = {path.name for path in PACKAGE.rglob("*.py") if used.search(path.read_text(encoding="utf-8"))}
     assert users == {"engine.py"}
 
 
 def test_nothing_of_ours_unpickles() -> None:
-    """What comes from a disk or a peer is never handed to pickle."""
+    """Data from a disk or a peer is never passed to pickle."""
     assert not [path.name for path in PACKAGE.rglob("*.py") if re.search(r"\bpickle\.|import pickle", path.read_text())]

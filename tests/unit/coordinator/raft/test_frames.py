@@ -52,19 +52,19 @@ MESSAGES: list[Message] = [
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: str(message["type"]))
 def test_message_survives_the_wire(message: Message) -> None:
-    """Each of PySyncObj's messages comes out as it went in."""
+    """Each PySyncObj message type round-trips unchanged."""
     assert to_message(parse(pack(to_frame(message))[4:])) == message
 
 
 def test_pickled_parts_are_not_sent() -> None:
-    """The message whose receiver would unpickle bytes has no frame."""
+    """A message that the receiver would unpickle cannot be encoded."""
     message = MESSAGES[0] | {"transmission": "start", "data": b""}
     with pytest.raises(ValueError, match="pickles"):
         to_frame(message)
 
 
 def test_unknown_message_is_not_sent() -> None:
-    """A message type that PySyncObj may grow is refused rather than guessed at."""
+    """An unknown PySyncObj message type is rejected."""
     with pytest.raises(ValueError, match="surprise"):
         to_frame({"type": "surprise"})
 
@@ -92,12 +92,12 @@ def test_splitter_refuses_a_length_above_the_limit() -> None:
 
 @pytest.mark.parametrize("body", [b"\xff\xff\xff", b"\x0a\x80", b"GET / HTTP/1.1\r\n"])
 def test_a_malformed_frame_is_rejected(body: bytes) -> None:
-    """Bytes that are no PeerFrame are a violation, never another exception."""
+    """Bytes that are not a PeerFrame raise ProtocolViolation and no other exception."""
     with pytest.raises(ProtocolViolation):
         parse(body)
 
 
 def test_second_hello_is_a_violation() -> None:
-    """A hello has no meaning once a conversation is under way."""
+    """A hello is invalid on an established connection."""
     with pytest.raises(ProtocolViolation, match="hello"):
         to_message(peer_pb2.PeerFrame(hello=peer_pb2.PeerHello()))

@@ -15,18 +15,18 @@ OWNER = "test/m1"
 
 
 def open_journal(directory: Path, segment_bytes_max: int = 200) -> Journal:
-    """Small segments, so that a few entries fill several."""
+    """Open a journal with small segments, so that a few entries fill several."""
     return Journal(directory, OWNER, segment_bytes_max)
 
 
 def entries(first: int, last: int, term: int = 1) -> Iterator[Entry]:
-    """Entries that can be told apart."""
+    """Yield distinguishable entries."""
     for index in range(first, last + 1):
         yield b"\x00command %d of term %d" % (index, term), index, term
 
 
 def fill(directory: Path, last: int, term: int = 1) -> list[Path]:
-    """Writes entries 1 to `last` and returns the segments."""
+    """Write entries 1 to `last` and return the segments."""
     with closing(open_journal(directory)) as journal:
         for entry in entries(1, last, term):
             journal.add(*entry)
@@ -34,7 +34,7 @@ def fill(directory: Path, last: int, term: int = 1) -> list[Path]:
 
 
 def test_entries_survive_reopening(tmp_path: Path) -> None:
-    """What was added is there again, over several segments, and more can be added."""
+    """Entries in several segments are read back after reopening, and more can be appended."""
     assert len(fill(tmp_path, 50)) > 3
     with closing(open_journal(tmp_path)) as journal:
         assert journal[:] == list(entries(1, 50))
@@ -45,7 +45,7 @@ def test_entries_survive_reopening(tmp_path: Path) -> None:
 
 
 def test_overlap_without_conflict_keeps_the_log(tmp_path: Path) -> None:
-    """Entries that are there already are left alone, and what follows them too (the bare library cuts)."""
+    """Re-adding existing entries keeps them and all later ones; unmodified PySyncObj truncates."""
     fill(tmp_path, 20)
     with closing(open_journal(tmp_path)) as journal:
         journal.deleteEntriesFrom(5)
@@ -55,7 +55,7 @@ def test_overlap_without_conflict_keeps_the_log(tmp_path: Path) -> None:
 
 
 def test_conflict_truncates_the_log_on_disk(tmp_path: Path) -> None:
-    """An entry of another term replaces the one there and all behind it, across segments."""
+    """An entry with a different term replaces the existing one and all later ones, across segments."""
     fill(tmp_path, 50)
     with closing(open_journal(tmp_path)) as journal:
         journal.add(*next(entries(8, 8, term=2)))
@@ -73,7 +73,7 @@ def test_gap_is_refused(tmp_path: Path) -> None:
 
 
 def test_compaction_drops_whole_segments_and_rewrites_none(tmp_path: Path) -> None:
-    """After a snapshot the old segments go; those that stay keep their bytes."""
+    """Compaction deletes old segments and leaves the others unchanged."""
     before = {path: path.read_bytes() for path in fill(tmp_path, 50)}
     with closing(open_journal(tmp_path)) as journal:
         journal.deleteEntriesTo(30)
@@ -84,7 +84,7 @@ def test_compaction_drops_whole_segments_and_rewrites_none(tmp_path: Path) -> No
 
 
 def test_align_keeps_what_follows_the_snapshot(tmp_path: Path) -> None:
-    """A kill between snapshot and cut loses nothing of the log (the bare library clears it)."""
+    """A kill between snapshot and compaction loses no entries; unmodified PySyncObj clears the log."""
     fill(tmp_path, 50)
     before, last = entries(29, 30)
     with closing(open_journal(tmp_path)) as journal:
@@ -93,7 +93,7 @@ def test_align_keeps_what_follows_the_snapshot(tmp_path: Path) -> None:
 
 
 def test_align_replaces_a_log_that_contradicts(tmp_path: Path) -> None:
-    """A log without the snapshot's entry is not what was committed."""
+    """A log that lacks the snapshot's last entry is replaced."""
     fill(tmp_path, 10)
     before, last = entries(29, 30, term=4)
     with closing(open_journal(tmp_path)) as journal:
@@ -104,7 +104,7 @@ def test_align_replaces_a_log_that_contradicts(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("cut", range(1, 40, 3))
 def test_torn_tail_is_dropped(tmp_path: Path, cut: int) -> None:
-    """A record that was being written when the process died goes; all before it stays."""
+    """A partially written last record is dropped, and earlier records are kept."""
     segment = fill(tmp_path, 5)[-1]
     content = segment.read_bytes()
     segment.write_bytes(content[:-cut])
@@ -115,7 +115,7 @@ def test_torn_tail_is_dropped(tmp_path: Path, cut: int) -> None:
 
 
 def test_corruption_in_the_middle_refuses_to_start(tmp_path: Path) -> None:
-    """Any flipped byte before the last record is named with its file, and nothing is cut."""
+    """A flipped byte before the last record raises an error that names the file; the log is not truncated."""
     segment = fill(tmp_path, 5)[0]
     content = segment.read_bytes()
     last_record = content.rindex(b"\x00command 5") - 24

@@ -30,7 +30,7 @@ BIG = 3 << 20
 
 
 def loops() -> list[Any]:
-    """Every kind of event loop that a daemon may run on here."""
+    """Return each event loop implementation that a daemon may use here."""
     found: list[Any] = [pytest.param(asyncio.new_event_loop, id="asyncio")]
     with contextlib.suppress(ImportError):
         import uvloop
@@ -40,7 +40,7 @@ def loops() -> list[Any]:
 
 
 def party(directory: Path, identifier: str, role: Role = Role.MASTER, **changes: Any) -> Credentials:
-    """Credentials of the authority in a directory, which is made when it is not there."""
+    """Issue credentials from the CA in `directory`, creating the CA if needed."""
     if not directory.exists():
         create_ca(directory, CLUSTER, NOW - datetime.timedelta(days=30))
     identity = Identity(CLUSTER, role, identifier)
@@ -72,11 +72,11 @@ class Pair:
 
     @property
     def is_connected(self) -> bool:
-        """True when both have the other's hello."""
+        """Return whether each side has received the other's hello."""
         return self.first.connected_ids == ("m2",) and self.second.connected_ids == ("m1",)
 
     async def until(self, so: Callable[[], bool]) -> None:
-        """Waits for it."""
+        """Wait until the condition holds."""
         async with asyncio.timeout(WAIT_S):
             while not so():
                 self.changed.clear()
@@ -85,7 +85,7 @@ class Pair:
 
 @contextlib.asynccontextmanager
 async def running(first: Credentials | None, second: Credentials | None) -> AsyncIterator[Pair]:
-    """Both transports, open."""
+    """Yield a pair of open transports."""
     pair = Pair(first, second)
     try:
         for transport in (pair.first, pair.second):
@@ -110,7 +110,7 @@ class Said(logging.Handler):
         self._came.set()
 
     async def wait_for(self, *words: str) -> str:
-        """The first line with all the words; fails with what was said instead."""
+        """Return the first line that contains all the words, or fail with the lines logged."""
         try:
             async with asyncio.timeout(WAIT_S):
                 while True:
@@ -124,14 +124,14 @@ class Said(logging.Handler):
 
 
 def append(size: int) -> Message:
-    """A message with one entry of that size."""
+    """Return an append with one entry of the given size."""
     places = {"term": 1, "commit_index": 0, "prevLogIdx": 1, "prevLogTerm": 1, "sent_at_us": 0}
     return {"type": "append_entries", **places, "entries": [(b"\0" * size, 2, 1)]}
 
 
 @pytest.mark.parametrize("new_loop", loops())
 def test_frames_pass_whole_and_in_order(tmp_path: Path, new_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
-    """Shows that small and large messages of one turn arrive whole, in order, both ways, on both kinds of loop."""
+    """Small and large messages of one turn arrive whole, in order, both ways, on both kinds of loop."""
 
     async def scene() -> None:
         first, second = party(tmp_path / "ca", "m1"), party(tmp_path / "ca", "m2")
@@ -151,7 +151,7 @@ def test_frames_pass_whole_and_in_order(tmp_path: Path, new_loop: Callable[[], a
 
 @pytest.mark.parametrize("new_loop", loops())
 def test_one_turn_is_one_write(tmp_path: Path, new_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
-    """Shows that the messages of one turn go into TLS as one write, so that they share records and packets."""
+    """The messages of one turn go into TLS as one write, so that they share records and packets."""
 
     async def scene() -> None:
         async with running(party(tmp_path / "ca", "m1"), party(tmp_path / "ca", "m2")) as pair:
@@ -231,7 +231,7 @@ REFUSALS: list[Any] = [
 
 
 def mixed(place: Path, foreign: Credentials) -> Credentials:
-    """A foreign certificate whose holder accepts ours, so that the refusal has to be ours."""
+    """Return a foreign certificate whose holder trusts our CA, so that our side must be the one to reject."""
     ours = party(place, "m1").files.ca
     return Credentials(foreign.identity, CertificateFiles(ours, foreign.files.certificate, foreign.files.key))
 
@@ -245,7 +245,7 @@ def test_an_impostor_is_rejected_and_logged(
     second: Callable[[Path], Credentials | None],
     words: tuple[str, ...],
 ) -> None:
-    """Shows for every kind of wrong certificate, and none, that no link comes about and the log says why."""
+    """A wrong or missing certificate prevents the connection, and the log says why."""
 
     async def scene() -> None:
         async with heard() as said, running(first(tmp_path / "ca"), second(tmp_path / "ca")) as pair:
@@ -259,7 +259,7 @@ def test_an_impostor_is_rejected_and_logged(
 
 @contextlib.asynccontextmanager
 async def heard() -> AsyncIterator[Said]:
-    """The transport's log, inside a loop."""
+    """Capture the transport's log inside an event loop."""
     log = logging.getLogger("coordinator.raft.transport.peers")
     handler = Said()
     log.addHandler(handler)
@@ -273,7 +273,7 @@ async def heard() -> AsyncIterator[Said]:
 def test_an_invalid_address_does_not_end_the_dialling(
     tmp_path: Path, new_loop: Callable[[], asyncio.AbstractEventLoop]
 ) -> None:
-    """Shows that a typo in a peer's address is a line in the log, and that the right one is dialled after it."""
+    """An invalid peer address is logged, and dialing resumes once it is corrected."""
 
     async def scene() -> None:
         async with running(party(tmp_path / "ca", "m1"), party(tmp_path / "ca", "m2")) as pair, heard() as said:
@@ -291,7 +291,7 @@ def test_an_invalid_address_does_not_end_the_dialling(
 def test_unidentified_clients_in_the_handshake_are_bounded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, new_loop: Callable[[], asyncio.AbstractEventLoop]
 ) -> None:
-    """Shows that connections that never shake hands are few, are cut in time, and keep no peer out for long."""
+    """Connections that never handshake are limited in number, time out, and do not lock peers out."""
     monkeypatch.setattr(transport_module, "UNIDENTIFIED_MAX", 5)
     monkeypatch.setattr(transport_module, "HELLO_S_MAX", 0.3)
 
@@ -320,7 +320,7 @@ def test_unidentified_clients_in_the_handshake_are_bounded(
 
 
 async def connected(port: int) -> socket.socket:
-    """A connection that says nothing."""
+    """Open a connection that sends nothing."""
     silent = socket.socket()
     silent.setblocking(False)
     await asyncio.get_running_loop().sock_connect(silent, ("127.0.0.1", port))
@@ -329,7 +329,7 @@ async def connected(port: int) -> socket.socket:
 
 @pytest.mark.parametrize("new_loop", loops())
 def test_the_send_queue_is_bounded(tmp_path: Path, new_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
-    """Shows that a peer that stopped reading holds appends back at 2 MiB, and is cut off and named beyond 64 MiB."""
+    """A peer that stops reading is congested above 2 MiB, and is disconnected and logged above 64 MiB."""
 
     async def scene() -> None:
         said = Said()
@@ -346,7 +346,7 @@ def test_the_send_queue_is_bounded(tmp_path: Path, new_loop: Callable[[], asynci
                 await asyncio.sleep(0)
                 held.append(sender.queued_bytes["m1"])
                 assert sender.is_congested(node) is (held[-1] > CONGESTED_BYTES)
-            # The one that goes beyond the bound is taken, the next one is not.
+            # The message that crosses the limit is accepted; the next one is not.
             assert SEND_BYTES_MAX < max(held) <= SEND_BYTES_MAX + 2 * BIG
             assert len(unsent) == 1
             assert "m1" in await said.wait_for("closed the connection", "bytes unread")

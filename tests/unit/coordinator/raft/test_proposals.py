@@ -1,4 +1,4 @@
-"""What those hear who proposed a command, or wait for a barrier."""
+"""Outcomes reported to callers that propose a command or wait for a barrier."""
 
 from __future__ import annotations
 
@@ -30,20 +30,20 @@ from tests.support.raft_machine import command
     ],
 )
 def test_each_reason_is_one_error(reason: int, error: type[CoordinatorError]) -> None:
-    """Definite only where PySyncObj's source shows that nothing was or can be applied."""
+    """An error is definite only if PySyncObj's source shows that the command was not and cannot be applied."""
     assert type(error_of(reason)) is error
     assert error_of(reason).DEFINITE is (error is not OutcomeUnknown)
 
 
 async def test_without_a_leader_nothing_is_queued() -> None:
-    """No leader until the deadline is definite: the command never went anywhere."""
+    """Having no leader until the deadline is a definite failure: the command was never sent."""
     proposals = Proposals("m1", RaftSettings(), lambda: None)
     with pytest.raises(NoLeader, match="master m1 cannot reach a leader"):
         await proposals.propose(command("x"), 0.01)
 
 
 async def test_proposal_slots_are_released() -> None:
-    """A proposal that failed or was cancelled frees its place among those in flight."""
+    """A failed or cancelled proposal releases its in-flight slot."""
     proposals = Proposals("m1", RaftSettings(proposals_max=2), lambda: None)
     waiting = [asyncio.create_task(proposals.propose(command("x"), 60.0)) for _ in range(2)]
     await asyncio.sleep(0)
@@ -57,18 +57,18 @@ async def test_proposal_slots_are_released() -> None:
 
 
 class Engine:
-    """Takes commands, and answers none by itself."""
+    """A fake engine that queues commands for the test to answer."""
 
     def __init__(self) -> None:
         self.asked: asyncio.Queue[Callback] = asyncio.Queue()
 
     def propose(self, payload: bytes, callback: Callback, *, is_urgent: bool) -> None:
-        """One more to be answered."""
+        """Queue the callback."""
         self.asked.put_nowait(callback)
 
 
 def proposals() -> tuple[Engine, Proposals]:
-    """Of a master that knows a leader."""
+    """Return a fake engine and the proposals of a master that knows a leader."""
     engine, made = Engine(), Proposals("m1", RaftSettings(), lambda: None)
     made.consensus = cast(Consensus, engine)
     made.leader_known.set()
@@ -76,7 +76,7 @@ def proposals() -> tuple[Engine, Proposals]:
 
 
 async def test_a_barrier_outlives_a_change_of_leader() -> None:
-    """What became of the first one is unknown, which matters for a command, and never for a barrier."""
+    """An unknown outcome fails a command, but a barrier is simply retried."""
     engine, made = proposals()
     waiting = asyncio.create_task(made.barrier())
     (await engine.asked.get())(None, FAIL_REASON.LEADER_CHANGED)
@@ -89,7 +89,7 @@ async def test_a_barrier_outlives_a_change_of_leader() -> None:
 
 
 async def test_a_barrier_ends_with_its_master() -> None:
-    """Who waits for one hears that there is no leader here, and not that something may have been applied."""
+    """A barrier on a stopping master fails with NoLeader, not with an unknown outcome."""
     engine, made = proposals()
     waiting = asyncio.create_task(made.barrier())
     await engine.asked.get()

@@ -1,4 +1,4 @@
-"""Masters that begin with much to apply, or with a snapshot that has decayed."""
+"""Masters that start with a long log to apply or with a corrupt snapshot."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ WRITES = 50
 
 
 async def write(leader: RaftNode) -> None:
-    """Commands that the machine may refuse: they are in the log all the same."""
+    """Propose commands that reach the log even if the state machine refuses them."""
     for number in range(WRITES):
         barrier = command_pb2.Barrier()
         await leader.propose(command_pb2.Command(cause="test", request_id=f"{number}", barrier=barrier))
 
 
 async def test_a_log_is_applied_in_turns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One entry in each step: masters that restart elect a leader all the same, and it shows everything."""
+    """Restarted masters that apply one entry per step still elect a leader with the full state."""
     monkeypatch.setattr(engine, "APPLY_S", 0.0)
     async with cluster(tmp_path) as masters:
         await write(await masters.leader())
@@ -37,7 +37,7 @@ async def test_a_log_is_applied_in_turns(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 async def test_a_corrupt_snapshot_is_written_again_though_nothing_is_new(tmp_path: Path) -> None:
-    """A master with an empty disk gets one from a leader whose file is corrupted, also while nobody writes anything."""
+    """A leader with a corrupt snapshot rewrites it for a master with an empty disk, even without new entries."""
     async with cluster(tmp_path) as masters:
         leader, follower = await masters.leader(), (await masters.followers())[0].self_id
         await write(leader)

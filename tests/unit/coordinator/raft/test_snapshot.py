@@ -19,13 +19,13 @@ from tests.support.raft_machine import MACHINE
 
 
 def snapshot_at(index: int, text: str = "0 0 a\n") -> Snapshot:
-    """A snapshot whose entries and state can be told apart."""
+    """Return a snapshot with distinguishable entries and state."""
     state = State(cluster_id=text, index=index)
     return Snapshot((b"\x00before", index - 1, 2), (b"\x00last", index, 3), state)
 
 
 class LateExecutor(Executor):
-    """Runs what was submitted when the test says so."""
+    """An executor that runs submitted work only on `run()`."""
 
     def __init__(self) -> None:
         self.work: list[tuple[Future[Any], Any]] = []
@@ -36,7 +36,7 @@ class LateExecutor(Executor):
         return future
 
     def run(self) -> None:
-        """Runs it."""
+        """Run all submitted work."""
         for future, call in self.work:
             try:
                 future.set_result(call())
@@ -46,31 +46,31 @@ class LateExecutor(Executor):
 
 
 def make_store(directory: Path, executor: Executor) -> SnapshotStore:
-    """A store over the test machine."""
+    """Return a store for the test state machine."""
     return SnapshotStore(directory, executor, MACHINE.encode, MACHINE.decode)
 
 
 def write(store: SnapshotStore, snapshot: Snapshot) -> None:
-    """Starts to write, as PySyncObj does."""
+    """Start writing a snapshot, as PySyncObj does."""
     store.current_state = lambda: snapshot.state
     store.serialize((None, snapshot.last, snapshot.before, set()), snapshot.index - 1)
 
 
 @pytest.fixture
 def executor() -> Iterator[ThreadPoolExecutor]:
-    """One thread, as in a master."""
+    """Yield a single-threaded executor, as in a master."""
     with ThreadPoolExecutor(1) as pool:
         yield pool
 
 
 def test_file_round_trip() -> None:
-    """What was encoded comes back whole."""
+    """A snapshot round-trips through the file format."""
     snapshot = snapshot_at(9)
     assert decode_file(encode_file(snapshot, MACHINE.encode), "file", MACHINE.decode) == snapshot
 
 
 def test_every_corruption_is_found() -> None:
-    """Each flipped byte and each cut raises CorruptData with the file's name, never anything else."""
+    """Every flipped byte and every truncation raises CorruptData with the file's name."""
     content = encode_file(snapshot_at(9), MACHINE.encode)
     corrupted = [content[:size] for size in range(len(content))]
     corrupted += [content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :] for at in range(len(content))]
@@ -80,7 +80,7 @@ def test_every_corruption_is_found() -> None:
 
 
 def test_entries_must_fit_the_state() -> None:
-    """A state from behind its own log entries is no snapshot, though every checksum is right."""
+    """A state that is ahead of the snapshot's log entries is rejected, even with valid checksums."""
     good = snapshot_at(9)
     wrong = Snapshot(good.before, good.last, State(index=10))
     with pytest.raises(CorruptData, match="do not match"):
@@ -88,7 +88,7 @@ def test_entries_must_fit_the_state() -> None:
 
 
 def test_written_snapshot_is_loaded(tmp_path: Path, executor: ThreadPoolExecutor) -> None:
-    """A snapshot that was written is what the next process finds; the log may go up to its last two entries."""
+    """The next process loads a written snapshot; the log may be compacted up to its last two entries."""
     store = make_store(tmp_path, executor)
     assert store.load() is None
     write(store, snapshot_at(9))
@@ -99,7 +99,7 @@ def test_written_snapshot_is_loaded(tmp_path: Path, executor: ThreadPoolExecutor
 
 
 def send(sender: SnapshotStore, receiver: SnapshotStore) -> int:
-    """Sends a whole snapshot; the number of chunks."""
+    """Send a whole snapshot and return the number of chunks."""
     for number in range(1, 100):
         chunk = sender.getTransmissionData("peer")
         assert chunk is not None
@@ -111,7 +111,7 @@ def send(sender: SnapshotStore, receiver: SnapshotStore) -> int:
 
 
 def receive(store: SnapshotStore, late: LateExecutor, content: bytes) -> Snapshot | None:
-    """Has a store take in a snapshot of one chunk; what it makes of it."""
+    """Deliver a single-chunk snapshot and return what the store accepts."""
     assert not store.setTransmissionData((content, True, True))
     assert store.is_checking
     assert store.take_received() is None
@@ -140,7 +140,7 @@ def test_snapshot_travels_in_chunks(tmp_path: Path) -> None:
 
 
 def test_slow_write_does_not_overtake_an_installed_snapshot(tmp_path: Path) -> None:
-    """An older snapshot that is finished late is dropped; the bare library would put it over the newer one."""
+    """An older snapshot that finishes late is dropped; unmodified PySyncObj would overwrite the newer one."""
     late = LateExecutor()
     store = make_store(tmp_path, late)
     write(store, snapshot_at(9))
@@ -152,7 +152,7 @@ def test_slow_write_does_not_overtake_an_installed_snapshot(tmp_path: Path) -> N
 
 
 def test_corrupt_and_old_snapshots_are_not_installed(tmp_path: Path) -> None:
-    """What the leader sent is checked before it replaces anything, and never takes this master back."""
+    """A received snapshot is verified before it replaces anything, and never rolls the state back."""
     late = LateExecutor()
     store = make_store(tmp_path, late)
     store.applied_index = lambda: 30
@@ -165,7 +165,7 @@ def test_corrupt_and_old_snapshots_are_not_installed(tmp_path: Path) -> None:
 
 
 def test_chunks_that_come_during_the_check_are_ignored(tmp_path: Path) -> None:
-    """A leader that sends again meanwhile does not disturb the file that is being read."""
+    """A resent snapshot does not affect the file being verified."""
     late = LateExecutor()
     store = make_store(tmp_path, late)
     store.setTransmissionData((encode_file(snapshot_at(40), MACHINE.encode), True, True))
@@ -176,7 +176,7 @@ def test_chunks_that_come_during_the_check_are_ignored(tmp_path: Path) -> None:
 
 
 def test_chunk_without_a_beginning_is_ignored(tmp_path: Path) -> None:
-    """A connection that was lost in the middle of a snapshot leaves nothing behind that counts."""
+    """The rest of an interrupted transfer is ignored."""
     store = make_store(tmp_path, LateExecutor())
     assert not store.setTransmissionData((b"tail", False, True))
     assert not store.setTransmissionData(None)
@@ -197,7 +197,7 @@ def test_corrupt_snapshot_is_not_sent(tmp_path: Path, caplog: pytest.LogCaptureF
 
 
 def test_failed_write_is_tried_again_later(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """A full disk does not make a master try in every tick, nor cut its log."""
+    """After a failed write, as on a full disk, a master neither retries on every tick nor compacts its log."""
     now = 0.0
     late = LateExecutor()
     store = SnapshotStore(tmp_path / "gone", late, MACHINE.encode, MACHINE.decode, monotonic=lambda: now)
@@ -211,7 +211,7 @@ def test_failed_write_is_tried_again_later(tmp_path: Path, caplog: pytest.LogCap
 
 
 def written(directory: Path, *indexes: int) -> SnapshotStore:
-    """A store that has written snapshots up to these indexes."""
+    """Return a store that has written a snapshot at each index."""
     late = LateExecutor()
     store = make_store(directory, late)
     store.load()
@@ -223,7 +223,7 @@ def written(directory: Path, *indexes: int) -> SnapshotStore:
 
 
 def not_in_log(before: Entry, last: Entry) -> bool:
-    """A log that begins later."""
+    """Simulate a log that starts after the snapshot."""
     return False
 
 
@@ -238,7 +238,7 @@ def test_the_log_is_needed_from_the_older_snapshot_on(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("corruption", [b"", b"FCSNAP", b"rubbish" * 10])
 def test_a_corrupt_snapshot_is_skipped(tmp_path: Path, corruption: bytes, caplog: pytest.LogCaptureFixture) -> None:
-    """The one before is used, the corrupted one named and put aside, and the next write keeps the sound one."""
+    """The previous snapshot is loaded and kept by the next write; the corrupt one is logged and renamed."""
     written(tmp_path, 9, 20)
     (tmp_path / "snapshot").write_bytes(corruption)
     assert make_store(tmp_path, LateExecutor()).load() == snapshot_at(9)
@@ -250,7 +250,7 @@ def test_a_corrupt_snapshot_is_skipped(tmp_path: Path, corruption: bytes, caplog
 
 
 def test_a_previous_snapshot_that_would_forget_something_is_not_used(tmp_path: Path) -> None:
-    """Where the log does not go on from it, the corruption of the newer one stops the master."""
+    """If the log does not continue from the previous snapshot, a corrupt newest one stops the master."""
     written(tmp_path, 9, 20)
     content = (tmp_path / "snapshot").read_bytes()
     (tmp_path / "snapshot").write_bytes(content[:-1])
@@ -267,7 +267,7 @@ def test_a_previous_snapshot_that_would_forget_something_is_not_used(tmp_path: P
 
 
 def test_what_this_software_cannot_read_is_not_skipped(tmp_path: Path) -> None:
-    """A whole file of a newer version, or of a state that does not decode, stops the master: it is no corruption."""
+    """An intact file with a newer version or an undecodable state stops the master instead of being skipped."""
     written(tmp_path, 9, 20)
     content = bytearray((tmp_path / "snapshot").read_bytes())
     content[7] += 1
@@ -281,7 +281,7 @@ def test_what_this_software_cannot_read_is_not_skipped(tmp_path: Path) -> None:
 
 
 def test_two_corrupt_snapshots_stop_the_master(tmp_path: Path) -> None:
-    """Nothing is made up."""
+    """Loading fails if no snapshot is valid."""
     written(tmp_path, 9, 20)
     (tmp_path / "snapshot").write_bytes(b"x")
     (tmp_path / "snapshot.previous").write_bytes(b"y")
@@ -291,7 +291,7 @@ def test_two_corrupt_snapshots_stop_the_master(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("ends_after", ["the first rename", "the second rename"])
 def test_a_crash_between_renames(tmp_path: Path, ends_after: str) -> None:
-    """Whatever names are there after it, the newest snapshot is found, and only one of each is left."""
+    """After a crash at either rename, the newest snapshot is loaded and no duplicate remains."""
     written(tmp_path, 9, 20)
     (tmp_path / "snapshot").replace(tmp_path / "snapshot.previous")
     if ends_after == "the second rename":
@@ -304,7 +304,7 @@ def test_a_crash_between_renames(tmp_path: Path, ends_after: str) -> None:
 
 
 def test_a_corrupt_snapshot_found_while_sending_does_not_replace_the_valid_one(tmp_path: Path) -> None:
-    """The next write replaces it, and the one before it stays the previous one."""
+    """The next write replaces the corrupt snapshot and keeps the previous one."""
     late = LateExecutor()
     store = make_store(tmp_path, late)
     for index in (9, 20):

@@ -1,5 +1,4 @@
-"""The newest snapshot corrupted, and a snapshot that takes long to check: nothing acknowledged is lost, nobody
-waits."""
+"""A corrupt newest snapshot loses no acknowledged command, and slow verification does not block the cluster."""
 
 from __future__ import annotations
 
@@ -19,12 +18,12 @@ SETTINGS = RaftSettings(snapshot_entries=15)
 
 @pytest.fixture(autouse=True)
 def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A few entries fill a segment, so that cutting the log shows on disk."""
+    """Use small segments, so that compaction is visible on disk."""
     monkeypatch.setattr(journal.Journal.__init__, "__defaults__", (400,))
 
 
 def commit_many(net: Network, leader: str, count: int, name: str) -> None:
-    """Commits so many commands, and waits until all that run have applied them and written what they write."""
+    """Commit `count` commands and wait until all running masters have applied them and finished writing."""
     for number in range(count):
         net.commit(leader, f"{name}{number}")
     net.run(lambda: len({master.applied_index for master in net.masters.values()}) == 1)
@@ -44,7 +43,7 @@ def test_the_disk_keeps_the_log_after_the_older_snapshot(tmp_path: Path) -> None
 
 @pytest.mark.parametrize("corruption", ["flip", "cut", "gone"])
 def test_a_master_starts_from_the_snapshot_before_a_corrupt_one(tmp_path: Path, corruption: str) -> None:
-    """All masters lose their newest snapshot at once: every acknowledged command is there, and it goes on."""
+    """If all masters lose their newest snapshot at once, no acknowledged command is lost and commits continue."""
     with network(tmp_path, settings=SETTINGS) as net:
         leader = net.elect()
         commit_many(net, leader, 50, "c")
@@ -74,7 +73,7 @@ def test_a_master_starts_from_the_snapshot_before_a_corrupt_one(tmp_path: Path, 
 
 
 def test_a_leader_s_snapshot_leaves_no_older_one_to_go_back_to(tmp_path: Path) -> None:
-    """A follower whose log was replaced by a snapshot refuses when that is corrupted: going back would forget."""
+    """A follower whose installed snapshot is corrupt refuses to start, since an older one would lose entries."""
     with network(tmp_path, settings=SETTINGS) as net:
         leader = net.elect()
         commit_many(net, leader, 50, "c")
@@ -93,7 +92,7 @@ def test_a_leader_s_snapshot_leaves_no_older_one_to_go_back_to(tmp_path: Path) -
 
 
 def test_the_leader_keeps_its_lease_while_a_snapshot_is_checked(tmp_path: Path) -> None:
-    """With one of three gone and the other one checking for seconds, the leader leads on, and then commits at once."""
+    """With one follower down and the other verifying for seconds, the leader keeps its lease and then commits."""
     with network(tmp_path, settings=SETTINGS) as net:
         leader = net.elect()
         away, gone = (id for id in net.ids if id != leader)
@@ -119,7 +118,7 @@ def test_the_leader_keeps_its_lease_while_a_snapshot_is_checked(tmp_path: Path) 
 
 
 def test_a_new_leader_is_followed_while_a_snapshot_is_checked(tmp_path: Path) -> None:
-    """When its sender dies meanwhile, the snapshot counts for the next leader too, for all that it includes."""
+    """If the sender dies during verification, the snapshot still counts for the next leader."""
     with network(tmp_path, settings=SETTINGS) as net:
         old = net.elect()
         away, other = (id for id in net.ids if id != old)
@@ -139,7 +138,7 @@ def test_a_new_leader_is_followed_while_a_snapshot_is_checked(tmp_path: Path) ->
 
 
 def test_a_corrupt_transfer_is_dropped_and_repeated(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """A snapshot that came in wrong is named in the log, and the leader sends it again."""
+    """A snapshot corrupted in transit is logged, and the leader sends it again."""
     with network(tmp_path, settings=SETTINGS) as net:
         leader = net.elect()
         away = next(id for id in net.ids if id != leader)

@@ -1,4 +1,4 @@
-"""Lost disks: an empty one has no say until it is admitted, and nothing that was acknowledged is lost. Virtual time."""
+"""Lost disks, in virtual time: an empty disk cannot vote until admitted, and no acknowledged command is lost."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ FIVE = ("m1", "m2", "m3", "m4", "m5")
 
 
 def _apply(state: State, payload: bytes, index: int, time_ms: WallMs) -> Transition:
-    """The test machine, with admissions."""
+    """Apply a command to the test state machine, including admissions."""
     transition = MACHINE.apply(state, payload, index, time_ms)
     found = admission(payload)
     if found is None:
@@ -58,26 +58,26 @@ ADMITTING = Machine(_apply, _encode, _decode)
 
 @dataclass
 class Fleet:
-    """Masters with disks: what Voter identity does for real ones is done here by `look`."""
+    """Masters with disk identities. `look` promotes learners, as the voter identity does in a real master."""
 
     net: Network
     silent: bool = True
-    """False lets a lost disk speak at once, which is what the rules are against."""
+    """If False, an empty disk votes at once, which the rules exist to prevent."""
     _voters: dict[str, bool] = field(default_factory=dict)
     _lost: int = 0
 
     def membership(self, id: str) -> Membership:
-        """What its disk says of itself."""
+        """Return the membership recorded on a master's disk."""
         return Membership(
             self.net.disks[id], self._voters[id] or not self.silent, lambda state: state.masters, admission
         )
 
     def start(self, id: str) -> None:
-        """Starts a master on its disk."""
+        """Start a master on its disk."""
         self.net.start(id, self.membership(id))
 
     def lose_disk(self, id: str) -> None:
-        """Kills a master, and starts it with an empty disk."""
+        """Kill a master and restart it with an empty disk."""
         if id in self.net.masters:
             self.net.stop(id)
         shutil.rmtree(self.net.directory / id)
@@ -86,19 +86,19 @@ class Fleet:
         self.start(id)
 
     def look(self) -> None:
-        """Gives their say to those that know themselves to be admitted."""
+        """Promote the learners that know they are admitted."""
         for id, master in self.net.masters.items():
             if not self._voters[id] and master.voters.is_admitted:
                 master.become_voter()
                 self._voters[id] = True
 
     def turn(self) -> None:
-        """One turn of the network, then `look`."""
+        """Run one turn of the network, then `look`."""
         self.net.turn()
         self.look()
 
     def admit(self, id: str) -> list[int]:
-        """Proposes the present disk of a master at the leader; reasons of the outcome appear in the list."""
+        """Propose a master's current disk at the leader; return a list that receives the outcome."""
         leader = self.net.leader()
         outcome: list[int] = []
         if leader is not None:
@@ -108,13 +108,13 @@ class Fleet:
         return outcome
 
     def replace(self, id: str) -> None:
-        """Admits a learner and waits until it votes."""
+        """Admit a learner and wait until it votes."""
         outcome = self.admit(id)
         self.run(lambda: self._voters[id])
         assert outcome == [FAIL_REASON.SUCCESS]
 
     def run(self, condition: object, seconds: float = 5.0) -> None:
-        """Turns until the condition holds."""
+        """Run until the condition holds."""
         assert callable(condition)
         end_s = self.net.now_s + seconds
         while not condition():
@@ -122,14 +122,14 @@ class Fleet:
             self.turn()
 
     def turns(self, count: int) -> None:
-        """So many turns."""
+        """Run `count` turns."""
         for _ in range(count):
             self.turn()
 
 
 @contextmanager
 def fleet(directory: Path, ids: tuple[str, ...] = THREE, seed: int = 1, silent: bool = True) -> Iterator[Fleet]:
-    """A founded cluster whose disks have names."""
+    """Yield an initialized cluster whose disks have ids."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(raft_network, "MACHINE", ADMITTING)
         with network(directory, ids=ids, seed=seed) as net:
@@ -143,12 +143,12 @@ def fleet(directory: Path, ids: tuple[str, ...] = THREE, seed: int = 1, silent: 
 
 
 def others(net: Network, *ids: str) -> list[str]:
-    """All but these."""
+    """Return the ids of all other masters."""
     return [id for id in net.ids if id not in ids]
 
 
 def with_learner(fleet_: Fleet) -> tuple[str, str, str]:
-    """Leader, a master whose new disk has taken everything in, and the third one; one command is committed."""
+    """Commit one command and replace a follower's disk; return the leader, the caught-up learner and the third."""
     net = fleet_.net
     leader = net.elect()
     net.commit(leader, "before")
@@ -159,7 +159,7 @@ def with_learner(fleet_: Fleet) -> tuple[str, str, str]:
 
 
 def test_an_admission_is_found_in_its_bytes() -> None:
-    """Only the command itself is taken for one, wherever its tag may stand by chance."""
+    """Only a real admission is recognized, even if its tag appears by chance in another command."""
     admit = command_pb2.AdmitMaster(master_id="m2", disk_id="d")
     assert admission(command_pb2.Command(cause="x", admit_master=admit).SerializeToString()) == ("m2", "d")
     for no_admission in (
@@ -173,7 +173,7 @@ def test_an_admission_is_found_in_its_bytes() -> None:
 
 
 def test_an_election_that_comes_due_within_a_step_is_not_held(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An empty disk never stands, nor a voter that nobody would elect, however slowly their code runs."""
+    """Neither a learner nor a voter that cannot win campaigns, however slowly its code runs."""
     with fleet(tmp_path) as fleet_:
         net = fleet_.net
         leader, lost, voter = with_learner(fleet_)
@@ -186,7 +186,7 @@ def test_an_election_that_comes_due_within_a_step_is_not_held(tmp_path: Path, mo
 
 
 def test_an_empty_disk_neither_votes_nor_counts(tmp_path: Path) -> None:
-    """With one of three away, an empty disk makes no majority: nothing is committed, and the leader steps down."""
+    """With one of three masters down, a learner does not make a quorum: nothing commits and the leader steps down."""
     with fleet(tmp_path) as fleet_:
         net = fleet_.net
         leader, lost, away = with_learner(fleet_)
@@ -204,7 +204,7 @@ def test_an_empty_disk_neither_votes_nor_counts(tmp_path: Path) -> None:
 
 
 def test_empty_disks_in_a_majority_never_elect(tmp_path: Path) -> None:
-    """Two lost disks and one with everything: nobody leads, so that nothing is forgotten silently."""
+    """With two of three disks lost, no leader is elected, so no data is lost silently."""
     with fleet(tmp_path) as fleet_:
         net = fleet_.net
         leader = net.elect()
@@ -217,7 +217,7 @@ def test_empty_disks_in_a_majority_never_elect(tmp_path: Path) -> None:
 
 
 def test_without_the_rules_empty_disks_forget(tmp_path: Path) -> None:
-    """What the silence is for: two empty disks that speak elect each other, and the acknowledged command is gone."""
+    """If empty disks could vote, two of them would elect a leader and lose an acknowledged command."""
     with fleet(tmp_path, silent=False) as fleet_:
         net = fleet_.net
         leader = net.elect()
@@ -233,7 +233,7 @@ def test_without_the_rules_empty_disks_forget(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("ids", [THREE, FIVE], ids=["three", "five"])
 def test_an_admitted_disk_votes_and_counts(tmp_path: Path, ids: tuple[str, ...]) -> None:
-    """After the admission the new disk makes a majority with what is left, and the cluster survives the next loss."""
+    """An admitted disk counts toward the quorum, and the cluster survives the next loss."""
     with fleet(tmp_path, ids=ids) as fleet_:
         net = fleet_.net
         leader = net.elect()
@@ -252,7 +252,7 @@ def test_an_admitted_disk_votes_and_counts(tmp_path: Path, ids: tuple[str, ...])
 
 
 def test_a_disk_that_moves_goes_on_voting(tmp_path: Path) -> None:
-    """It is admitted once more, as that is how its address is committed, and makes a majority for it by itself."""
+    """A disk that is admitted again to commit its new address counts toward the quorum for that admission."""
     with fleet(tmp_path) as fleet_:
         net = fleet_.net
         leader = net.elect()
@@ -270,7 +270,7 @@ def test_a_disk_that_moves_goes_on_voting(tmp_path: Path) -> None:
 
 
 def test_an_admitted_disk_may_lead(tmp_path: Path) -> None:
-    """It is a master like any other: the leadership can be handed to it."""
+    """Leadership can be transferred to an admitted disk."""
     with fleet(tmp_path) as fleet_:
         net = fleet_.net
         leader = net.elect()
@@ -284,7 +284,7 @@ def test_an_admitted_disk_may_lead(tmp_path: Path) -> None:
 
 
 def test_a_disk_gives_no_vote_in_the_term_of_its_admission(tmp_path: Path) -> None:
-    """The lost one may have voted in it."""
+    """The lost disk may already have voted in that term."""
     with fleet(tmp_path) as fleet_:
         net = fleet_.net
         leader = net.elect()
@@ -296,7 +296,7 @@ def test_a_disk_gives_no_vote_in_the_term_of_its_admission(tmp_path: Path) -> No
 
 
 def test_the_replaced_disk_is_ignored(tmp_path: Path) -> None:
-    """When the disk that was thought lost comes back, it gets no vote, gives none, and acknowledges nothing."""
+    """A replaced disk that comes back gets no vote, casts none, and its acks do not count."""
     with fleet(tmp_path) as fleet_:
         net = fleet_.net
         leader = net.elect()
@@ -319,7 +319,7 @@ def test_the_replaced_disk_is_ignored(tmp_path: Path) -> None:
 
 
 def test_an_admission_revokes_the_old_disk_before_it_is_committed(tmp_path: Path) -> None:
-    """Whoever has it in the log no longer counts the old disk, and that itself no longer speaks."""
+    """Once the admission is in a master's log, it ignores the old disk, and the old disk stops voting."""
     with fleet(tmp_path) as fleet_:
         net = fleet_.net
         leader = net.elect()
@@ -343,7 +343,7 @@ def test_an_admission_revokes_the_old_disk_before_it_is_committed(tmp_path: Path
 
 
 def test_one_admission_at_a_time(tmp_path: Path) -> None:
-    """A second one is denied while the first is on its way, and at any master but the leader."""
+    """An admission is denied while another is in flight, and at any master but the leader."""
     with fleet(tmp_path, ids=FIVE) as fleet_:
         net = fleet_.net
         leader = net.elect()
@@ -364,7 +364,7 @@ def test_one_admission_at_a_time(tmp_path: Path) -> None:
 
 
 def test_a_learner_may_come_by_snapshot(tmp_path: Path) -> None:
-    """Its admission may be in the snapshot already when it starts anew; then it votes at once."""
+    """A restarted learner that finds its admission in the snapshot votes at once."""
     with fleet(tmp_path) as fleet_:
         net = fleet_.net
         leader = net.elect()
@@ -398,7 +398,7 @@ def test_the_log_is_read_again_after_truncation(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("seed", range(25))
 def test_lost_disks_at_random(tmp_path: Path, seed: int) -> None:
-    """Kills, cuts, lost disks and replacements by a seed: one leader per term, and every acknowledged command stays.
+    """Under random kills, partitions and disk losses, each term has one leader and no acknowledged command is lost.
 
     A disk is lost only while the others are a majority of voters, since no protocol survives more.
     """
@@ -466,7 +466,7 @@ def test_lost_disks_at_random(tmp_path: Path, seed: int) -> None:
 
 
 def test_address_overrides_survive_a_restart(tmp_path: Path) -> None:
-    """An identity knows the addresses of the latest state that it was told of, whatever an older snapshot says."""
+    """An identity keeps the addresses from the newest state it has seen and ignores older ones."""
     identity = Identity(tmp_path)
     identity.set_addresses({"m2": "there:1"}, 7)
     identity.set_addresses({}, 6)

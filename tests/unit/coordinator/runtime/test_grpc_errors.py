@@ -1,4 +1,4 @@
-"""Exceptions survive the way over gRPC: every class of the tree arrives as itself, for calls and for streams."""
+"""Every exception class round-trips over gRPC, for calls and for streams."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class Faulty(grpc.GenericRpcHandler):
 
 @asynccontextmanager
 async def faulty_server(error: BaseException) -> AsyncIterator[tuple[aio.Channel, Ended]]:
-    """A channel to a server whose calls all fail with `error`, and how they ended by the interceptor's count."""
+    """Yield a channel to a server whose calls all raise `error`, and the statuses recorded by the interceptor."""
     ended: Ended = []
     interceptor = ErrorInterceptor(lambda method, status, seconds: ended.append((method, status)))
     server = aio.server(interceptors=(interceptor,), options=server_options())
@@ -69,7 +69,7 @@ async def faulty_server(error: BaseException) -> AsyncIterator[tuple[aio.Channel
 
 
 def _call(method: Any) -> Any:
-    """Calls with an empty message; the types of raw bytes are lost on mypy."""
+    """Call with an empty message, without the types that mypy cannot infer for raw bytes."""
     return method(b"")
 
 
@@ -104,7 +104,7 @@ TREE = [
 
 @pytest.mark.parametrize(("error", "status"), TREE, ids=lambda value: str(value).splitlines()[0])
 async def test_every_class_of_the_tree_arrives_as_itself(error: CoordinatorError, status: str) -> None:
-    """The status is the one of the class, and the client gets the same class, words and outcome back."""
+    """The status matches the class, and the client gets the same class, message and definiteness."""
     async with faulty_server(error) as (channel, ended):
         failure = await failure_of_single(channel)
     rebuilt = error_of(failure, "there")
@@ -132,7 +132,7 @@ async def test_a_leader_hint_travels_along() -> None:
 
 
 async def test_the_way_to_the_primary_and_the_version_found_travel_along() -> None:
-    """NotPrimary names the worker to ask, VersionConflict the key and its version; inside an answer as well."""
+    """NotPrimary keeps its redirect and VersionConflict its key and version, also when embedded in a response."""
     for error in (
         errors.NotPrimary("w2 is not primary", "w1", "127.0.0.1:7301", 7),
         errors.VersionConflict("name has version 9", "name", 9),
@@ -160,7 +160,7 @@ async def test_streams_fail_like_calls_after_what_they_sent(kind: str) -> None:
 
 
 async def test_a_bug_shows_a_number_outside_and_its_traceback_inside(caplog: pytest.LogCaptureFixture) -> None:
-    """An unexpected exception is INTERNAL without its text; the log has the text under the number that was told."""
+    """An unexpected exception becomes INTERNAL with an error id; only the log has its text, under that id."""
     with caplog.at_level(logging.ERROR):
         async with faulty_server(RuntimeError(SECRET)) as (channel, ended):
             failure = await failure_of_single(channel)
@@ -177,7 +177,7 @@ async def test_a_bug_shows_a_number_outside_and_its_traceback_inside(caplog: pyt
 
 
 async def test_without_a_detail_only_the_status_speaks() -> None:
-    """A method that nobody serves is an InvalidRequest: the other side is no master of this version."""
+    """An unknown method is an InvalidRequest, since the peer is not a master of this version."""
     async with faulty_server(RuntimeError("unused")) as (channel, _):
         with pytest.raises(aio.AioRpcError) as caught:
             await _call(channel.unary_unary("/t/unknown"))
@@ -195,7 +195,7 @@ async def test_a_lost_connection_is_never_called_definite() -> None:
 
 @pytest.mark.parametrize("direction", ["request", "answer"])
 async def test_a_message_above_the_limit_is_not_asked_for_again(direction: str) -> None:
-    """A real channel refuses what is larger than it takes, in either direction: one clear line, and no retry."""
+    """An oversized request or response gives one clear error that is not retried."""
     sizes = {"request": MESSAGE_BYTES_MAX + 1, "answer": 1}
 
     async def answer(request: bytes, context: object) -> bytes:

@@ -13,7 +13,7 @@ from coordinator.runtime.grpc_handlers import Context, Continuation, HandlerCach
 
 
 class Counting(aio.ServerInterceptor):
-    """Counts how often it wraps, and how often what it wrapped runs."""
+    """Counts how often it wraps a handler and how often the wrapper runs."""
 
     def __init__(self) -> None:
         self.wraps: list[str] = []
@@ -46,18 +46,18 @@ class Counting(aio.ServerInterceptor):
 
 
 async def echo(request: bytes, context: Context) -> bytes:
-    """Answers what it was asked."""
+    """Return the request."""
     return request
 
 
 async def twice(request: bytes, context: Context) -> AsyncIterator[bytes]:
-    """Answers it two times."""
+    """Yield the request twice."""
     yield request
     yield request
 
 
 def add_to_server(server: aio.Server) -> None:
-    """As generated code does it: every method both ways."""
+    """Register every method both ways, as generated code does."""
     handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
         "Echo": grpc.unary_unary_rpc_method_handler(echo),
         "Twice": grpc.unary_stream_rpc_method_handler(twice),
@@ -67,7 +67,7 @@ def add_to_server(server: aio.Server) -> None:
 
 
 async def test_a_method_is_wrapped_once_and_every_call_runs_through_the_wrapping() -> None:
-    """Shows that calls and streams are answered as before, wrapped once, and that an unknown method stays unknown."""
+    """Calls and streams still work, each method is wrapped once, and an unknown method stays unimplemented."""
     counting = Counting()
     server = aio.server(interceptors=(counting,))
     add_to_server(generic_handlers_only(server))
@@ -90,7 +90,7 @@ async def test_a_method_is_wrapped_once_and_every_call_runs_through_the_wrapping
 
 
 async def test_each_method_is_registered_with_grpc_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Shows that the generated code's second registration, which makes every call dearer, does not reach grpc."""
+    """The generated code's second registration, which slows down every call, does not reach gRPC."""
     server = aio.server()
     registrations: list[str] = []
     monkeypatch.setattr(server, "add_generic_rpc_handlers", lambda handlers: registrations.append("generic"))

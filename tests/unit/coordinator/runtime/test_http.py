@@ -24,7 +24,7 @@ from coordinator.runtime.http import Health, HttpServer
 
 @asynccontextmanager
 async def serving(health: Health, registry: CollectorRegistry | None = None) -> AsyncIterator[str]:
-    """A server on a free port; gives its base URL."""
+    """Start a server on a free port and yield its base URL."""
     server = HttpServer("127.0.0.1:0", health, registry or CollectorRegistry())
     address = await server.start()
     try:
@@ -34,19 +34,19 @@ async def serving(health: Health, registry: CollectorRegistry | None = None) -> 
 
 
 async def get(url: str) -> tuple[int, str, str]:
-    """Status, content type and text of an answer."""
+    """Return the status, content type and text of a response."""
     async with aiohttp.ClientSession() as client, client.get(url) as answer:
         return answer.status, answer.headers["Content-Type"], await answer.text()
 
 
 def healthy() -> tuple[int, Mapping[str, Any]]:
-    """A health check that is well."""
+    """Return a healthy status."""
     return 200, {"status": "healthy"}
 
 
 @pytest.mark.parametrize(("status", "word"), [(200, "healthy"), (503, "unhealthy")])
 async def test_health_answers_with_the_status_and_the_document(status: int, word: str) -> None:
-    """`/health` gives what the daemon says of itself, as JSON, with its HTTP status."""
+    """`/health` returns the daemon's health document as JSON, with its HTTP status."""
     async with serving(lambda: (status, {"status": word, "zone": "süd"})) as url:
         got_status, content_type, text = await get(f"{url}/health")
     assert (got_status, json.loads(text)) == (status, {"status": word, "zone": "süd"})
@@ -85,7 +85,7 @@ async def test_there_is_nothing_else() -> None:
 
 
 async def test_a_port_in_use_is_one_clear_line() -> None:
-    """A taken port is refused with the address and the way out, and nothing stays open."""
+    """A port in use gives a one-line error with the address and the fix."""
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -122,7 +122,7 @@ async def test_stop_is_bounded_and_frees_the_port() -> None:
     ],
 )
 def test_addresses_without_a_host_mean_loopback(text: str, parts: tuple[str, int]) -> None:
-    """A daemon listens for others only when its address says so."""
+    """A daemon accepts remote connections only if its address says so."""
     assert split_address(text) == parts
 
 
@@ -144,7 +144,7 @@ def test_addresses_round_trip(address: str) -> None:
 
 @contextmanager
 def logging_to(settings: LoggingSettings) -> Iterator[io.StringIO]:
-    """The process's logging as `configure` sets it up, into a text; everything as it was afterwards."""
+    """Configure logging into a string buffer, and restore it afterwards."""
     root = logging.getLogger()
     handlers, level = list(root.handlers), root.level
     levels = {name: logging.getLogger(name).level for name in logs.QUIET_LOGGERS}
@@ -161,7 +161,7 @@ def logging_to(settings: LoggingSettings) -> Iterator[io.StringIO]:
 
 
 def test_text_logs_carry_time_level_daemon_and_cause() -> None:
-    """A line for people names when, how grave, who, where, what and why."""
+    """A text line has the time, level, daemon, logger, message and cause."""
     with logging_to(LoggingSettings()) as stream:
         logging.getLogger("worker_agent.agent").info("launch %s ended", "loop_01", extra={"cause": "cron/loop_01/7"})
     time, rest = stream.getvalue().split(" ", 1)
@@ -213,7 +213,7 @@ def test_a_traceback_is_indented_below_its_line() -> None:
 
 
 async def test_the_cause_follows_into_tasks() -> None:
-    """What a task logs that was started inside a cause block carries that cause."""
+    """A task started inside a cause block logs with that cause."""
 
     async def work() -> None:
         logging.getLogger("x").info("inside")
@@ -229,7 +229,7 @@ async def test_the_cause_follows_into_tasks() -> None:
 
 
 def test_the_level_is_kept_and_libraries_are_quiet() -> None:
-    """Records below the level are dropped, and libraries speak from warnings on."""
+    """Records below the level are dropped, and libraries log only warnings and above."""
     with logging_to(LoggingSettings(level="info")) as stream:
         logging.getLogger("worker_agent").debug("hidden")
         logging.getLogger("grpc").info("hidden too")
@@ -253,6 +253,6 @@ def test_configured_twice_logs_once() -> None:
     [(LoggingSettings(level="loud"), "logging.level"), (LoggingSettings(format="xml"), "logging.format")],  # type: ignore[arg-type]
 )
 def test_what_cannot_be_configured_is_refused(settings: LoggingSettings, key: str) -> None:
-    """A level or a format that does not exist is named with what would be right."""
+    """An unknown level or format is rejected with the accepted values."""
     with pytest.raises(ConfigError, match=rf"^{key} is .*; use "):
         logs.configure(settings, "w1", io.StringIO())

@@ -1,4 +1,4 @@
-"""A daemon that is started with the usual limit of open files raises it by itself."""
+"""A daemon raises its own open-file limit."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no such limit")
 def test_the_soft_limit_is_raised_to_the_hard_one() -> None:
-    """Shows it in a process of its own, whose hard limit is lower than what is wanted."""
+    """In a subprocess whose hard limit is below the target, the soft limit rises to the hard one."""
     source = (
         "import resource\n"
         "from coordinator.runtime.open_files import raise_open_file_limit\n"

@@ -9,7 +9,7 @@ from coordinator.runtime.threads import in_thread
 
 
 async def test_an_application_that_blocks_all_threads_holds_the_agent_up_no_more() -> None:
-    """However many calls of its own wait for a thread, what the agent has to write down is written."""
+    """The agent's own work runs even while the application blocks every default executor thread."""
     release = threading.Event()
     calls = [asyncio.create_task(asyncio.to_thread(release.wait)) for _ in range(100)]
     await asyncio.sleep(0)

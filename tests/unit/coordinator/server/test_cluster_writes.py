@@ -1,4 +1,4 @@
-"""What a master refuses before it gets into the log, because only the configuration shows that it is wrong."""
+"""Requests that a master refuses before they reach the log, because they conflict with the configuration."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from coordinator.serving import Call
 
 
 async def test_fewer_replicas_than_writes_need_are_refused() -> None:
-    """With fewer replicas than [state] min_in_sync no write would be taken any more; what to do first is said."""
+    """Fewer replicas than [state] min_in_sync would block all writes; the error says what to change first."""
 
     async def read(consistency: cluster_pb2.Consistency.ValueType, call: Call) -> State:
         return State()

@@ -1,4 +1,4 @@
-"""The event log as its readers get it: at once, in order, and never with a hole that nobody tells of."""
+"""Reading the event log: events arrive at once, in order, and never with an unreported gap."""
 
 from __future__ import annotations
 
@@ -17,26 +17,26 @@ from coordinator.server.telemetry.event_log import EventLog
 
 
 def kept(first: int, last: int) -> State:
-    """A state that keeps these events."""
+    """Return a state that retains the events `first` to `last`."""
     records = {number: LogRecord(number, number, WallMs(0), "node", "w1", "") for number in range(first, last + 1)}
     return State(events=Map(records), next_event_sequence=last + 1)
 
 
 async def told(state: State, from_sequence: int, *, continues: bool = False) -> list[list[int]]:
-    """The sequences in each batch that a reader gets who does not follow."""
+    """Return the sequence numbers in each batch of a read without follow."""
     raft = cast(RaftNode, SimpleNamespace(state=state, on_transition=lambda callback: None))
     batches = EventLog(raft, asyncio.Event()).read(from_sequence, 0, False, "", continues=continues)
     return [[record.sequence for record in batch] async for batch in batches]
 
 
 async def test_a_reader_hears_at_once_that_it_is_heard() -> None:
-    """The first batch comes also when it is empty, so that silence and a lost master can be told apart."""
+    """The first batch is sent even if empty, so that a reader can tell an idle log from a lost master."""
     assert await told(kept(1, 3), 2) == [[2, 3]]
     assert await told(kept(1, 3), 4) == [[]]
 
 
 async def test_a_hole_is_an_error_for_who_goes_on_and_none_for_who_begins() -> None:
-    """Who asks for all that there is gets what is kept; who had the events before is told that some are gone."""
+    """A new reader gets the retained events; a resuming reader gets an error if some were pruned."""
     assert await told(kept(5, 6), 1) == [[5, 6]]
     assert await told(kept(5, 6), 5, continues=True) == [[5, 6]]
     with pytest.raises(Overloaded, match="it needs event 4, but the oldest retained event is 5"):

@@ -1,4 +1,4 @@
-"""The process of a master: when Python may stop it to look for garbage."""
+"""Garbage collection pauses in the master process."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from coordinator.server import main
 
 @pytest.fixture(autouse=True)
 def as_before() -> Iterator[None]:
-    """Other tests have the collector as it was."""
+    """Restore the garbage collector's settings after each test."""
     thresholds = gc.get_threshold()
     yield
     gc.unfreeze()
@@ -22,7 +22,7 @@ def as_before() -> Iterator[None]:
 
 
 def test_no_collection_of_everything_comes_by_itself() -> None:
-    """However much is made that stays, only what is young is looked at, never what is old or was there at the start."""
+    """Automatic collections scan only young objects, however many long-lived ones are allocated."""
     main._shorten_collections()
     assert gc.get_freeze_count() > 10_000
     seen: list[int] = []
@@ -42,7 +42,7 @@ def test_no_collection_of_everything_comes_by_itself() -> None:
 
 @pytest.mark.parametrize("leads", [False, True])
 async def test_everything_is_looked_at_while_another_one_leads(leads: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What the short collections cannot reach goes at a follower, and a leader is left alone."""
+    """A follower runs full collections; a leader does not."""
     monkeypatch.setattr(main, "COLLECT_ALL_S", 0.001)
     collected = asyncio.Event()
     monkeypatch.setattr(gc, "collect", collected.set)

@@ -1,4 +1,4 @@
-"""What is wrong with a cluster is said in sentences, one for each thing, and nothing is said when all is well."""
+"""Cluster status reports one sentence per problem, and none for a healthy cluster."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ HALF = 1 << 63
 
 
 def node(node_id: str, state: NodeState = NodeState.ACTIVE, **fields: object) -> Node:
-    """A worker that has been in its state for a minute."""
+    """Return a worker that has been in its state for a minute."""
     made = Node(id=node_id, state=state, state_since_ms=BEFORE, http_address=f"{node_id}.example:7401")
     return replace(made, **fields)  # type: ignore[arg-type]
 
 
 def whole_cluster() -> State:
-    """Two workers that hold two shards and own a job."""
+    """Return a state with two workers, two shards and one job."""
     shards = (
         Shard(id=1, lo=0, hi=HALF, epoch=1, primary="w1", in_sync=("w1", "w2"), is_initialized=True),
         Shard(id=2, lo=HALF, hi=2 * HALF, epoch=1, primary="w2", in_sync=("w1", "w2"), is_initialized=True),
@@ -43,7 +43,7 @@ def whole_cluster() -> State:
 
 
 def master(master_id: str, problem: str = "") -> cluster_pb2.Master:
-    """A master that answers, or does not for a reason."""
+    """Return a master, which is unreachable if `problem` is set."""
     role = "unreachable" if problem else "follower"
     return cluster_pb2.Master(id=master_id, grpc_address=f"{master_id}.example:7101", role=role, problem=problem)
 
@@ -52,12 +52,12 @@ ALL_WELL = StatusInputs(masters=[master("m1"), master("m2"), master("m3")], now_
 
 
 def with_node(state: State, changed: Node) -> State:
-    """The state with one worker replaced."""
+    """Return the state with one worker replaced."""
     return replace(state, nodes=state.nodes.set(changed.id, changed))
 
 
 def test_nothing_is_said_when_all_is_well() -> None:
-    """A whole cluster has no problems and honest counts."""
+    """A healthy cluster has no problems and correct counts."""
     response = cluster_pb2.GetStatusResponse()
     fill_status(response, whole_cluster(), ALL_WELL)
     assert list(response.problems) == []
@@ -66,7 +66,7 @@ def test_nothing_is_said_when_all_is_well() -> None:
 
 
 def test_an_unreachable_master_and_how_many_may_still_be_lost() -> None:
-    """One of three away: no further one may go; two away: nothing can be changed."""
+    """With one of three masters down, the next failure loses quorum; with two down, quorum is lost."""
     one = replace(ALL_WELL, masters=[master("m1"), master("m2"), master("m3", "accepts no connection")])
     assert problems(whole_cluster(), one) == [
         "master m3 at m3.example:7101 is unreachable: accepts no connection; "
@@ -80,7 +80,7 @@ def test_an_unreachable_master_and_how_many_may_still_be_lost() -> None:
 
 
 def test_masters_with_another_file() -> None:
-    """The odd one out is named, also when it leads; of two that differ the one that does not; silence says nothing."""
+    """The minority is named, even the leader; in a tie the follower is named; a missing digest is ignored."""
 
     def said(*digests: str, leader: int = 0) -> list[str]:
         masters = [master(f"m{number}") for number in range(1, len(digests) + 1)]
@@ -101,7 +101,7 @@ def test_masters_with_another_file() -> None:
 
 
 def test_a_master_that_does_not_vote() -> None:
-    """It is named with the command that helps, and counts for no majority; before the bootstrap none votes."""
+    """A learner is named with the fix and does not count toward quorum; before the bootstrap it is not reported."""
     learner = master("m2")
     learner.role = "learner"
     said = "master m2 does not vote because its data directory is new; promote it with `clusterctl masters replace m2`"
@@ -115,7 +115,7 @@ def test_a_master_that_does_not_vote() -> None:
 
 
 def test_masters_whose_clocks_are_off() -> None:
-    """A master whose clock differs is named with what follows from it, and with what to look at."""
+    """A master with a skewed clock is named with the consequence and what to check."""
     masters = [master(id) for id in ("m1", "m2", "m3", "m4")]
     for one, offset_ms, role in ((masters[0], 700, "leader"), (masters[1], -830, "follower")):
         one.clock_offset_ms, one.clock_is_skewed, one.role = offset_ms, True, role
@@ -133,7 +133,7 @@ def test_masters_whose_clocks_are_off() -> None:
 
 
 def test_a_suspect_worker_whose_shards_nobody_else_holds() -> None:
-    """The shards that cannot answer are named with the worker that has them, and how long it has been silent."""
+    """Unavailable shards are named with their worker and how long it has been silent."""
     state = with_node(whole_cluster(), node("w1", suspect_since_ms=WallMs(NOW - 3_000)))
     assert problems(state, ALL_WELL) == [
         "1 shard unavailable: 1; restart w1, or see `clusterctl shards recover --help` if the data is gone",
@@ -142,7 +142,7 @@ def test_a_suspect_worker_whose_shards_nobody_else_holds() -> None:
 
 
 def test_a_worker_that_cannot_write() -> None:
-    """It is named with how much of it is concerned, and what to do; one that is silent is said to be that."""
+    """An unwritable worker is named with its shard count and advice; a silent one is reported as suspect."""
     full = replace(ALL_WELL, metrics={"w1": session_pb2.NodeMetrics(unwritable_shards=4)})
     assert problems(whole_cluster(), full) == [
         "worker w1 cannot write to 4 shards: check its log and whether its disk is full or hung; "
@@ -153,7 +153,7 @@ def test_a_worker_that_cannot_write() -> None:
 
 
 def test_too_few_replicas_and_why() -> None:
-    """Shards below their count are counted, and when there are too few workers that is said."""
+    """Under-replicated shards are counted, and a lack of workers is given as the cause."""
     state = whole_cluster()
     alone = replace(state.shards[1], primary="w2", in_sync=("w2",))
     state = replace(with_node(state, node("w1", NodeState.DOWN)), shards=state.shards.set(1, alone))
@@ -165,7 +165,7 @@ def test_too_few_replicas_and_why() -> None:
 
 
 def test_a_worker_that_consul_does_not_report() -> None:
-    """A worker that is never admitted because of Consul says so, and whether Consul could be asked at all."""
+    """A worker awaiting Consul is reported, along with whether Consul is reachable."""
     state = with_node(whole_cluster(), node("w3", NodeState.JOINING))
     asked = replace(ALL_WELL, uses_discovery=True, healthy=frozenset({"w1", "w2"}))
     assert problems(state, asked) == [
@@ -185,7 +185,7 @@ def test_a_worker_that_consul_does_not_report() -> None:
 
 
 def test_a_clock_that_was_set_back_holds_schedules_up() -> None:
-    """Until the wall clock is where the log's time is nothing is launched, which is said with when that ends."""
+    """Nothing launches until the wall clock reaches the log's time, and the status says when that is."""
     state = replace(whole_cluster(), time_ms=WallMs(NOW + 7_200_000))
     (problem,) = problems(state, ALL_WELL)
     assert problem.startswith("cron schedules are suspended until 2023-11-15T00:14:20Z ")
@@ -194,7 +194,7 @@ def test_a_clock_that_was_set_back_holds_schedules_up() -> None:
 
 
 def test_certificates_that_end_soon() -> None:
-    """Named together, the first to end with when and what to do; one that lasts, or of who is gone, says nothing."""
+    """Expiring certificates share one line, with advice for the first; removed workers are ignored."""
     day_ms = 86_400_000
     masters = [master("m1"), master("m2")]
     masters[0].certificate_expires_unix_ms, masters[1].certificate_expires_unix_ms = NOW + 40 * day_ms, NOW + 3 * day_ms
@@ -211,7 +211,7 @@ def test_certificates_that_end_soon() -> None:
 
 
 def test_jobs_without_owner_refusals_and_pauses() -> None:
-    """Orphaned jobs are named, the planner's refusals are passed on, and what is paused is remembered."""
+    """Jobs without an owner, the planner's refusals and pauses are all reported."""
     state = whole_cluster()
     orphan = replace(JOBS.of(state)["loop_01"], owner="")
     state = replace(
@@ -224,7 +224,7 @@ def test_jobs_without_owner_refusals_and_pauses() -> None:
 
 
 def test_a_file_with_another_number_of_replicas() -> None:
-    """Whoever edits the file hears that it is not read again, and which command does what was meant."""
+    """The status explains that the file's value applies only at bootstrap, and gives the command to change it."""
     assert problems(whole_cluster(), replace(ALL_WELL, replicas_in_file=2)) == []
     assert problems(whole_cluster(), replace(ALL_WELL, replicas_in_file=3)) == [
         "the cluster uses 2 replicas, but cluster.toml has [placement] replicas = 3, which applies only at "
@@ -233,12 +233,12 @@ def test_a_file_with_another_number_of_replicas() -> None:
 
 
 def test_before_the_bootstrap() -> None:
-    """An empty state is a cluster that is still to be made, and nothing else is complained about."""
+    """An empty state is reported only as not initialized."""
     assert problems(State(), ALL_WELL) == ["the cluster is not initialized yet; the first leader will bootstrap it"]
 
 
 def test_a_new_cluster_without_workers() -> None:
-    """Shards that nobody holds yet are one sentence, shortened, and the missing workers another."""
+    """Unassigned shards are one abbreviated sentence, and the missing workers another."""
     shards = {number: Shard(id=number, lo=number, hi=number + 1) for number in range(1, 9)}
     state = State(cluster_id="c", settings=ClusterSettings(replicas=2), shards=Map(shards))
     first, second = problems(state, ALL_WELL)
@@ -247,7 +247,7 @@ def test_a_new_cluster_without_workers() -> None:
 
 
 def test_quarantine_lost_copies_and_unformed_shards_are_said() -> None:
-    """Each with what it means and what ends it; the worst first."""
+    """Each is reported with its meaning and its fix, the most severe first."""
     state = whole_cluster()
     first = replace(state.shards[1], quarantine="every primary lost within 600 s was serving this shard: a, b, c")
     second = replace(state.shards[2], is_initialized=False)
