@@ -7,7 +7,6 @@ new methods are covered automatically. Each method also receives bytes that are 
 from __future__ import annotations
 
 import asyncio
-import os
 import random
 import socket
 import ssl
@@ -345,7 +344,7 @@ async def ask(channel: aio.Channel, method: MethodDescriptor, body: bytes) -> gr
 async def test_any_bytes_to_a_method_are_answered(cluster: LocalCluster, method: MethodDescriptor) -> None:
     """Random bytes, deep nesting and random fields each get a specific status and log no internal error."""
     rng = random.Random(method.full_name)
-    bodies = [b"", rng.randbytes(50), rng.randbytes(5_000), deep(b"", 500), b"\xff" * 100, os.urandom(20)]
+    bodies = [b"", rng.randbytes(50), rng.randbytes(5_000), deep(b"", 500), b"\xff" * 100, rng.randbytes(20)]
     for _ in range(REQUESTS_PER_METHOD):
         request = GetMessageClass(method.input_type)()
         fill(request, rng)

@@ -119,7 +119,7 @@ async def test_a_timetable_goes_on_while_writes_hang() -> None:
     async with Timetable(store, ledger, 5, 200.0) as timetable:
         await store.written(10)
     assert store.at_once == 1
-    assert len(timetable.outcomes) == len(ledger.acknowledged) + len(timetable.outcomes) - 5
+    assert len(ledger.acknowledged) == 5
     assert all(outcome.latency_ms >= 199 for outcome in timetable.outcomes)
     assert timetable.between(begin_s, time.perf_counter()) == timetable.outcomes
     assert ledger.lost(await read_all(store, 5)) == 0

@@ -137,7 +137,7 @@ def test_a_decision_on_its_way_does_not_survive_an_edit(is_edited_first: bool) -
     harness.release()
     harness.hold = False
     harness.advance(1)
-    assert harness.event_log() == [(2, "COMMITTED")] if is_edited_first else [(1, "SKIPPED"), (2, "COMMITTED")]
+    assert harness.event_log() == ([(2, "COMMITTED")] if is_edited_first else [(1, "SKIPPED"), (2, "COMMITTED")])
 
 
 def test_a_clock_that_steps_over_a_pause_launches_nothing_of_it() -> None:
