@@ -59,7 +59,7 @@ async def clients_at_work(directory: Path, seed: int) -> AsyncIterator[tuple[Loc
     assert not problem, f"seed {seed}: {problem}"
 
 
-async def play_faults(directory: Path, seconds: float) -> None:
+async def inject_faults(directory: Path, seconds: float) -> None:
     """Inject every kind of fault in turn for `seconds`."""
     async with clients_at_work(directory, SEED) as (cluster, _):
         faults = Faults(cluster, SEED)
@@ -88,7 +88,7 @@ async def change_everything(cluster: LocalCluster, clients: StateClients) -> Non
 @pytest.mark.timeout(SUITE_S + 180)
 async def test_nothing_is_lost_or_stale_when_workers_fail(tmp_path: Path) -> None:
     """Under faults, each user's history is linearizable, no write is lost, no rejected write shows, and shards heal."""
-    await play_faults(tmp_path, SUITE_S)
+    await inject_faults(tmp_path, SUITE_S)
 
 
 @pytest.mark.timeout(300)
@@ -103,7 +103,7 @@ async def test_planned_changes_fail_no_request(tmp_path: Path) -> None:
 @pytest.mark.timeout(CAMPAIGN_S + 300)
 async def test_state_campaign(tmp_path: Path) -> None:
     """The guarantees under faults hold for STATE_CHAOS_SECONDS."""
-    await play_faults(tmp_path, CAMPAIGN_S)
+    await inject_faults(tmp_path, CAMPAIGN_S)
 
 
 @pytest.mark.campaign

@@ -24,7 +24,7 @@ from coordinator.config.loader import render
 from coordinator.config.settings import ClusterConfig, MasterSettings, SecuritySettings, SessionSettings, WorkerSettings
 from coordinator.model.errors import CoordinatorError
 from coordinator.runtime.lock import DirectoryLocked
-from tests.support.played_leader import WAIT_S, PlayedMaster, PlayedSession
+from tests.support.fake_leader import WAIT_S, FakeMaster, FakeSession
 from worker_agent.agent import WorkerAgent
 from worker_agent.session.assignments import decode
 from worker_agent.session.interface import End
@@ -46,7 +46,7 @@ def entry(
     return session_pb2.ShardAssignment(shard=shard, role=role, handoff_to=handoff_to, initialized=bool(handoff_to))
 
 
-def make_config(directory: Path, *masters: PlayedMaster) -> ClusterConfig:
+def make_config(directory: Path, *masters: FakeMaster) -> ClusterConfig:
     """Configure a cluster of fake masters, without Consul."""
     return ClusterConfig(
         name="test",
@@ -62,16 +62,16 @@ def make_config(directory: Path, *masters: PlayedMaster) -> ClusterConfig:
 
 
 @pytest.fixture
-async def master() -> AsyncIterator[PlayedMaster]:
-    played = PlayedMaster("m1")
+async def master() -> AsyncIterator[FakeMaster]:
+    played = FakeMaster("m1")
     await played.start()
     yield played
     await played.stop()
 
 
 @pytest.fixture
-async def other_master() -> AsyncIterator[PlayedMaster]:
-    played = PlayedMaster("m2")
+async def other_master() -> AsyncIterator[FakeMaster]:
+    played = FakeMaster("m2")
     await played.start()
     yield played
     await played.stop()
@@ -79,7 +79,7 @@ async def other_master() -> AsyncIterator[PlayedMaster]:
 
 @contextlib.asynccontextmanager
 async def running(
-    directory: Path, *masters: PlayedMaster, worker_id: str = "w1", **settings: Any
+    directory: Path, *masters: FakeMaster, worker_id: str = "w1", **settings: Any
 ) -> AsyncIterator[tuple[WorkerAgent, asyncio.Task[End]]]:
     """Start an agent and wait until it is ready. Stop it on exit if it is still running."""
     agent = WorkerAgent(make_config(directory, *masters), WorkerSettings(id=worker_id, zone="z1", **settings))
@@ -121,7 +121,7 @@ async def health_becomes(
         await asyncio.sleep(0.02)
 
 
-async def reports_of(session: PlayedSession, count: int) -> list[tuple[int, int, int]]:
+async def reports_of(session: FakeSession, count: int) -> list[tuple[int, int, int]]:
     """Return the next replica reports as (shard, epoch, progress)."""
     reports: list[tuple[int, int, int]] = []
     while len(reports) < count:
@@ -133,7 +133,7 @@ async def reports_of(session: PlayedSession, count: int) -> list[tuple[int, int,
 # The session
 
 
-async def test_a_worker_introduces_itself_and_earns_a_lease(tmp_path: Path, master: PlayedMaster) -> None:
+async def test_a_worker_introduces_itself_and_earns_a_lease(tmp_path: Path, master: FakeMaster) -> None:
     """The Hello has the bound addresses, heartbeats carry metrics, and lease grants make the worker healthy."""
     async with running(tmp_path, master, weight=2.0, labels=(("disk", "fast"),)) as (agent, _):
         session = await master.session()
@@ -161,7 +161,7 @@ async def test_a_worker_introduces_itself_and_earns_a_lease(tmp_path: Path, mast
         }
 
 
-async def test_assignments_are_written_applied_and_reported(tmp_path: Path, master: PlayedMaster) -> None:
+async def test_assignments_are_written_applied_and_reported(tmp_path: Path, master: FakeMaster) -> None:
     """An assignment is persisted, each role is reported with its epoch, and health and metrics reflect it."""
     async with running(tmp_path, master) as (agent, _):
         session = await master.session()
@@ -190,7 +190,7 @@ async def test_assignments_are_written_applied_and_reported(tmp_path: Path, mast
         assert await reports_of(session, 2) == [(1, 3, SERVING), (1, 3, HANDED_OFF)]
 
 
-async def test_an_old_assignment_is_ignored(tmp_path: Path, master: PlayedMaster) -> None:
+async def test_an_old_assignment_is_ignored(tmp_path: Path, master: FakeMaster) -> None:
     """An assignment applies only if its generation is higher than the last one."""
     async with running(tmp_path, master):
         session = await master.session()
@@ -202,7 +202,7 @@ async def test_an_old_assignment_is_ignored(tmp_path: Path, master: PlayedMaster
 
 
 async def test_the_leader_is_found_through_a_redirect(
-    tmp_path: Path, master: PlayedMaster, other_master: PlayedMaster
+    tmp_path: Path, master: FakeMaster, other_master: FakeMaster
 ) -> None:
     """The worker follows a Redirect to the leader, even if the leader is not in its configuration."""
     master.redirect_to = other_master.address
@@ -211,7 +211,7 @@ async def test_the_leader_is_found_through_a_redirect(
 
 
 async def test_a_leader_that_dies_is_replaced_within_the_suspect_time(
-    tmp_path: Path, master: PlayedMaster, other_master: PlayedMaster
+    tmp_path: Path, master: FakeMaster, other_master: FakeMaster
 ) -> None:
     """The worker reaches a new leader within 1.5 s of a leader's death, keeps its lease, and resends its reports."""
     other_master.redirect_to = ""
@@ -231,7 +231,7 @@ async def test_a_leader_that_dies_is_replaced_within_the_suspect_time(
 
 
 async def test_a_silent_leader_is_left_for_another(
-    tmp_path: Path, master: PlayedMaster, other_master: PlayedMaster
+    tmp_path: Path, master: FakeMaster, other_master: FakeMaster
 ) -> None:
     """The worker leaves a leader that stops granting leases, even though the stream is still open."""
     async with running(tmp_path, master, other_master):
@@ -242,12 +242,12 @@ async def test_a_silent_leader_is_left_for_another(
         await asyncio.wait_for(session.ended.wait(), WAIT_S)
 
 
-async def test_a_frozen_master_does_not_hold_the_worker(tmp_path: Path, master: PlayedMaster) -> None:
+async def test_a_frozen_master_does_not_hold_the_worker(tmp_path: Path, master: FakeMaster) -> None:
     """A master that accepts connections but never responds delays the worker only briefly."""
     with socket.socket() as frozen_socket:
         frozen_socket.bind(("127.0.0.1", 0))
         frozen_socket.listen()
-        frozen = PlayedMaster("m0")
+        frozen = FakeMaster("m0")
         frozen.address = f"127.0.0.1:{frozen_socket.getsockname()[1]}"
         began_at = time.monotonic()
         async with running(tmp_path, frozen, master):
@@ -255,7 +255,7 @@ async def test_a_frozen_master_does_not_hold_the_worker(tmp_path: Path, master: 
             assert time.monotonic() - began_at < 3.0
 
 
-async def test_a_worker_without_masters_waits_degraded(tmp_path: Path, master: PlayedMaster) -> None:
+async def test_a_worker_without_masters_waits_degraded(tmp_path: Path, master: FakeMaster) -> None:
     """While no master responds, the worker stays up and reports degraded. It connects once a leader appears."""
     address = master.address
     await master.stop()
@@ -271,7 +271,7 @@ async def test_a_worker_without_masters_waits_degraded(tmp_path: Path, master: P
 
 
 async def test_a_launch_runs_and_is_reported_until_its_ack(
-    tmp_path: Path, master: PlayedMaster, other_master: PlayedMaster
+    tmp_path: Path, master: FakeMaster, other_master: FakeMaster
 ) -> None:
     """A dispatch runs a real process. Its result is reported, also to the next leader, until it is acknowledged."""
     other_master.redirect_to = ""
@@ -308,7 +308,7 @@ async def test_a_launch_runs_and_is_reported_until_its_ack(
 # Shutdown
 
 
-async def test_a_clean_stop_says_goodbye_and_closes_everything(tmp_path: Path, master: PlayedMaster) -> None:
+async def test_a_clean_stop_says_goodbye_and_closes_everything(tmp_path: Path, master: FakeMaster) -> None:
     """The agent sends a Goodbye with the reason. After the leader's Farewell, it exits and releases its ports."""
     async with running(tmp_path, master) as (agent, task):
         session = await master.session()
@@ -321,7 +321,7 @@ async def test_a_clean_stop_says_goodbye_and_closes_everything(tmp_path: Path, m
                 await asyncio.open_connection("127.0.0.1", int(address.rpartition(":")[2]))
 
 
-async def test_a_leader_that_does_not_answer_cannot_hold_the_stop(tmp_path: Path, master: PlayedMaster) -> None:
+async def test_a_leader_that_does_not_answer_cannot_hold_the_stop(tmp_path: Path, master: FakeMaster) -> None:
     """Without a Farewell, the agent still exits within a few seconds."""
     async with running(tmp_path, master) as (agent, task):
         session = await master.session()
@@ -332,7 +332,7 @@ async def test_a_leader_that_does_not_answer_cannot_hold_the_stop(tmp_path: Path
     assert end.exit_status == 0
 
 
-async def test_a_final_farewell_ends_the_agent(tmp_path: Path, master: PlayedMaster) -> None:
+async def test_a_final_farewell_ends_the_agent(tmp_path: Path, master: FakeMaster) -> None:
     """After a final Farewell, the agent exits with status 0 and the reason."""
     async with running(tmp_path, master) as (_, task):
         session = await master.session()
@@ -341,7 +341,7 @@ async def test_a_final_farewell_ends_the_agent(tmp_path: Path, master: PlayedMas
     assert end == End(0, "the masters closed the session permanently: w1 has left")
 
 
-async def test_a_disk_that_cannot_be_written_is_unhealthy_and_recovers(tmp_path: Path, master: PlayedMaster) -> None:
+async def test_a_disk_that_cannot_be_written_is_unhealthy_and_recovers(tmp_path: Path, master: FakeMaster) -> None:
     """An assignment that cannot be persisted is neither applied nor reported until the disk recovers."""
     in_the_way = tmp_path / "data" / "w1" / "assignment.bin.new"
     in_the_way.mkdir(parents=True)
@@ -360,7 +360,7 @@ async def test_a_disk_that_cannot_be_written_is_unhealthy_and_recovers(tmp_path:
 # The worker's own server
 
 
-async def test_the_grpc_address_answers_health_and_reflection(tmp_path: Path, master: PlayedMaster) -> None:
+async def test_the_grpc_address_answers_health_and_reflection(tmp_path: Path, master: FakeMaster) -> None:
     """The registered gRPC address serves grpc.health.v1 and reflection."""
     async with running(tmp_path, master) as (agent, _), aio.insecure_channel(agent.grpc_address) as channel:
         check = channel.unary_unary(
@@ -385,7 +385,7 @@ async def test_the_grpc_address_answers_health_and_reflection(tmp_path: Path, ma
 
 
 @pytest.mark.parametrize("key", ["grpc_address", "http_address"])
-async def test_a_port_in_use_is_one_clear_line(tmp_path: Path, master: PlayedMaster, key: str) -> None:
+async def test_a_port_in_use_is_one_clear_line(tmp_path: Path, master: FakeMaster, key: str) -> None:
     """An address in use fails with an error that names the setting, and the agent releases all its resources."""
     with pytest.raises(CoordinatorError, match=rf"configure another {key}"):
         async with running(tmp_path, master, **{key: master.address}):
@@ -394,7 +394,7 @@ async def test_a_port_in_use_is_one_clear_line(tmp_path: Path, master: PlayedMas
         await master.session()
 
 
-async def test_a_second_agent_on_the_directory_is_refused(tmp_path: Path, master: PlayedMaster) -> None:
+async def test_a_second_agent_on_the_directory_is_refused(tmp_path: Path, master: FakeMaster) -> None:
     """Only one agent can use a data directory."""
     async with running(tmp_path, master):
         await master.session()
@@ -447,7 +447,7 @@ async def start_process(tmp_path: Path) -> AsyncIterator[Callable[..., Any]]:
             sys.stderr.write(errors.decode("utf-8"))
 
 
-def write_config(directory: Path, *masters: PlayedMaster) -> str:
+def write_config(directory: Path, *masters: FakeMaster) -> str:
     """Write a cluster.toml for the fake masters and return its path."""
     path = directory / "cluster.toml"
     path.write_text(render(make_config(directory, *masters)), encoding="utf-8")
@@ -456,7 +456,7 @@ def write_config(directory: Path, *masters: PlayedMaster) -> str:
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGTERM that a process can catch")
 async def test_sigterm_ends_the_process_cleanly(
-    tmp_path: Path, master: PlayedMaster, start_process: Callable[..., Any]
+    tmp_path: Path, master: FakeMaster, start_process: Callable[..., Any]
 ) -> None:
     """The daemon logs that it is ready, sends a Goodbye on SIGTERM, and exits with status 0 and no warning."""
     agent = await start_process("--config", write_config(tmp_path, master), "--id", "w1")
@@ -474,7 +474,7 @@ async def test_sigterm_ends_the_process_cleanly(
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no SIGTERM that a process can catch")
 async def test_a_second_signal_ends_the_process_at_once(
-    tmp_path: Path, master: PlayedMaster, start_process: Callable[..., Any]
+    tmp_path: Path, master: FakeMaster, start_process: Callable[..., Any]
 ) -> None:
     """A second signal exits without waiting for a Farewell."""
     agent = await start_process("--config", write_config(tmp_path, master), "--id", "w1")
@@ -490,7 +490,7 @@ async def test_a_second_signal_ends_the_process_at_once(
 
 
 async def test_a_killed_worker_comes_back_as_a_new_incarnation(
-    tmp_path: Path, master: PlayedMaster, start_process: Callable[..., Any]
+    tmp_path: Path, master: FakeMaster, start_process: Callable[..., Any]
 ) -> None:
     """After kill -9, the worker restarts on its directory with no roles and accepts the same assignment again."""
     config = write_config(tmp_path, master)
@@ -511,7 +511,7 @@ async def test_a_killed_worker_comes_back_as_a_new_incarnation(
 
 
 async def test_two_processes_on_one_directory(
-    tmp_path: Path, master: PlayedMaster, start_process: Callable[..., Any]
+    tmp_path: Path, master: FakeMaster, start_process: Callable[..., Any]
 ) -> None:
     """The second process exits with status 1 and one line that names the first."""
     config = write_config(tmp_path, master)
@@ -524,7 +524,7 @@ async def test_two_processes_on_one_directory(
 
 
 async def test_the_wrong_cluster_is_one_clear_line(
-    tmp_path: Path, master: PlayedMaster, start_process: Callable[..., Any]
+    tmp_path: Path, master: FakeMaster, start_process: Callable[..., Any]
 ) -> None:
     """When the masters of another cluster refuse the worker, it exits with status 1 and their reason."""
     master.refusal = "the worker belongs to cluster 'test', this is cluster 'prod'"
@@ -534,7 +534,7 @@ async def test_the_wrong_cluster_is_one_clear_line(
 
 
 async def test_data_of_another_cluster_is_refused(
-    tmp_path: Path, master: PlayedMaster, start_process: Callable[..., Any]
+    tmp_path: Path, master: FakeMaster, start_process: Callable[..., Any]
 ) -> None:
     """A data directory from one cluster cannot be used in another."""
     config = write_config(tmp_path, master)
@@ -552,7 +552,7 @@ async def test_data_of_another_cluster_is_refused(
 
 
 async def test_a_corrupted_file_stops_the_agent(
-    tmp_path: Path, master: PlayedMaster, start_process: Callable[..., Any]
+    tmp_path: Path, master: FakeMaster, start_process: Callable[..., Any]
 ) -> None:
     """The agent exits with status 1 and one line that names the corrupt file and the remedy."""
     path = tmp_path / "data" / "w1" / "assignment.bin"
@@ -576,7 +576,7 @@ async def test_a_corrupted_file_stops_the_agent(
 )
 async def test_usage_and_configuration(
     tmp_path: Path,
-    master: PlayedMaster,
+    master: FakeMaster,
     start_process: Callable[..., Any],
     arguments: tuple[str, ...],
     status: int,

@@ -14,7 +14,7 @@ from grpc import aio
 from coordinator.api.v1 import launch_pb2, launch_pb2_grpc, session_pb2, types_pb2
 from coordinator.model.clock import monotonic_s
 from tests.integration.test_worker_agent import running, write_config
-from tests.support.played_leader import WAIT_S, PlayedMaster, PlayedSession
+from tests.support.fake_leader import WAIT_S, FakeMaster, FakeSession
 from worker_agent.process.finder import is_alive, wait_for_exit
 from worker_agent.session import driver
 
@@ -33,8 +33,8 @@ def order_of(source: str, token: session_pb2.LaunchToken = TOKEN) -> session_pb2
 
 
 @pytest.fixture
-async def master() -> AsyncIterator[PlayedMaster]:
-    played = PlayedMaster("m1")
+async def master() -> AsyncIterator[FakeMaster]:
+    played = FakeMaster("m1")
     await played.start()
     yield played
     await played.stop()
@@ -59,14 +59,14 @@ async def process_of(address: str) -> psutil.Process:
     raise AssertionError("the run has ended")
 
 
-async def heartbeat_names(session: PlayedSession, *tokens: session_pb2.LaunchToken) -> None:
+async def heartbeat_names(session: FakeSession, *tokens: session_pb2.LaunchToken) -> None:
     """Wait for a heartbeat that lists exactly these launches."""
     while list((await session.next("heartbeat")).launches) != list(tokens):
         pass
 
 
 async def test_a_short_run_is_reported_once(
-    tmp_path: Path, master: PlayedMaster, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, master: FakeMaster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A run that ends quickly sends no start report. Its final report includes the start time."""
     monkeypatch.setattr(driver, "START_REPORT_DELAY_S", 2 * WAIT_S)
@@ -79,7 +79,7 @@ async def test_a_short_run_is_reported_once(
         assert 0 < report.started_unix_ms <= report.finished_unix_ms
 
 
-async def test_a_stop_reaches_the_run_and_its_follower(tmp_path: Path, master: PlayedMaster) -> None:
+async def test_a_stop_reaches_the_run_and_its_follower(tmp_path: Path, master: FakeMaster) -> None:
     """Heartbeats list a launch until its ack. A stop ends the run as CANCELLED and closes its output stream."""
     async with running(tmp_path, master, stop_grace_s=0.5) as (agent, _):
         session = await master.session()
@@ -109,7 +109,7 @@ async def collect(address: str) -> bytes:
     return b"".join([data async for data in output_of(address, follow=True)])
 
 
-async def test_the_end_of_the_lease_ends_the_run(tmp_path: Path, master: PlayedMaster) -> None:
+async def test_the_end_of_the_lease_ends_the_run(tmp_path: Path, master: FakeMaster) -> None:
     """Without lease grants, the run ends when the lease expires, and the next session reports no result."""
     master.lease_s = 1.0
     async with running(tmp_path, master, stop_grace_s=0.3) as (agent, _):
@@ -133,7 +133,7 @@ async def test_the_end_of_the_lease_ends_the_run(tmp_path: Path, master: PlayedM
         assert report.reason == "given up; the worker had already aborted the run without a result"
 
 
-async def test_a_killed_agent_leaves_its_run_until_the_lease_ends(tmp_path: Path, master: PlayedMaster) -> None:
+async def test_a_killed_agent_leaves_its_run_until_the_lease_ends(tmp_path: Path, master: FakeMaster) -> None:
     """After kill -9 of the agent without a restart, its run continues until the lease expires and then ends."""
     master.lease_s = 3.0
     command = ["-m", "worker_agent.main", "--config", write_config(tmp_path, master), "--id", "w1"]

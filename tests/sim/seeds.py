@@ -19,7 +19,7 @@ SEEDS = 200
 """Seeds per simulation in the suite."""
 PROGRESS_EVERY = 100
 FAILURES_SHOWN = 20
-PLAYED_S_MAX = 600
+RUN_TIMEOUT_S = 600
 """Generous for a few seconds of work, because tools/test runs seeds on the CPU time that other tests leave."""
 ROOT = Path(__file__).parents[2]
 
@@ -39,7 +39,7 @@ def of_the_suite(count: int = SEEDS) -> Sequence[int]:
     return [int(one)] if one else range(count)
 
 
-def play_campaign(play: Callable[[int], object], count: int, capsys: pytest.CaptureFixture[str]) -> None:
+def run_campaign(play: Callable[[int], object], count: int, capsys: pytest.CaptureFixture[str]) -> None:
     """Run `count` seeds, or SIM_SEEDS if it is set. Print progress, and report the failures at the end."""
     first, count = int(os.environ.get("SIM_FIRST", SEEDS)), int(os.environ.get("SIM_SEEDS", count))
     failures: list[str] = []
@@ -74,7 +74,7 @@ def assert_decides_everything(seed: int, fingerprint: Callable[[int], str]) -> N
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
             capture_output=True,
             check=True,
-            timeout=PLAYED_S_MAX,
+            timeout=RUN_TIMEOUT_S,
         ).stdout
         for hash_seed in ("1", "2")
     }

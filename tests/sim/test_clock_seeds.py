@@ -46,7 +46,7 @@ def plan_of(seed: int) -> Plan:
 class ClockWorld(World):
     """A world that also checks which master leads after the faults are healed."""
 
-    played_by = "tests/sim/test_clock_seeds.py"
+    test_file = "tests/sim/test_clock_seeds.py"
 
     def __init__(self, *arguments: object) -> None:
         super().__init__(*arguments)  # type: ignore[arg-type]

@@ -26,7 +26,7 @@ from tests.sim.cluster.faults import TIMES, Plan
 from tests.sim.cluster.world import RESTORED_S_MAX, run_seed
 from tests.sim.raft import faults
 from tests.sim.replica import faults as replica_faults
-from tests.sim.seeds import SeedFailed, assert_decides_everything, digest, of_the_suite, play_campaign
+from tests.sim.seeds import SeedFailed, assert_decides_everything, digest, of_the_suite, run_campaign
 from worker_agent.replication.core import Protections
 from worker_agent.storage import commit_log
 
@@ -82,7 +82,7 @@ def test_seed(seed: int) -> None:
 @pytest.mark.timeout(0)
 def test_cluster_campaign(capsys: pytest.CaptureFixture[str]) -> None:
     """Run SIM_SEEDS seeds beyond those of the suite."""
-    play_campaign(run_seed, 1_000, capsys)
+    run_campaign(run_seed, 1_000, capsys)
 
 
 @cache
@@ -108,7 +108,7 @@ def test_power_cuts_lose_unsynced_bytes() -> None:
 @pytest.mark.timeout(0)
 def test_crash_campaign(capsys: pytest.CaptureFixture[str]) -> None:
     """Run as many crash seeds as SIM_SEEDS says."""
-    play_campaign(run_with_crashes, 500, capsys)
+    run_campaign(run_with_crashes, 500, capsys)
 
 
 @cache
@@ -135,7 +135,7 @@ def test_lost_disks_lead_to_recoveries() -> None:
 @pytest.mark.timeout(0)
 def test_disk_loss_campaign(capsys: pytest.CaptureFixture[str]) -> None:
     """Run as many disk-loss seeds as SIM_SEEDS says."""
-    play_campaign(run_with_disk_loss, 500, capsys)
+    run_campaign(run_with_disk_loss, 500, capsys)
 
 
 def fingerprint(seed: int) -> str:

@@ -31,7 +31,7 @@ from tests.sim.cron.faults import LEADER_MOMENTS, WORKER_MOMENTS, Plan, run_seed
 from tests.sim.cron.leader import Leader
 from tests.sim.cron.oracle import LATE_S_MAX
 from tests.sim.cron.worker import Promises
-from tests.sim.seeds import SeedFailed, assert_decides_everything, digest, of_the_suite, play_campaign
+from tests.sim.seeds import SeedFailed, assert_decides_everything, digest, of_the_suite, run_campaign
 
 
 @pytest.mark.parametrize("seed", of_the_suite())
@@ -44,7 +44,7 @@ def test_seed(seed: int) -> None:
 @pytest.mark.timeout(0)
 def test_cron_campaign(capsys: pytest.CaptureFixture[str]) -> None:
     """Run SIM_SEEDS seeds beyond those of the suite."""
-    play_campaign(run_seed, 2_000, capsys)
+    run_campaign(run_seed, 2_000, capsys)
 
 
 def test_the_seeds_reach_what_they_are_for() -> None:

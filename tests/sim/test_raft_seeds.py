@@ -23,7 +23,7 @@ from coordinator.raft.transport.link import Link
 from coordinator.raft.transport.peers import PeerTransport
 from tests.sim.raft.disk import DiskFile
 from tests.sim.raft.world import run_seed
-from tests.sim.seeds import assert_decides_everything, digest, of_the_suite, play_campaign
+from tests.sim.seeds import assert_decides_everything, digest, of_the_suite, run_campaign
 
 WATCHED: tuple[tuple[type, str], ...] = (
     (Consensus, "transfer"),
@@ -94,7 +94,7 @@ def test_seed(seed: int) -> None:
 @pytest.mark.timeout(0)
 def test_raft_campaign(capsys: pytest.CaptureFixture[str]) -> None:
     """Run SIM_SEEDS seeds beyond those of the suite."""
-    play_campaign(run_seed, 5_000, capsys)
+    run_campaign(run_seed, 5_000, capsys)
 
 
 def fingerprint(seed: int) -> str:

@@ -19,7 +19,7 @@ import pytest
 
 from tests.sim.replica.faults import Plan
 from tests.sim.replica.world import run_seed
-from tests.sim.seeds import SeedFailed, assert_decides_everything, digest, of_the_suite, play_campaign
+from tests.sim.seeds import SeedFailed, assert_decides_everything, digest, of_the_suite, run_campaign
 from worker_agent.replication.core import Protections
 
 
@@ -75,14 +75,14 @@ def test_idle_shards_stay_safe_under_faults() -> None:
 @pytest.mark.timeout(0)
 def test_idle_replica_campaign(capsys: pytest.CaptureFixture[str]) -> None:
     """Run as many idle seeds as SIM_SEEDS says."""
-    play_campaign(run_idle_seed, 5_000, capsys)
+    run_campaign(run_idle_seed, 5_000, capsys)
 
 
 @pytest.mark.campaign
 @pytest.mark.timeout(0)
 def test_replica_campaign(capsys: pytest.CaptureFixture[str]) -> None:
     """Run SIM_SEEDS seeds beyond those of the suite."""
-    play_campaign(run_seed, 5_000, capsys)
+    run_campaign(run_seed, 5_000, capsys)
 
 
 def fingerprint(seed: int) -> str:

@@ -15,7 +15,7 @@ from coordinator.model import Clock, SystemClock
 from coordinator.model.errors import CoordinatorError, NotPrimary, OutcomeUnknown
 from coordinator.tasks import model
 from coordinator.tasks.settings import TaskSettings
-from tests.support.played_state import PlayedHost, PlayedShard, Rows
+from tests.support.fake_state import FakeHost, FakeShard, Rows
 from worker_agent.tasks.backends.embedded import EmbeddedStore
 from worker_agent.tasks.dispatcher import queries
 from worker_agent.tasks.dispatcher.driver import Attachment, Dispatcher
@@ -71,8 +71,8 @@ class LocalPool:
 
     def __init__(self, settings: TaskSettings | None = None, clock: Clock | None = None) -> None:
         self.config = ClusterConfig(name=uuid.uuid4().hex, tasks=settings or TaskSettings())
-        self.shard = PlayedShard(Rows())
-        self.host = PlayedHost(self.shard)
+        self.shard = FakeShard(Rows())
+        self.host = FakeHost(self.shard)
         self._clock = clock or SystemClock()
         self._dispatchers: list[Dispatcher] = []
         self._executors: list[asyncio.Task[None]] = []

@@ -76,7 +76,7 @@ class World:
     """The masters, network, clients and virtual time of one run."""
 
     master_type: type[Master] = Master
-    played_by = "tests/sim/test_raft_seeds.py"
+    test_file = "tests/sim/test_raft_seeds.py"
 
     def __init__(self, seed: int, plan: Plan, mutation: Mutation) -> None:
         self.seed = seed
@@ -291,6 +291,6 @@ def run_seed(
         event_log = "\n".join(world.trace) if world is not None else ""
         raise SeedFailed(
             f"seed {seed} at {world.now_s if world else 0:.4f} s: {type(error).__name__}: "
-            f"{error}\n{event_log}\n{plan}\n" + replay(seed, world_type.played_by)
+            f"{error}\n{event_log}\n{plan}\n" + replay(seed, world_type.test_file)
         ) from error
     return world

@@ -20,7 +20,7 @@ NS_PER_S = 1_000_000_000
 RETRY_S = 0.1
 
 
-class PlayedWorker:
+class FakeWorker:
     """A fake worker. `orders_ns` records the arrival time of each dispatch."""
 
     def __init__(self, config: ClusterConfig, worker_id: str) -> None:
@@ -118,10 +118,10 @@ class FakeWorkers:
 
     def __init__(self, config: ClusterConfig, certificates: Path) -> None:
         self._config = replace(config, security=replace(config.security, directory=str(certificates)))
-        self._workers: list[PlayedWorker] = []
+        self._workers: list[FakeWorker] = []
 
     async def __aenter__(self) -> FakeWorkers:
-        self._workers = [PlayedWorker(self._config, worker.id) for worker in self._config.workers]
+        self._workers = [FakeWorker(self._config, worker.id) for worker in self._config.workers]
         await asyncio.gather(*(worker.welcomed.wait() for worker in self._workers))
         return self
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -26,9 +25,6 @@ class Instances:
     name = "instances"
 
     def __init__(self, directory: Path, *, workers: int, users: int) -> None:
-        # Importing the app through its package would load the whole benchmark into every instance.
-        paths = (str(Path(__file__).parent), os.environ.get("PYTHONPATH"))
-        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
         self.cluster = LocalCluster(directory, workers=workers)
         self.worker_ids = self.cluster.worker_ids
         self.requests_per_s = users / THINK_S
@@ -38,7 +34,7 @@ class Instances:
         self.waves += [stateless[start : start + STARTING_MAX] for start in range(0, len(stateless), STARTING_MAX)]
         for name in self.worker_ids:
             flags = ["--stateless"] if name in stateless else []
-            self.cluster.process(name).arguments = ("--app", "app:app", *flags)
+            self.cluster.process(name).arguments = ("--app", "tools.benchmarks.scale.app:app", *flags)
 
     async def start(self, client: AsyncClusterClient, worker_ids: Sequence[str]) -> None:
         """Start workers a few at a time, and wait until each accepts tasks."""

@@ -25,7 +25,7 @@ BEGAN = local_time(BEGAN_MS)
 JOBS = {"nightly": RetryPolicy.NEVER, "tick": RetryPolicy.ON_LOST}
 
 
-class PlayedCluster:
+class FakeCluster:
     """A fake client for a cluster whose draining worker w1 has the given shards and running jobs."""
 
     def __init__(self, *running: str, shards: int = 0) -> None:
@@ -80,7 +80,7 @@ class PlayedCluster:
         return cron_pb2.ListLaunchesResponse(launches=launches)
 
 
-def drain(cluster: PlayedCluster, *options: str) -> Result:
+def drain(cluster: FakeCluster, *options: str) -> Result:
     """Run the drain command."""
     session = Session(_client=cluster)  # type: ignore[arg-type]
     return CliRunner().invoke(cli_main.cli, ["nodes", "drain", "w1", *options], obj=session, standalone_mode=False)
@@ -88,7 +88,7 @@ def drain(cluster: PlayedCluster, *options: str) -> Result:
 
 def test_a_worker_is_empty_once_its_runs_have_ended() -> None:
     """Shards are reported first, then runs with their start times; a deleted job's run counts without a name."""
-    cluster, now_s = PlayedCluster("nightly", shards=3), [0.0]
+    cluster, now_s = FakeCluster("nightly", shards=3), [0.0]
     waiting = DrainMonitor(cluster, "w1", now=lambda: now_s[0])  # type: ignore[arg-type]
     assert waiting.left() == "w1: 3 shards and 0 jobs left, 0 as primary"
     cluster.shards = 0
@@ -103,7 +103,7 @@ def test_a_worker_is_empty_once_its_runs_have_ended() -> None:
 
 def test_a_drain_waits_for_tasks() -> None:
     """An idle instance is not empty until it has noticed the drain, because it may still get a task."""
-    cluster, now_s = PlayedCluster(), [0.0]
+    cluster, now_s = FakeCluster(), [0.0]
     monitor = DrainMonitor(cluster, "w1", now=lambda: now_s[0])  # type: ignore[arg-type]
     cluster.accepts_tasks = True
     assert monitor.left() == "w1: still accepting tasks"
@@ -120,7 +120,7 @@ def test_a_drain_waits_for_tasks() -> None:
 
 def test_a_drain_waits_for_a_later_heartbeat() -> None:
     """A stateless worker reports every 2 s, so its first idle heartbeat may miss a task that was on its way."""
-    cluster, now_s = PlayedCluster(), [0.0]
+    cluster, now_s = FakeCluster(), [0.0]
     monitor = DrainMonitor(cluster, "w1", now=lambda: now_s[0])  # type: ignore[arg-type]
     assert monitor.left() is not None
     now_s[0], cluster.heartbeat_age_ms = 1.9, 1_900
@@ -131,7 +131,7 @@ def test_a_drain_waits_for_a_later_heartbeat() -> None:
 
 def test_a_run_that_was_committed_ahead_is_waited_for() -> None:
     """A worker that just lost its last job may hold a launch that is not due yet and is not reported as a run."""
-    cluster, now_s = PlayedCluster(), [0.0]
+    cluster, now_s = FakeCluster(), [0.0]
     waiting = DrainMonitor(cluster, "w1", now=lambda: now_s[0])  # type: ignore[arg-type]
     assert "a run may be about to begin" in str(waiting.left())
     now_s[0] += 1.0
@@ -144,7 +144,7 @@ def test_a_run_that_was_committed_ahead_is_waited_for() -> None:
 
 def test_a_long_run_costs_the_masters_little() -> None:
     """Listing runs queries all jobs, so it happens only every few seconds while the run count is unchanged."""
-    cluster, now_s = PlayedCluster("nightly"), [0.0]
+    cluster, now_s = FakeCluster("nightly"), [0.0]
     waiting = DrainMonitor(cluster, "w1", now=lambda: now_s[0])  # type: ignore[arg-type]
     for _ in range(400):
         assert waiting.left() is not None
@@ -155,37 +155,37 @@ def test_a_long_run_costs_the_masters_little() -> None:
 def test_drain_says_what_is_left_and_what_becomes_of_it() -> None:
     """On timeout or with --force, the output says whether each run would be lost or retried."""
     fate = f"runs left: nightly since {BEGAN}, tick since {BEGAN}; if w1 is stopped now, nightly is lost, tick starts"
-    late = drain(PlayedCluster("nightly", "tick"), "--wait", "--wait-timeout", "0")
+    late = drain(FakeCluster("nightly", "tick"), "--wait", "--wait-timeout", "0")
     said = " ".join(late.output.split())
     assert late.return_value == 1
     assert "error: w1 is not empty after " in said
     assert f"{fate} over elsewhere. The drain continues" in said
-    forced = drain(PlayedCluster("nightly", "tick"), "--wait", "--force")
+    forced = drain(FakeCluster("nightly", "tick"), "--wait", "--force")
     said = " ".join(forced.output.split())
     assert forced.return_value == 0
     assert said.startswith("w1 has no shards and no jobs, after ")
     assert f"{fate} over elsewhere" in said
     assert "can be stopped" not in said
-    assert isinstance(drain(PlayedCluster(), "--force").exception, click.UsageError)
+    assert isinstance(drain(FakeCluster(), "--force").exception, click.UsageError)
 
 
 def test_drain_says_when_the_worker_can_be_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without runs nothing else is said, also with --force."""
     monkeypatch.setattr(emptying, "SETTLE_S", 0.0)
     for options in (("--wait",), ("--wait", "--force")):
-        assert drain(PlayedCluster(), *options).output.endswith("; it can be stopped\n")
+        assert drain(FakeCluster(), *options).output.endswith("; it can be stopped\n")
 
 
 def test_node_leave_stops_no_worker_that_runs_something() -> None:
     """node-leave fails with the remaining runs and advice; with --force it continues and names what it ends."""
     with pytest.raises(LocalError, match="nightly is lost; the drain continues; repeat the command, or add --force"):
-        wait_drained(PlayedCluster("nightly"), "w1", 0.0, False)  # type: ignore[arg-type]
-    summary = wait_drained(PlayedCluster("nightly"), "w1", 0.0, True)  # type: ignore[arg-type]
+        wait_drained(FakeCluster("nightly"), "w1", 0.0, False)  # type: ignore[arg-type]
+    summary = wait_drained(FakeCluster("nightly"), "w1", 0.0, True)  # type: ignore[arg-type]
     assert summary.endswith("; if w1 is stopped now, nightly is lost")
 
 
 def test_the_list_shows_that_a_worker_without_shards_is_not_empty() -> None:
     """The list shows a draining worker's run count next to its state."""
-    assert "draining, 1 runs" in nodes_table(PlayedCluster("tick").nodes.list().nodes)
-    assert "draining, 2 run " in nodes_table(PlayedCluster("tick", "tick").nodes.list().nodes)
-    assert "run" not in nodes_table(PlayedCluster().nodes.list().nodes)
+    assert "draining, 1 runs" in nodes_table(FakeCluster("tick").nodes.list().nodes)
+    assert "draining, 2 run " in nodes_table(FakeCluster("tick", "tick").nodes.list().nodes)
+    assert "run" not in nodes_table(FakeCluster().nodes.list().nodes)

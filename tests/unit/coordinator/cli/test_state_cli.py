@@ -14,7 +14,7 @@ from coordinator.cli import main as cli_main
 from coordinator.cli.state import entries_table, value_text
 from coordinator.cli.table import WIDTH
 from coordinator.client.state_types import Entry
-from tests.support.played_cluster import cluster, one_shard
+from tests.support.fake_cluster import cluster, one_shard
 
 CONFIG = """\
 [masters.m1]

@@ -29,8 +29,8 @@ from coordinator.model.errors import (
     Unreachable,
 )
 from tests.support.dials import refusing_server
-from tests.support.played_cluster import one_shard
-from tests.support.played_state import PlayedShard, PlayedWorker, played_workers
+from tests.support.fake_cluster import one_shard
+from tests.support.fake_state import FakeShard, FakeWorker, fake_workers
 
 USERS = itertools.count()
 
@@ -46,8 +46,8 @@ def read(user: str) -> state_pb2.Operation:
 
 
 @asynccontextmanager
-async def pipeline() -> AsyncIterator[tuple[PlayedShard, PlayedWorker, Pipeline]]:
-    async with played_workers(one_shard()) as [worker]:
+async def pipeline() -> AsyncIterator[tuple[FakeShard, FakeWorker, Pipeline]]:
+    async with fake_workers(one_shard()) as [worker]:
         links = WorkerLinks(None)
         link = await links.connect(worker.address, 5.0)
         try:
@@ -318,7 +318,7 @@ async def test_a_closed_client_leaves_nothing_to_other_event_loops(runs_by_itsel
     """gRPC delivers a closed loop's late events to another loop in the process, which prints a traceback for each."""
     problems: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: problems.append(context))
-    async with played_workers(one_shard()) as [worker]:
+    async with fake_workers(one_shard()) as [worker]:
 
         async def ask(links: WorkerLinks) -> None:
             link = await links.connect(worker.address, 5.0)
@@ -418,7 +418,7 @@ async def test_a_connection_that_is_followed_is_never_idle(monkeypatch: pytest.M
 async def test_a_dead_worker_is_not_redialled_forever(found_by: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(workers, "FAILED_IDLE_S", 0.05)
     links = WorkerLinks(None)
-    async with played_workers(one_shard()) as [worker]:
+    async with fake_workers(one_shard()) as [worker]:
         link = await links.connect(worker.address, 5.0)
         await asyncio.sleep(0.1)  # A sweep finds the link working.
     async with asyncio.timeout(20):

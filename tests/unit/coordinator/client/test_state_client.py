@@ -41,8 +41,8 @@ from coordinator.model.errors import (
     Refused,
     VersionConflict,
 )
-from tests.support.played_cluster import cluster, one_shard, promote, two_replicas
-from tests.support.played_state import PlayedHost, PlayedShard, Rows
+from tests.support.fake_cluster import cluster, one_shard, promote, two_replicas
+from tests.support.fake_state import FakeHost, FakeShard, Rows
 from worker_agent.state.interface import Elsewhere
 
 ANN = "ann"
@@ -268,8 +268,8 @@ async def test_a_write_in_doubt_stays_so_whatever_the_masters_say() -> None:
 
 async def test_a_batch_is_split_by_worker_and_keeps_its_order() -> None:
     """Operations of many users go to their workers side by side; outcomes come in the order of the operations."""
-    low, high = PlayedShard(Rows(), 1, hi=HALF), PlayedShard(Rows(), 2, lo=HALF, node_id="w2")
-    async with cluster(PlayedHost(low), PlayedHost(high)) as c:
+    low, high = FakeShard(Rows(), 1, hi=HALF), FakeShard(Rows(), 2, lo=HALF, node_id="w2")
+    async with cluster(FakeHost(low), FakeHost(high)) as c:
         outcomes = await c.client.execute(
             [
                 Write(HIGH, [Put("a", b"1")]),

@@ -19,7 +19,7 @@ from worker_agent.storage.scan import SCRUB_ROWS
 from worker_agent.storage.store import ShardStore, create_store
 
 
-class Played:
+class FakeShard:
     """A shard with a store of some stretches."""
 
     def __init__(self, rows: int, steps: int) -> None:
@@ -60,7 +60,7 @@ class EndOfTest(Exception):
 
 async def test_a_round_visits_every_stretch_and_takes_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each shard is checked from its beginning to its end; a large one gets its share of the round's time."""
-    small, large, closed = Played(10, 3), Played(4 * SCRUB_ROWS, 7), Played(0, 1)
+    small, large, closed = FakeShard(10, 3), FakeShard(4 * SCRUB_ROWS, 7), FakeShard(0, 1)
     tally, clock = ScrubStats(), ManualClock()
     scrub = Scrub(lambda: [small, large, closed], 1_000.0, tally, clock)
     parent_locks = TimeSlice(monkeypatch, 3 + 7 + 2)

@@ -11,15 +11,15 @@ from coordinator.api.v1 import state_pb2
 from coordinator.client import windows
 from coordinator.client.state_types import Put, Write, Written, response_of
 from coordinator.model.errors import Expired, Overloaded
-from tests.support.played_cluster import cluster, one_shard, promote, two_replicas
-from tests.support.played_state import PlayedShard
+from tests.support.fake_cluster import cluster, one_shard, promote, two_replicas
+from tests.support.fake_state import FakeShard
 from tests.unit.worker_agent.state.test_service import get, one_worker, put, scope
 from worker_agent.state import admission
 from worker_agent.state.admission import Admission
 from worker_agent.state.operations import Operations, Outcome
 
 
-async def until_submitted(shard: PlayedShard, count: int) -> None:
+async def until_submitted(shard: FakeShard, count: int) -> None:
     while len(shard.submitted) < count:
         shard.has_submitted.clear()
         await shard.has_submitted.wait()

@@ -26,7 +26,7 @@ from coordinator.model.errors import (
     TooFewReplicas,
     VersionConflict,
 )
-from tests.support.played_state import PlayedHost, PlayedShard, PlayedWorker, Rows, played_workers
+from tests.support.fake_state import FakeHost, FakeShard, FakeWorker, Rows, fake_workers
 from worker_agent.state import routing
 from worker_agent.state.interface import Elsewhere, Endpoint
 from worker_agent.state.operations import NO_HINT, Operations
@@ -54,10 +54,10 @@ def scope(
 
 
 @asynccontextmanager
-async def one_worker(settings: StateSettings | None = None) -> AsyncIterator[tuple[PlayedShard, PlayedWorker]]:
+async def one_worker(settings: StateSettings | None = None) -> AsyncIterator[tuple[FakeShard, FakeWorker]]:
     """A worker with one shard that has all users."""
-    shard = PlayedShard(Rows())
-    async with played_workers(PlayedHost(shard), settings=settings) as [worker]:
+    shard = FakeShard(Rows())
+    async with fake_workers(FakeHost(shard), settings=settings) as [worker]:
         yield shard, worker
 
 
@@ -107,8 +107,8 @@ async def test_a_lease_that_ends_during_the_read_counts_for_nothing() -> None:
 
 async def test_a_stale_read_says_how_old_it_may_be() -> None:
     """Any replica answers a stale read from what it has, with its age; one with nothing to tell passes it on."""
-    primary, replica = PlayedShard(Rows()), PlayedShard(Rows(), node_id="w2")
-    async with played_workers(PlayedHost(primary), PlayedHost(replica)) as [one, two]:
+    primary, replica = FakeShard(Rows()), FakeShard(Rows(), node_id="w2")
+    async with fake_workers(FakeHost(primary), FakeHost(replica)) as [one, two]:
         replica.is_primary = replica.is_serving = False
         replica.primary, replica.age_s = one.place, 0.7
         assert (await two.core.read(get("a", stale=True), scope())).age_s == 0.7
@@ -135,9 +135,9 @@ class Damageable(Rows):
 
 async def test_a_last_copy_takes_no_write_that_it_could_not_apply() -> None:
     """A key whose place on the disk is corrupted is refused before it is in the log; the shard serves the others on."""
-    shard = PlayedShard(Damageable())
+    shard = FakeShard(Damageable())
     shard.in_sync_count = 1
-    async with played_workers(PlayedHost(shard)) as [one]:
+    async with fake_workers(FakeHost(shard)) as [one]:
         with pytest.raises(CorruptData, match="malformed"):
             await one.core.write(put("bad", b"1"), scope())
         assert (await one.core.write(put("good", b"1"), scope())).version == 1
@@ -147,8 +147,8 @@ async def test_corruption_is_answered_by_another_copy() -> None:
     """A read, a batch and a condition that meet corruption go on at the next primary; of a last copy the caller
     hears."""
     good = Rows()
-    primary, replica = PlayedShard(Damageable()), PlayedShard(good, node_id="w2")
-    async with played_workers(PlayedHost(primary), PlayedHost(replica)) as [one, two]:
+    primary, replica = FakeShard(Damageable()), FakeShard(good, node_id="w2")
+    async with fake_workers(FakeHost(primary), FakeHost(replica)) as [one, two]:
         await two.core.write(put("bad", b"1"), scope())
         primary.primary = two.place
         for _ in range(2):
@@ -307,9 +307,9 @@ async def test_deadlines_say_how_sure_they_are() -> None:
 async def test_requests_wait_out_a_change_and_are_passed_on() -> None:
     """Held while the shard hands off, requests go on at the new primary: the clients see a pause and no error."""
     rows = Rows()
-    old, new = PlayedShard(rows), PlayedShard(rows, node_id="w2")
-    hosts = PlayedHost(old), PlayedHost(new)
-    async with played_workers(*hosts) as [one, two]:
+    old, new = FakeShard(rows), FakeShard(rows, node_id="w2")
+    hosts = FakeHost(old), FakeHost(new)
+    async with fake_workers(*hosts) as [one, two]:
         await one.core.write(put("a"), scope())
         old.is_serving = new.is_serving = new.is_primary = False
         new.primary = one.place
@@ -333,9 +333,9 @@ async def test_requests_wait_out_a_change_and_are_passed_on() -> None:
 async def test_what_a_shard_passes_on_that_has_handed_off_waits_for_the_next_epoch() -> None:
     """Before either has heard of the cutover, the old primary passes on and the new one holds it."""
     rows = Rows()
-    old, new = PlayedShard(rows), PlayedShard(rows, node_id="w2")
-    hosts = PlayedHost(old), PlayedHost(new)
-    async with played_workers(*hosts) as [one, two]:
+    old, new = FakeShard(rows), FakeShard(rows, node_id="w2")
+    hosts = FakeHost(old), FakeHost(new)
+    async with fake_workers(*hosts) as [one, two]:
         old.is_serving = old.is_primary = new.is_serving = new.is_primary = False
         old.has_handed_off, old.primary, new.primary = True, two.place, one.place
         writing = asyncio.create_task(one.core.write(put("a"), scope(is_idempotent=False)))
@@ -347,11 +347,11 @@ async def test_what_a_shard_passes_on_that_has_handed_off_waits_for_the_next_epo
 
 
 @asynccontextmanager
-async def after_a_cutover() -> AsyncIterator[tuple[PlayedShard, PlayedWorker, PlayedWorker]]:
+async def after_a_cutover() -> AsyncIterator[tuple[FakeShard, FakeWorker, FakeWorker]]:
     """A shard at its new primary; the worker that has handed off it, and that one."""
     rows = Rows()
-    old, new = PlayedShard(rows), PlayedShard(rows, node_id="w2")
-    async with played_workers(PlayedHost(old), PlayedHost(new)) as [one, two]:
+    old, new = FakeShard(rows), FakeShard(rows, node_id="w2")
+    async with fake_workers(FakeHost(old), FakeHost(new)) as [one, two]:
         old.is_serving, old.is_primary, old.has_handed_off, old.primary = False, False, True, two.place
         yield new, one, two
 
@@ -421,9 +421,9 @@ async def test_a_write_in_flight_goes_on_when_the_shard_stops() -> None:
         (OutcomeUnknown("stopped"), put("a", request_id="r1"), None),
         (OutcomeUnknown("stopped"), put("a"), OutcomeUnknown),
     ):
-        shard = PlayedShard(Rows())
-        host = PlayedHost(shard)
-        async with played_workers(host) as [worker]:
+        shard = FakeShard(Rows())
+        host = FakeHost(shard)
+        async with fake_workers(host) as [worker]:
             shard.is_held = True
             bounds = scope(is_idempotent=bool(request.request_id))
             writing = asyncio.create_task(worker.core.write(request, bounds))
@@ -441,9 +441,9 @@ async def test_a_write_in_flight_goes_on_when_the_shard_stops() -> None:
 
 async def test_doubt_is_never_forgotten() -> None:
     """A write whose first try may have been applied does not end in a definite error because nobody could be asked."""
-    shard = PlayedShard(Rows())
-    host = PlayedHost(shard)
-    async with played_workers(host) as [worker]:
+    shard = FakeShard(Rows())
+    host = FakeHost(shard)
+    async with fake_workers(host) as [worker]:
         shard.is_held = True
         writing = asyncio.create_task(worker.core.write(put("a", request_id="r1"), scope()))
         await until(lambda: shard.submitted)
@@ -493,8 +493,8 @@ async def test_what_ends_the_second_try_is_not_said_of_the_first(
 
 async def test_a_request_for_elsewhere_is_passed_on_once() -> None:
     """A worker passes a request on to the primary that it knows; one that was passed on is answered with the place."""
-    held, far = PlayedShard(Rows(), node_id="w2"), PlayedHost()
-    async with played_workers(far, PlayedHost(held)) as [one, two]:
+    held, far = FakeShard(Rows(), node_id="w2"), FakeHost()
+    async with fake_workers(far, FakeHost(held)) as [one, two]:
         far.elsewhere = Elsewhere(1, 3, two.place)
         assert (await one.core.write(put("a"), scope())).version == 1
         assert two.asked == ["write"]
@@ -512,9 +512,9 @@ async def test_a_request_for_elsewhere_is_passed_on_once() -> None:
 async def test_news_are_waited_for_within_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
     """A worker that is behind what the sender knows waits for its assignment, and for no longer than that takes."""
     monkeypatch.setattr(routing, "ASSIGNMENT_WAIT_S", SOON_S)
-    shard = PlayedShard(Rows())
-    host = PlayedHost(shard)
-    async with played_workers(host) as [worker]:
+    shard = FakeShard(Rows())
+    host = FakeHost(shard)
+    async with fake_workers(host) as [worker]:
         shard.is_primary = shard.is_serving = False
         shard.primary = Endpoint("w9", "127.0.0.1:9")
         ahead = scope(hint=ShardHint(1, 2), forwarded=True)
@@ -531,9 +531,9 @@ async def test_news_are_waited_for_within_bounds(monkeypatch: pytest.MonkeyPatch
 async def test_a_primary_that_is_gone_is_not_a_reason_to_fail_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """When the primary cannot be reached the request waits a moment for its successor, then names who was asked."""
     monkeypatch.setattr(routing, "ASSIGNMENT_WAIT_S", SOON_S)
-    shard = PlayedShard(Rows())
-    host = PlayedHost(shard)
-    async with played_workers(host) as [worker]:
+    shard = FakeShard(Rows())
+    host = FakeHost(shard)
+    async with fake_workers(host) as [worker]:
         shard.is_primary = shard.is_serving = False
         shard.primary = Endpoint("w9", "127.0.0.1:9")
         with pytest.raises(NotPrimary, match=r"cannot connect to worker at \S+; it is w9, primary of shard 1"):
@@ -550,9 +550,9 @@ async def test_a_primary_that_is_gone_is_not_a_reason_to_fail_at_once(monkeypatc
 async def test_only_so_many_requests_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """What waits is bounded in number and in bytes; the rest is refused, definitely, and may come again."""
     monkeypatch.setattr(routing, "HELD_MAX", 2)
-    shard = PlayedShard(Rows())
-    host = PlayedHost(shard)
-    async with played_workers(host) as [worker]:
+    shard = FakeShard(Rows())
+    host = FakeHost(shard)
+    async with fake_workers(host) as [worker]:
         shard.is_serving = False
         waiting = [asyncio.create_task(worker.core.read(get("a"), scope())) for _ in range(2)]
         await until(lambda: worker.service.router.held == 2)
@@ -572,7 +572,7 @@ async def test_only_so_many_requests_wait(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 @asynccontextmanager
-async def stub_of(worker: PlayedWorker) -> AsyncIterator[state_pb2_grpc.StateServiceAsyncStub]:
+async def stub_of(worker: FakeWorker) -> AsyncIterator[state_pb2_grpc.StateServiceAsyncStub]:
     async with aio.insecure_channel(worker.address, options=channel_options()) as channel:
         yield state_pb2_grpc.StateServiceStub(channel)
 

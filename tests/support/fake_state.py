@@ -84,7 +84,7 @@ class Rows:
         return self.sequence
 
 
-class PlayedShard:
+class FakeShard:
     """An in-memory shard. Writes are applied on the next event loop iteration, or by the test if `is_held`."""
 
     def __init__(
@@ -172,10 +172,10 @@ class PlayedShard:
         return self.age_s
 
 
-class PlayedHost:
+class FakeHost:
     """The shards of a fake worker."""
 
-    def __init__(self, *shards: PlayedShard) -> None:
+    def __init__(self, *shards: FakeShard) -> None:
         self.shards = list(shards)
         self.elsewhere = Elsewhere()
         self._waiting: list[asyncio.Future[None]] = []
@@ -200,10 +200,10 @@ class PlayedHost:
                 future.set_result(None)
 
 
-class PlayedWorker:
+class FakeWorker:
     """A host behind a real gRPC server."""
 
-    def __init__(self, node_id: str, host: PlayedHost, settings: StateSettings | None = None) -> None:
+    def __init__(self, node_id: str, host: FakeHost, settings: StateSettings | None = None) -> None:
         self.node_id = node_id
         self.host = host
         self.calls: list[tuple[str, str]] = []
@@ -235,11 +235,9 @@ class PlayedWorker:
 
 
 @asynccontextmanager
-async def played_workers(
-    *hosts: PlayedHost, settings: StateSettings | None = None
-) -> AsyncIterator[list[PlayedWorker]]:
+async def fake_workers(*hosts: FakeHost, settings: StateSettings | None = None) -> AsyncIterator[list[FakeWorker]]:
     """Run one fake worker per host, named w1, w2 and so on."""
-    workers = [PlayedWorker(f"w{number}", host, settings) for number, host in enumerate(hosts, 1)]
+    workers = [FakeWorker(f"w{number}", host, settings) for number, host in enumerate(hosts, 1)]
     for worker in workers:
         await worker.server.start()
     try:

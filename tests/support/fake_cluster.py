@@ -14,7 +14,7 @@ from coordinator.client import AsyncClusterClient, AsyncStateClient
 from coordinator.config.settings import StateSettings
 from coordinator.model import HASH_SPACE
 from coordinator.model.errors import CoordinatorError
-from tests.support.played_state import PlayedHost, PlayedShard, PlayedWorker, Rows, played_workers
+from tests.support.fake_state import FakeHost, FakeShard, FakeWorker, Rows, fake_workers
 from tests.support.scripted_masters import ScriptedMaster, masters
 
 
@@ -51,7 +51,7 @@ class Cluster:
 
     world: World
     master: ScriptedMaster
-    workers: list[PlayedWorker]
+    workers: list[FakeWorker]
     connection: AsyncClusterClient
 
     @property
@@ -59,14 +59,14 @@ class Cluster:
         return self.connection.state
 
     @property
-    def shards(self) -> list[PlayedShard]:
+    def shards(self) -> list[FakeShard]:
         return [shard for worker in self.workers for shard in worker.host.shards]
 
 
 @asynccontextmanager
-async def cluster(*hosts: PlayedHost, settings: StateSettings | None = None) -> AsyncIterator[Cluster]:
+async def cluster(*hosts: FakeHost, settings: StateSettings | None = None) -> AsyncIterator[Cluster]:
     """Run a fake cluster whose shard map is derived from the hosts' shards."""
-    async with played_workers(*hosts, settings=settings) as workers:
+    async with fake_workers(*hosts, settings=settings) as workers:
         shards: dict[int, types_pb2.Shard] = {}
         for worker in workers:
             for shard in worker.host.shards:
@@ -82,16 +82,16 @@ async def cluster(*hosts: PlayedHost, settings: StateSettings | None = None) -> 
                 yield Cluster(world, master, workers, client)
 
 
-def one_shard() -> PlayedHost:
-    return PlayedHost(PlayedShard(Rows()))
+def one_shard() -> FakeHost:
+    return FakeHost(FakeShard(Rows()))
 
 
-def two_replicas() -> tuple[PlayedHost, PlayedHost]:
+def two_replicas() -> tuple[FakeHost, FakeHost]:
     """Build two hosts that share one shard's rows. The first is the primary."""
     rows = Rows()
-    second = PlayedShard(rows, node_id="w2")
+    second = FakeShard(rows, node_id="w2")
     second.is_primary = second.is_serving = False
-    return PlayedHost(PlayedShard(rows)), PlayedHost(second)
+    return FakeHost(FakeShard(rows)), FakeHost(second)
 
 
 def promote(cluster_: Cluster, to: int, *, told: bool = True) -> None:

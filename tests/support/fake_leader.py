@@ -14,7 +14,7 @@ WAIT_S = 10.0
 """A generous timeout for events that should happen quickly."""
 
 
-class PlayedSession:
+class FakeSession:
     """One worker's session as the leader sees it."""
 
     def __init__(self, hello: session_pb2.Hello, context: Any) -> None:
@@ -71,7 +71,7 @@ class PlayedSession:
                 self.finish()
 
 
-class PlayedMaster(session_pb2_grpc.SessionServiceServicer):
+class FakeMaster(session_pb2_grpc.SessionServiceServicer):
     """A fake master on a free port. It acts as the leader unless `redirect_to` is set."""
 
     def __init__(self, master_id: str = "m1") -> None:
@@ -84,7 +84,7 @@ class PlayedMaster(session_pb2_grpc.SessionServiceServicer):
         self.cluster_id = "c-1"
         self.lease_s = 10.0
         self.heartbeat_s = 0.1
-        self._sessions: asyncio.Queue[PlayedSession] = asyncio.Queue()
+        self._sessions: asyncio.Queue[FakeSession] = asyncio.Queue()
         self._server: aio.Server | None = None
 
     async def start(self, address: str = "127.0.0.1:0") -> str:
@@ -103,7 +103,7 @@ class PlayedMaster(session_pb2_grpc.SessionServiceServicer):
             server, self._server = self._server, None
             await server.stop(None)
 
-    async def session(self) -> PlayedSession:
+    async def session(self) -> FakeSession:
         """Wait for the next session that has been sent its Welcome."""
         async with asyncio.timeout(WAIT_S):
             return await self._sessions.get()
@@ -118,7 +118,7 @@ class PlayedMaster(session_pb2_grpc.SessionServiceServicer):
             await context.write(session_pb2.OpenResponse(redirect=redirect))
             return
         hello = (await anext(request_iterator)).hello
-        session = PlayedSession(hello, context)
+        session = FakeSession(hello, context)
         if self.refusal:
             await session.say(farewell=session_pb2.Farewell(reason=self.refusal, final=True))
             return
