@@ -12,6 +12,8 @@ import time
 import uuid
 from pathlib import Path
 
+import grpc
+
 from coordinator.api.v1 import cluster_pb2, cron_pb2, types_pb2
 from coordinator.api.v1.cron_pb2_grpc import CronServiceStub
 from coordinator.client.masters import Link, Masters
@@ -20,6 +22,7 @@ from coordinator.cron.model import CronJobSpec
 from coordinator.dev.daemons import Daemon
 from coordinator.dev.local_cluster import LocalCluster
 from coordinator.model.errors import Unreachable
+from coordinator.server.rpc.admission import RETRY_AFTER_S
 from tools.benchmarks.raft.load import POLL_S, READY_TIMEOUT_S, Writer
 from tools.benchmarks.result import OURS
 
@@ -58,8 +61,17 @@ class OurMember:
         self._cluster = link.cluster
 
     async def write(self, number: int, timeout_s: float) -> None:
-        """Pause or resume a job."""
-        await self._cron.SetJobPaused(_pause_request(number), timeout=timeout_s)
+        """Pause or resume a job. If the master is overloaded, wait and retry; the wait counts as latency."""
+        request, deadline_s = _pause_request(number), time.monotonic() + timeout_s
+        while True:
+            try:
+                await self._cron.SetJobPaused(request, timeout=timeout_s)
+                return
+            except grpc.aio.AioRpcError as error:
+                timeout_s = deadline_s - time.monotonic() - RETRY_AFTER_S
+                if error.code() is not grpc.StatusCode.RESOURCE_EXHAUSTED or timeout_s <= 0:
+                    raise
+            await asyncio.sleep(RETRY_AFTER_S)
 
     async def write_with_library(self, number: int, timeout_s: float) -> None:
         """Pause or resume a job through the client library, which batches concurrent calls."""
