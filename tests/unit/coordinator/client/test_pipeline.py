@@ -146,12 +146,7 @@ async def test_a_broken_stream_leaves_open_only_what_was_sent() -> None:
         await shard.has_submitted.wait()
         await worker.stop()
         assert isinstance(await error_of(sent), OutcomeUnknown)
-        stream = client._stream
-        assert stream is not None
-        assert stream.is_over
-        unsent = client.ask(write(), 5.0, 1, 1)
-        assert client._stream is not stream
-        assert isinstance(await error_of(unsent), Unreachable)
+        assert isinstance(await error_of(client.ask(write(), 5.0, 1, 1)), Unreachable)
 
 
 async def test_a_worker_that_dies_fails_nobody_for_good(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -233,12 +228,13 @@ async def test_a_worker_that_stops_answers_what_it_has_begun() -> None:
         shard.is_held = True
         writing = client.ask(write(), 5.0, 1, 1)
         await shard.has_submitted.wait()
+        stream = client._stream  # The pipeline drops it once it has ended.
+        assert stream is not None
         closing = asyncio.create_task(worker.service.close())
         asyncio.get_running_loop().call_soon(shard.apply_next)
         assert await writing == state_pb2.WriteResponse(version=1)
         await closing
-        assert client._stream is not None
-        await asyncio.wait([client._stream.task])
+        await asyncio.wait([stream.task])
         assert isinstance(await error_of(client.ask(write(), 5.0, 1, 1)), NotPrimary)
 
 
