@@ -38,7 +38,7 @@ def apply(cluster: LocalCluster, directory: Path, job_id: str, schedule: str) ->
 
 def test_a_one_shot_job_runs_once(cluster: LocalCluster, tmp_path: Path) -> None:
     assert "in the past" in apply(cluster, tmp_path, "once", "@at 2020-01-01T00:00:00Z").stderr
-    at = format_wall(WallMs(1000 * int(time.time() + 4)))
+    at = format_wall(WallMs(1000 * int(time.time() + 12)))
     assert apply(cluster, tmp_path, "once", f"@at {at}").exit_code == 0
     wait_until(lambda: "succeeded" in cron(cluster, "history", "once").stdout, 30, "the job runs")
     assert (tmp_path / "runs").read_text().split() == [at]

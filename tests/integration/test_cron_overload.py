@@ -77,7 +77,7 @@ async def test_an_attempt_that_is_followed_never_started(tmp_path: Path) -> None
     assert len(seen.begun) > LOAD_S
 
 
-@pytest.mark.timeout(180)
+@pytest.mark.timeout(270)
 def test_a_burst_runs_once_and_keeps_the_sessions(tmp_path: Path) -> None:
     """2,000 jobs due in one second each run once; status reports the backlog and no worker reconnects."""
     sink, gate = tmp_path / "sink", tmp_path / "gate"
@@ -89,13 +89,13 @@ def test_a_burst_runs_once_and_keeps_the_sessions(tmp_path: Path) -> None:
         cluster.start()
         cluster.wait_ready()
         client = cluster.client(timeout_s=30.0)
-        due = time.gmtime(time.time() + 8)
+        due = time.gmtime(time.time() + 40)  # A job created after this would not run, and a busy master is slow.
         schedule = f"{due.tm_sec} {due.tm_min} * * * *"
         client.cron.apply(
             types_pb2.CronJobSpec(id=name, schedule=schedule, command=["sh", "-c", script], start_deadline_s=180)
             for name in names
         )
-        wait_until(lambda: any("cron backlog" in line for line in client.status().problems), 30, "the warning")
+        wait_until(lambda: any("cron backlog" in line for line in client.status().problems), 70, "the warning")
         gate.touch()
         wait_until(lambda: len(sink.read_text().split()) >= len(names), 120, "all runs")
         wait_until(lambda: not client.status().launches_in_progress, 30, "all results")

@@ -26,7 +26,9 @@ PAUSE = "/coordinator.api.v1.CronService/SetJobPaused"
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     def change(config: ClusterConfig) -> ClusterConfig:
-        return replace(config, placement=replace(config.placement, shards=1_024))
+        # Other tests can keep the leader off the CPU for the default 0.3 s. The flood is several seconds of work.
+        raft = replace(config.raft, election_timeout_s_min=1.0, election_timeout_s_max=2.0)
+        return replace(config, raft=raft, placement=replace(config.placement, shards=1_024))
 
     with LocalCluster(tmp_path_factory.mktemp("cluster"), workers=0, change=change) as running:
         running.start()
