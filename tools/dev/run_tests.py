@@ -31,8 +31,8 @@ SERVERS_REQUIRED = "COORDINATOR_TESTS_REQUIRE_SERVERS"
 """When this variable is set, a test whose server cannot be installed fails instead of being skipped."""
 CPU_BOUND = ("tests/unit", "tests/property")
 SIMULATIONS = "tests/sim"
-SIMULATION_TIMEOUT_S = 900
-"""Generous, because a simulation gets only the CPU time that the other tests leave."""
+SIMULATION_TIMEOUT_S = 3_000
+"""Longer than the integration tests take, because they can leave a simulation almost no CPU time."""
 NICE = 19
 
 CHECKS = {
