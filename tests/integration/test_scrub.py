@@ -88,7 +88,7 @@ def test_a_flipped_bit_is_found_and_repaired(tmp_path: Path, role: str) -> None:
                     if f"lost {victim} (its copy is lost" in event.message and "checksum" in event.message
                 ]
 
-            wait_until(told, 30, "the story tells of the loss")
+            wait_until(told, 30, "the event log reports the loss")
 
             def repaired() -> bool:
                 [now] = client.shards.list(shard_ids=[shard_id]).shards
@@ -137,7 +137,7 @@ def test_a_corrupted_last_copy_is_told_until_it_is_repaired(tmp_path: Path) -> N
                 last_copy = f"last copy of shard {shard_id}, on w1"
                 return [line for line in client.status().problems if last_copy in line]
 
-            [problem] = wait_until(told, 30, "the status tells of the damage")
+            [problem] = wait_until(told, 30, "the status reports the corruption")
             assert "is corrupt" in problem
             assert "checksum" in problem
             shown = subprocess.run(
@@ -150,7 +150,7 @@ def test_a_corrupted_last_copy_is_told_until_it_is_repaired(tmp_path: Path) -> N
             entry = state.get(USER, "other")
             assert entry is not None, "what is sound is served"
             state.put(USER, "secret", SECRET)
-            wait_until(lambda: not told(), 30, "the damage is gone")
+            wait_until(lambda: not told(), 30, "the corruption is repaired")
         assert metric(cluster, "w1", "corrupt_shards") == 0
         assert metric(cluster, "w1", "corrupt_copies_found_total") == 1
         assert metric(cluster, "w1", "corrupt_copies_repaired_total") == 1

@@ -95,4 +95,4 @@ def test_an_admission_that_was_not_committed_keeps_nobody_out() -> None:
         run(world, lambda: cut_off.node and not cut_off.node.status().connected_peers, "its connections are given up")
         world.network.close_holes(set(world.network.holes))
         run(world, lambda: cut_off.consensus and cut_off.consensus.leader_id == "m1", "it follows")
-        run(world, lambda: cut_off.consensus and cut_off.consensus.voters.disk_for("m1") == "", "its log is mended")
+        run(world, lambda: cut_off.consensus and cut_off.consensus.voters.disk_for("m1") == "", "its log is repaired")

@@ -183,7 +183,7 @@ CONFLICTS = [
         id="value-bytes",
     ),
     pytest.param(
-        "[moves]\ncopy_deadline_s = 2", "moves.handoff_deadline_s = 5.0 (the default) must be at most 2", id="cede"
+        "[moves]\ncopy_deadline_s = 2", "moves.handoff_deadline_s = 5.0 (the default) must be at most 2", id="handoff"
     ),
     pytest.param(
         "[discovery.consul]\ncheck_timeout_s = 3",
