@@ -89,7 +89,8 @@ class StoreIntegrity:
         """The error from the latest verification of a last copy."""
         self._verified_until_s = 0.0
         """When the latest verification expires."""
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._verification: asyncio.Task[None] | None = None
+        self._on_verified: list[Callable[[], None]] = []
         self._found_this_round = False
         """Corruption was found during this scrub round, possibly in rows that it had already checked."""
 
@@ -114,7 +115,10 @@ class StoreIntegrity:
             self.report_corruption(CorruptData(self.corruption))
 
     def reset(self) -> None:
-        """Forget all findings, because the store is being replaced."""
+        """Forget all findings and cancel a running verification, because the store is being replaced."""
+        if self._verification is not None:
+            self._verification.cancel()
+        self._verification, self._on_verified = None, []
         self.corruption, self.is_abandoned, self._verification_error, self._verified_until_s = "", False, "", 0.0
 
     async def _query(self, query: Callable[[StoreQueue], Awaitable[Result]]) -> Result | None:
@@ -157,17 +161,21 @@ class StoreIntegrity:
         return not self._is_last_copy() or asyncio.get_running_loop().time() < self._verified_until_s
 
     def verify(self, on_done: Callable[[], None]) -> None:
-        """Verify all rows in the background, set `verification_error`, and call `on_done`."""
+        """Verify all rows in the background, set `verification_error`, and call `on_done`.
 
-        async def read() -> None:
-            self._verification_error = await self._verify_rows()
-            ttl_s = VERIFICATION_ERROR_TTL_S if self._verification_error else VERIFIED_TTL_S
-            self._verified_until_s = asyncio.get_running_loop().time() + ttl_s
-            on_done()
+        Concurrent callers share one verification. `reset` cancels it without calling `on_done`.
+        """
+        self._on_verified.append(on_done)
+        if self._verification is None or self._verification.done():
+            self._verification = asyncio.create_task(self._verify(), name=f"verify shard {self._shard_id}")
 
-        task = asyncio.create_task(read(), name=f"verify shard {self._shard_id}")
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+    async def _verify(self) -> None:
+        self._verification_error = await self._verify_rows()
+        ttl_s = VERIFICATION_ERROR_TTL_S if self._verification_error else VERIFIED_TTL_S
+        self._verified_until_s = asyncio.get_running_loop().time() + ttl_s
+        callbacks, self._on_verified, self._verification = self._on_verified, [], None
+        for callback in callbacks:
+            callback()
 
     async def _verify_rows(self) -> str:
         """Read all rows and return an error message, or an empty string if they are intact."""

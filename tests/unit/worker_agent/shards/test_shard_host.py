@@ -376,6 +376,41 @@ async def test_a_corrupted_last_copy_is_not_cut(hosting: AssignmentTracker) -> N
     await hosting.until(lambda: hosting.reports[-1].progress == session_pb2.REPLICA_PROGRESS_HANDED_OFF)
 
 
+async def test_concurrent_verifications_read_the_store_once(
+    hosting: AssignmentTracker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Callers share the running verification, and each is told when it ends."""
+    await hosting.put("a")
+    cursors: list[bytes] = []
+    scrub_batch = ShardStore.scrub_batch
+
+    def record(store: ShardStore, cursor: bytes) -> tuple[bytes, int]:
+        cursors.append(cursor)
+        return scrub_batch(store, cursor)
+
+    monkeypatch.setattr(ShardStore, "scrub_batch", record)
+    finished: list[str] = []
+    hosting.shard.integrity.verify(lambda: hosting.say(finished, "split"))
+    hosting.shard.integrity.verify(lambda: hosting.say(finished, "copy"))
+    await hosting.until(lambda: len(finished) == 2)
+    assert cursors.count(b"") == 1
+
+
+async def test_a_reset_discards_the_running_verification(hosting: AssignmentTracker) -> None:
+    """A verification that began before the store was replaced must not decide whether the new store is intact."""
+    await hosting.put("a")
+    hosting.flip()
+    finished: list[str] = []
+    hosting.shard.integrity.verify(lambda: hosting.say(finished, "old"))
+    await asyncio.sleep(0)  # Let it queue its first read.
+    hosting.shard.integrity.reset()
+    await hosting.put("a")
+    assert (hosting.shard.integrity.is_verified, hosting.shard.integrity.corruption) == (False, "")
+    hosting.shard.integrity.verify(lambda: hosting.say(finished, "new"))
+    await hosting.until(lambda: "new" in finished)
+    assert (finished, hosting.shard.integrity.verification_error) == (["new"], "")
+
+
 async def test_a_write_that_fails_says_nothing_of_the_rows(hosting: AssignmentTracker) -> None:
     """It takes along what waits behind it, also the look at a last copy that is to be copied: that is gone on with."""
     await hosting.put("a")
