@@ -1,4 +1,4 @@
-"""One hosted shard with a real store: who is told that it serves, and what corruption on its disk does to it."""
+"""Hosted shards with real stores: serving notifications, disk faults, corruption and the copy rate."""
 
 from __future__ import annotations
 
@@ -46,42 +46,42 @@ from worker_agent.storage.queue import StoreQueue
 from worker_agent.storage.reopen import copy_wal, reopen_store
 from worker_agent.storage.store import ShardStore, StoreSettings, create_store
 
-Said = TypeVar("Said")
+Item = TypeVar("Item")
 ALONE = ShardView(1, 0, HASH_SPACE, 1, ReplicaRole.PRIMARY, "w1", ("w1",), (), is_initialized=False)
 
 
 @dataclass
-class AssignmentTracker:
-    """A shard of its own, and what it told."""
+class RecordedShard:
+    """A shard and everything it has reported or sent."""
 
     path: Path
     shard: Shard
     serving: list[bool] = field(default_factory=list)
     reports: list[session_pb2.ReplicaReport] = field(default_factory=list)
     sent: list[replication_pb2.ShardMessage] = field(default_factory=list)
-    told: asyncio.Event = field(default_factory=asyncio.Event)
-    tally: ScrubStats = field(default_factory=ScrubStats)
+    recorded: asyncio.Event = field(default_factory=asyncio.Event)
+    scrub_stats: ScrubStats = field(default_factory=ScrubStats)
     changed: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def next_change(self) -> None:
-        """Returns at the next change that the shard tells."""
+        """Wait for the shard's next change notification."""
         self.changed.clear()
         await self.changed.wait()
 
-    def say(self, what: list[Said], word: Said) -> None:
-        """It told a peer or the leader something."""
-        what.append(word)
-        self.told.set()
+    def record(self, items: list[Item], item: Item) -> None:
+        """Append an item and wake `until`."""
+        items.append(item)
+        self.recorded.set()
 
-    async def until(self, is_so: Callable[[], bool]) -> None:
-        """Returns once it has told enough."""
+    async def until(self, condition: Callable[[], bool]) -> None:
+        """Wait for a condition on the recorded items."""
         async with asyncio.timeout(10):
-            while not is_so():
-                self.told.clear()
-                await self.told.wait()
+            while not condition():
+                self.recorded.clear()
+                await self.recorded.wait()
 
     async def until_serving(self, wanted: bool) -> None:
-        """Returns once it serves, or does not."""
+        """Wait until the shard starts or stops serving."""
         async with asyncio.timeout(10):
             while self.shard.is_serving != wanted:
                 await self.next_change()
@@ -93,31 +93,31 @@ class AssignmentTracker:
         assert self.shard._queue is not None
         await self.shard._queue.call(lambda store: None)
 
-    def corruption(self) -> None:
-        """Somebody changes the rows behind the store's back."""
+    def overwrite_rows(self) -> None:
+        """Corrupt every row by changing its value and length."""
         with closing(sqlite3.connect(self.path)) as connection, connection:
             connection.execute("UPDATE entries SET value = x'00'")
 
     def flip(self) -> None:
-        """A bit of the rows flips."""
+        """Corrupt every row by changing one byte of its value."""
         with closing(sqlite3.connect(self.path)) as connection, connection:
             connection.execute("UPDATE entries SET value = x'76616c7566'")
 
     async def corruption_reported(self) -> str:
-        """What the leader hears."""
+        """Return the corruption that the shard reports to the leader."""
         stat = await self.shard.stats()
         assert stat is not None
         return stat.corruption
 
     async def scrub(self) -> None:
-        """A whole round."""
+        """Run a full scrub round."""
         cursor = await self.shard.integrity.scrub(b"")
         while cursor:
             cursor = await self.shard.integrity.scrub(cursor)
 
 
 @pytest.fixture
-async def hosting(tmp_path: Path) -> AsyncIterator[AssignmentTracker]:
+async def hosting(tmp_path: Path) -> AsyncIterator[RecordedShard]:
     """A shard that has one replica, which serves it."""
     async with commit_loop(tmp_path) as commits:
         context = ShardContext(
@@ -127,8 +127,8 @@ async def hosting(tmp_path: Path) -> AsyncIterator[AssignmentTracker]:
             store_settings=StoreSettings(),
             replica_settings=ReplicaSettings(replica_lease_s=0.1, heartbeat_s=0.02),
             has_session_lease=lambda now: True,
-            report=lambda report: made.say(made.reports, report),
-            send=lambda node_id, message, is_response: made.say(made.sent, message),
+            report=lambda report: made.record(made.reports, report),
+            send=lambda node_id, message, is_response: made.record(made.sent, message),
             connected_peers=lambda: (),
             endpoint=lambda node_id: Endpoint(node_id, ""),
             on_changed=lambda: made.changed.set(),
@@ -137,7 +137,7 @@ async def hosting(tmp_path: Path) -> AsyncIterator[AssignmentTracker]:
             idle=IdleShards(ReplicaSettings(), lambda shard_id: None, lambda shard_id: None, lambda *message: None),
         )
         shard = Shard(ALONE, tmp_path / "1.sqlite", context, Monotonic(0.0))
-        made = AssignmentTracker(tmp_path / "1.sqlite", shard, tally=context.scrub_stats)
+        made = RecordedShard(tmp_path / "1.sqlite", shard, scrub_stats=context.scrub_stats)
         await shard.open()
         shard.assign(replace(ALONE, is_initialized=True))
         await made.until_serving(True)
@@ -145,8 +145,8 @@ async def hosting(tmp_path: Path) -> AsyncIterator[AssignmentTracker]:
         await shard.close()
 
 
-async def test_serving_is_told_in_order(hosting: AssignmentTracker) -> None:
-    """Whoever follows a shard hears of each beginning and each end once, the closing included."""
+async def test_serving_changes_are_reported_in_order(hosting: RecordedShard) -> None:
+    """Each start and stop of serving is reported once, including the stop at close."""
     assert hosting.serving == [True]
     await hosting.put("a")
     hosting.shard.assign(replace(ALONE, is_initialized=True, epoch=2, role=ReplicaRole.IN_SYNC, primary="w2"))
@@ -158,7 +158,7 @@ async def test_serving_is_told_in_order(hosting: AssignmentTracker) -> None:
     assert hosting.serving == [True, False, True, False]
 
 
-async def test_application_does_not_own_a_restoring_shard(hosting: AssignmentTracker) -> None:
+async def test_application_does_not_own_a_restoring_shard(hosting: RecordedShard) -> None:
     """The application acquires a shard only when its backup is fully loaded."""
     hosting.shard.assign(replace(ALONE, is_initialized=True, restoring_from="backup"))
     assert hosting.serving == [True, False]
@@ -167,7 +167,7 @@ async def test_application_does_not_own_a_restoring_shard(hosting: AssignmentTra
     assert hosting.serving == [True, False, True]
 
 
-async def test_snapshot_does_not_see_later_writes(hosting: AssignmentTracker) -> None:
+async def test_snapshot_does_not_see_later_writes(hosting: RecordedShard) -> None:
     """Writes and ordinary reads continue while an export holds its snapshot."""
     await hosting.put("a")
     reader = hosting.shard.reader
@@ -177,10 +177,10 @@ async def test_snapshot_does_not_see_later_writes(hosting: AssignmentTracker) ->
         assert (snapshot.keys("ann", 10), reader.keys("ann", 10)) == (["a"], ["a", "b"])
 
 
-async def test_a_last_copy_takes_writes_again_after_a_failed_sync(
-    hosting: AssignmentTracker, monkeypatch: pytest.MonkeyPatch
+async def test_a_last_copy_accepts_writes_again_after_a_failed_sync(
+    hosting: RecordedShard, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The store is opened again by itself, without a new process or anybody who writes, also where that fails first."""
+    """The store reopens without a restart or a new write, even if the first attempts fail."""
     faults = ["it still cannot sync", "too many open files"]
 
     def write_log(path: Path) -> None:
@@ -209,7 +209,7 @@ async def test_a_last_copy_takes_writes_again_after_a_failed_sync(
         await hosting.put("b")
     assert "fsync failed" in hosting.shard.problem
     async with asyncio.timeout(10):
-        while hosting.shard.problem:  # noqa: ASYNC110 - nobody tells of it
+        while hosting.shard.problem:  # noqa: ASYNC110 - there is no event for this
             await asyncio.sleep(0.01)
     await hosting.put("c")
     assert not faults
@@ -217,12 +217,12 @@ async def test_a_last_copy_takes_writes_again_after_a_failed_sync(
     assert [item.key for item in hosting.shard.reader.scan("ann", "", "", 9)] == ["a", "c"]
 
 
-async def test_what_follows_from_the_first_half_of_a_batch_is_dropped_with_the_second(tmp_path: Path) -> None:
-    """An operation that fails takes along what was asked for when the one before it ended: the replica forgot both."""
-    told: asyncio.Queue[StoreDone | StoreFailed] = asyncio.Queue()
+async def test_a_failed_operation_drops_operations_queued_during_its_batch(tmp_path: Path) -> None:
+    """The replica forgets both after the failure, so the store must not run the later one."""
+    events: asyncio.Queue[StoreDone | StoreFailed] = asyncio.Queue()
 
     def take(event: StoreDone | StoreFailed) -> None:
-        told.put_nowait(event)
+        events.put_nowait(event)
         if event.operation == SeeEpoch(1):
             queue.put(SeeEpoch(2))
             queue.start()
@@ -233,43 +233,41 @@ async def test_what_follows_from_the_first_half_of_a_batch_is_dropped_with_the_s
         queue.put(ReadLog("w2", 0))
         queue.start()
         async with asyncio.timeout(10):
-            assert [type(await told.get()) for _ in range(2)] == [StoreDone, StoreFailed]
+            assert [type(await events.get()) for _ in range(2)] == [StoreDone, StoreFailed]
         await queue.close()
         assert queue.store.position().epoch_seen == 1
 
 
-async def test_the_last_copy_stays_in_service(hosting: AssignmentTracker, caplog: pytest.LogCaptureFixture) -> None:
-    """Corruption in the only copy is told in the log, and the shard goes on: what is sound in it is all that there
-    is."""
+async def test_a_corrupt_last_copy_stays_in_service(hosting: RecordedShard, caplog: pytest.LogCaptureFixture) -> None:
+    """Its intact rows exist nowhere else, so the shard logs the corruption and keeps serving."""
     await hosting.put("a")
     await hosting.scrub()
-    assert not caplog.records, "a sound store is no news"
-    hosting.corruption()
+    assert not caplog.records, "an intact store logs nothing"
+    hosting.overwrite_rows()
     await hosting.scrub()
     assert "the last copy is corrupt and stays in service" in caplog.text
     assert hosting.shard.is_serving
     await hosting.put("b")
     assert "does not match" in await hosting.corruption_reported()
-    assert (hosting.tally.found, hosting.tally.repaired) == (1, 0)
+    assert (hosting.scrub_stats.found, hosting.scrub_stats.repaired) == (1, 0)
 
 
-async def test_a_corrupted_row_that_is_written_again_is_forgiven(hosting: AssignmentTracker) -> None:
-    """A clean round of the scrub ends what the leader is told, and the copy counts as repaired."""
+async def test_overwriting_a_corrupt_row_repairs_the_copy(hosting: RecordedShard) -> None:
+    """A clean scrub round clears the report to the leader."""
     await hosting.put("a")
     hosting.flip()
     await hosting.scrub()
     assert await hosting.corruption_reported()
-    assert hosting.tally.bytes == 0, "what is damaged does not count as checked"
+    assert hosting.scrub_stats.bytes == 0, "what is damaged does not count as checked"
     await hosting.put("a")
     await hosting.scrub()
     assert await hosting.corruption_reported() == ""
-    assert (hosting.tally.found, hosting.tally.repaired) == (1, 1)
-    assert hosting.tally.bytes > len("annavalue")
+    assert (hosting.scrub_stats.found, hosting.scrub_stats.repaired) == (1, 1)
+    assert hosting.scrub_stats.bytes > len("annavalue")
 
 
-async def test_corruption_behind_the_scrub_is_not_forgiven_by_it(hosting: AssignmentTracker) -> None:
-    """A row is found corrupted in a round that has passed it: only the next round can say that no corruption is
-    left."""
+async def test_corruption_found_during_a_scrub_round_is_cleared_only_by_the_next(hosting: RecordedShard) -> None:
+    """The current round may already have passed the corrupt row."""
     await hosting.put("a")
     cursor = await hosting.shard.integrity.scrub(b"")
     assert not hosting.shard.report_corruption(CorruptData("key 'a' does not match"))
@@ -280,10 +278,10 @@ async def test_corruption_behind_the_scrub_is_not_forgiven_by_it(hosting: Assign
     assert await hosting.corruption_reported() == ""
 
 
-async def test_a_corrupted_last_copy_goes_when_there_is_another(hosting: AssignmentTracker) -> None:
-    """As soon as another worker is in sync the corrupted copy is given up, and the files of it are not to be used."""
+async def test_a_corrupt_last_copy_is_abandoned_once_another_is_in_sync(hosting: RecordedShard) -> None:
+    """The replica reports LOST, and its files are not reused."""
     await hosting.put("a")
-    hosting.corruption()
+    hosting.overwrite_rows()
     await hosting.scrub()
     hosting.shard.assign(replace(ALONE, is_initialized=True, epoch=2, in_sync=("w1", "w2")))
     assert hosting.shard.state == "lost"
@@ -291,11 +289,11 @@ async def test_a_corrupted_last_copy_goes_when_there_is_another(hosting: Assignm
     assert hosting.reports[-1].progress == session_pb2.REPLICA_PROGRESS_LOST
 
 
-async def test_a_copy_of_a_corrupted_last_copy_fails_and_harms_nothing(hosting: AssignmentTracker) -> None:
-    """All rows are read before the first is sent, for which its receiver would forget an older copy."""
+async def test_a_corrupt_last_copy_sends_no_rows(hosting: RecordedShard) -> None:
+    """The first chunk would make the receiver discard an older copy, so all rows are verified first."""
     for key in ("a", "b"):
         await hosting.put(key)
-    hosting.corruption()
+    hosting.overwrite_rows()
     hosting.shard.assign(replace(ALONE, is_initialized=True, epoch=2, joining=("w2",)))
     hosting.shard.feed(PeerConnected("w2"))
     position = replication_pb2.ShardMessage(shard_id=1, epoch=2, position=replication_pb2.ReplicaPosition())
@@ -312,10 +310,10 @@ async def test_a_copy_of_a_corrupted_last_copy_fails_and_harms_nothing(hosting: 
     await hosting.put("b")
 
 
-async def test_a_corrupted_record_costs_a_last_copy_nothing(
-    hosting: AssignmentTracker, monkeypatch: pytest.MonkeyPatch
+async def test_a_last_copy_with_a_corrupt_log_record_sends_rows_instead(
+    hosting: RecordedShard, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Who comes back and needs the record is given rows instead, and the shard goes on being served."""
+    """A returning replica that needs the record gets a full copy, and the shard keeps serving."""
     monkeypatch.setattr(follower, "TAIL_RECORDS_MAX", 0)
     for key in ("a", "b", "c", "d"):
         await hosting.put(key)
@@ -323,18 +321,20 @@ async def test_a_corrupted_record_costs_a_last_copy_nothing(
         connection.execute("UPDATE log SET payload = x'00' WHERE sequence = 2")
     hosting.shard.assign(replace(ALONE, is_initialized=True, epoch=2, joining=("w2",)))
     hosting.shard.feed(PeerConnected("w2"))
-    stands = replication_pb2.ReplicaPosition(last_sequence=1, last_epoch=1, applied_sequence=1, is_complete=True)
+    position = replication_pb2.ReplicaPosition(last_sequence=1, last_epoch=1, applied_sequence=1, is_complete=True)
     for _ in range(2):
         await hosting.until(lambda: any(message.HasField("probe") for message in hosting.sent))
         hosting.sent.clear()
-        hosting.shard.feed(PeerMessage("w2", replication_pb2.ShardMessage(shard_id=1, epoch=2, position=stands), True))
+        hosting.shard.feed(
+            PeerMessage("w2", replication_pb2.ShardMessage(shard_id=1, epoch=2, position=position), True)
+        )
     await hosting.until(lambda: any(message.HasField("copy_chunk") for message in hosting.sent))
     assert hosting.shard.is_serving
     assert "log record 2 does not match" in await hosting.corruption_reported()
 
 
-async def test_a_disk_that_hangs_is_told(hosting: AssignmentTracker, monkeypatch: pytest.MonkeyPatch) -> None:
-    """No write fails, and none ends: after a while the shard counts as one that takes none, until that write ends."""
+async def test_a_hung_write_is_reported(hosting: RecordedShard, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The shard reports a problem until the write returns, and keeps serving reads."""
     begun, goes_on = asyncio.Event(), threading.Event()
     loop, write = asyncio.get_running_loop(), CommitLog.write
 
@@ -355,8 +355,8 @@ async def test_a_disk_that_hangs_is_told(hosting: AssignmentTracker, monkeypatch
     assert not hosting.shard.problem
 
 
-async def test_a_corrupted_last_copy_is_not_cut(hosting: AssignmentTracker) -> None:
-    """It does not stop for a cut that could not be made of it; a sound one does."""
+async def test_a_corrupt_last_copy_is_not_sealed(hosting: RecordedShard) -> None:
+    """A split of it would fail, so it keeps serving. It is sealed once it is intact."""
     await hosting.put("a")
     assert not hosting.shard.report_corruption(CorruptData("a row"))
     hosting.shard.assign(replace(ALONE, is_initialized=True, is_sealed=True))
@@ -366,9 +366,9 @@ async def test_a_corrupted_last_copy_is_not_cut(hosting: AssignmentTracker) -> N
     hosting.shard.assign(replace(ALONE, is_initialized=True))
     hosting.shard.assign(replace(ALONE, is_initialized=True, is_sealed=True))
     async with asyncio.timeout(10):
-        while not hosting.shard.integrity.verification_error:  # noqa: ASYNC110 - nobody tells of it
+        while not hosting.shard.integrity.verification_error:  # noqa: ASYNC110 - there is no event for this
             await asyncio.sleep(0.01)
-    assert hosting.shard.is_serving, "also where nobody has read the damaged row before"
+    assert hosting.shard.is_serving, "verification finds corruption that no read has found"
     hosting.shard.integrity.reset()
     await hosting.put("a")
     hosting.shard.assign(replace(ALONE, is_initialized=True))
@@ -377,7 +377,7 @@ async def test_a_corrupted_last_copy_is_not_cut(hosting: AssignmentTracker) -> N
 
 
 async def test_concurrent_verifications_read_the_store_once(
-    hosting: AssignmentTracker, monkeypatch: pytest.MonkeyPatch
+    hosting: RecordedShard, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Callers share the running verification, and each is told when it ends."""
     await hosting.put("a")
@@ -390,29 +390,29 @@ async def test_concurrent_verifications_read_the_store_once(
 
     monkeypatch.setattr(ShardStore, "scrub_batch", record)
     finished: list[str] = []
-    hosting.shard.integrity.verify(lambda: hosting.say(finished, "split"))
-    hosting.shard.integrity.verify(lambda: hosting.say(finished, "copy"))
+    hosting.shard.integrity.verify(lambda: hosting.record(finished, "split"))
+    hosting.shard.integrity.verify(lambda: hosting.record(finished, "copy"))
     await hosting.until(lambda: len(finished) == 2)
     assert cursors.count(b"") == 1
 
 
-async def test_a_reset_discards_the_running_verification(hosting: AssignmentTracker) -> None:
+async def test_a_reset_discards_the_running_verification(hosting: RecordedShard) -> None:
     """A verification that began before the store was replaced must not decide whether the new store is intact."""
     await hosting.put("a")
     hosting.flip()
     finished: list[str] = []
-    hosting.shard.integrity.verify(lambda: hosting.say(finished, "old"))
+    hosting.shard.integrity.verify(lambda: hosting.record(finished, "old"))
     await asyncio.sleep(0)  # Let it queue its first read.
     hosting.shard.integrity.reset()
     await hosting.put("a")
     assert (hosting.shard.integrity.is_verified, hosting.shard.integrity.corruption) == (False, "")
-    hosting.shard.integrity.verify(lambda: hosting.say(finished, "new"))
+    hosting.shard.integrity.verify(lambda: hosting.record(finished, "new"))
     await hosting.until(lambda: "new" in finished)
     assert (finished, hosting.shard.integrity.verification_error) == (["new"], "")
 
 
-async def test_a_write_that_fails_says_nothing_of_the_rows(hosting: AssignmentTracker) -> None:
-    """It takes along what waits behind it, also the look at a last copy that is to be copied: that is gone on with."""
+async def test_verification_continues_after_a_failed_write(hosting: RecordedShard) -> None:
+    """A failed write drops the verification's queued read, which is retried."""
     await hosting.put("a")
     queue, looked = hosting.shard._queue, asyncio.Event()
     assert queue is not None
@@ -424,8 +424,8 @@ async def test_a_write_that_fails_says_nothing_of_the_rows(hosting: AssignmentTr
     assert (hosting.shard.integrity.is_verified, hosting.shard.integrity.verification_error) == (True, "")
 
 
-async def test_a_read_that_finds_corruption_gives_the_copy_up(hosting: AssignmentTracker) -> None:
-    """Beside another copy the replica goes at once, not at the next scrub; a last copy stays and tells."""
+async def test_a_read_that_finds_corruption_abandons_the_copy(hosting: RecordedShard) -> None:
+    """With another copy, the replica is abandoned at once. A last copy stays and reports the corruption."""
     await hosting.put("a")
     assert not hosting.shard.report_corruption(CorruptData("a row"))
     assert (hosting.shard.is_serving, await hosting.corruption_reported()) == (True, "a row")
@@ -434,14 +434,14 @@ async def test_a_read_that_finds_corruption_gives_the_copy_up(hosting: Assignmen
     assert hosting.shard.report_corruption(CorruptData("a row"))
     assert hosting.shard.report_corruption(CorruptData("another row"))
     assert hosting.shard.state == "lost"
-    assert (hosting.tally.found, hosting.serving) == (1, [True, False])
+    assert (hosting.scrub_stats.found, hosting.serving) == (1, [True, False])
 
 
-async def test_a_corrupted_copy_beside_others_is_lost(hosting: AssignmentTracker) -> None:
-    """Where there is another copy, a corrupted one stops at once, says LOST, and is not checked any more."""
+async def test_a_scrub_that_finds_corruption_abandons_the_copy(hosting: RecordedShard) -> None:
+    """With another copy, the replica stops serving, reports LOST and is not scrubbed again."""
     await hosting.put("a")
     hosting.shard.assign(replace(ALONE, is_initialized=True, epoch=2, in_sync=("w1", "w2")))
-    hosting.corruption()
+    hosting.overwrite_rows()
     await hosting.scrub()
     assert hosting.shard.state == "lost"
     assert hosting.serving == [True, False]
@@ -451,33 +451,33 @@ async def test_a_corrupted_copy_beside_others_is_lost(hosting: AssignmentTracker
 
 
 class Peers:
-    """The streams of a host: keeps what goes down."""
+    """Fake peer streams that record the messages sent."""
 
     def __init__(self) -> None:
-        self.told: list[replication_pb2.ShardMessage] = []
+        self.sent: list[replication_pb2.ShardMessage] = []
         self._answered = asyncio.Event()
         self.reported = asyncio.Event()
-        """The leader was told something."""
+        """Set when a report is sent to the leader."""
 
     def send(self, node_id: str, message: replication_pb2.ShardMessage, *, is_response: bool) -> None:
-        """Another message."""
-        self.told.append(message)
+        """Record a message."""
+        self.sent.append(message)
         self._answered.set()
 
     def follow(self, peers: object) -> None:
-        """Nobody is connected."""
+        """Connect to no peers."""
 
     def open_peers(self) -> tuple[str, ...]:
-        """Nobody."""
+        """Return no peers."""
         return ()
 
     async def answer(self, shards: Shards, probe: replication_pb2.ShardMessage) -> replication_pb2.ShardMessage:
-        """What a primary hears that asks this."""
+        """Send a probe as the primary and return the response."""
         self._answered.clear()
         shards.on_message("w2", probe, False)
         async with asyncio.timeout(10):
             await self._answered.wait()
-        return self.told[-1]
+        return self.sent[-1]
 
 
 @pytest.fixture
@@ -505,35 +505,35 @@ async def until_open(shards: Shards) -> None:
             await shards.changed()
 
 
-async def test_who_opens_a_store_says_so(host: tuple[Shards, Peers]) -> None:
-    """A primary that asks hears that the store is about to be open, or that there is none; and then where it stands."""
+async def test_a_probe_learns_that_the_store_is_opening(host: tuple[Shards, Peers]) -> None:
+    """The refusal distinguishes an opening store from a missing one. An open store returns its position."""
     shards, peers = host
     shards.follow([FOLLOWING], {}, 0)
     probe = replication_pb2.ShardMessage(shard_id=1, epoch=1, probe=replication_pb2.Probe(sent_at_us=1))
     shards.on_message("w2", probe, False)
     shards.on_message("w2", replication_pb2.ShardMessage(shard_id=9, epoch=1), False)
-    assert [(message.shard_id, message.refuse.is_opening) for message in peers.told] == [(1, True), (9, False)]
+    assert [(message.shard_id, message.refuse.is_opening) for message in peers.sent] == [(1, True), (9, False)]
     await until_open(shards)
     assert (await peers.answer(shards, probe)).WhichOneof("message") == "position"
 
 
-async def test_a_shard_is_known_as_it_was_handed_over(host: tuple[Shards, Peers]) -> None:
-    """The primary by its predecessor's word is so in the kept epoch, for the application and for a clean stop, too."""
+async def test_a_direct_handoff_updates_the_shard_view(host: tuple[Shards, Peers]) -> None:
+    """The successor becomes primary in the next epoch before its assignment arrives."""
     shards, peers = host
     shards.follow([replace(FOLLOWING, is_initialized=False)], {}, 0)
     await until_open(shards)
     probe = replication_pb2.ShardMessage(shard_id=1, epoch=1, probe=replication_pb2.Probe(sent_at_us=1))
     assert (await peers.answer(shards, probe)).WhichOneof("message") == "position"
-    word = replication_pb2.Handoff(successor="w1", holders=["w1", "w2"])
-    shards.on_message("w2", replication_pb2.ShardMessage(shard_id=1, epoch=1, handoff=word), False)
+    handoff = replication_pb2.Handoff(successor="w1", holders=["w1", "w2"])
+    shards.on_message("w2", replication_pb2.ShardMessage(shard_id=1, epoch=1, handoff=handoff), False)
     shard = shards.shards[0]
     assert (shard.view.epoch, shard.view.role, shard.view.primary) == (2, ReplicaRole.PRIMARY, "w1")
     shards.follow([replace(FOLLOWING, is_initialized=True)], {}, 0)
     assert shard.view.epoch == 2, "an assignment from before the cutover is late"
 
 
-async def test_corruption_that_is_found_at_the_start_is_a_loss(host: tuple[Shards, Peers], tmp_path: Path) -> None:
-    """A store that cannot be opened is reported and never served; it is made anew once others may copy to it."""
+async def test_a_store_that_is_corrupt_at_open_is_reported_lost(host: tuple[Shards, Peers], tmp_path: Path) -> None:
+    """It is never served, and is recreated when the replica is assigned as joining."""
     shards, peers = host
     shards.follow([FOLLOWING], {}, 0)
     await until_open(shards)
@@ -554,10 +554,10 @@ async def test_corruption_that_is_found_at_the_start_is_a_loss(host: tuple[Shard
     assert shard.state == "copying"
 
 
-async def test_an_open_store_does_not_wait_for_those_that_open(
+async def test_an_open_store_responds_while_others_are_opening(
     host: tuple[Shards, Peers], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Hundreds are opened when a worker starts; its primaries need not take it for one that does not answer."""
+    """A starting worker opens hundreds of stores, and must not look unresponsive meanwhile."""
     shards, peers = host
     shards.follow([FOLLOWING], {}, 0)
     await until_open(shards)
@@ -581,44 +581,44 @@ async def test_an_open_store_does_not_wait_for_those_that_open(
     await until_open(shards)
 
 
-def test_the_rate_of_copies_counts_for_what_waits_already() -> None:
-    """A second's worth leaves at once, the rest in line at the rate; a new rate holds for those in line too."""
+def test_a_new_copy_rate_applies_to_waiting_chunks() -> None:
+    """One second's allowance is sent at once, and the rest in order at the current rate."""
     rate = CopyRate()
     rate.set(0.0, 0)
     assert rate.delay_s(0.0, rate.reserve(0.0, 10_000_000)) == 0.0
     rate.set(10.0, 1_000)
     first, second, third = (rate.reserve(10.0, 600) for _ in range(3))
 
-    def left_at(endpoint: int, now_s: float) -> float:
-        while delay_s := rate.delay_s(now_s, endpoint):
+    def sent_at(offset: int, now_s: float) -> float:
+        while delay_s := rate.delay_s(now_s, offset):
             assert delay_s <= CopyRate.POLL_INTERVAL_S
             now_s += delay_s
         return now_s
 
-    assert left_at(first, 10.0) == 10.0
-    assert left_at(second, 10.0) == pytest.approx(10.6), "it was not idle at this rate before"
-    assert left_at(third, 10.6) == pytest.approx(11.2)
+    assert sent_at(first, 10.0) == 10.0
+    assert sent_at(second, 10.0) == pytest.approx(10.6), "it was not idle at this rate before"
+    assert sent_at(third, 10.6) == pytest.approx(11.2)
     rate.set(11.2, 100)
     last = rate.reserve(11.2, 1_000_000)
     assert rate.delay_s(11.2, last) == CopyRate.POLL_INTERVAL_S
-    assert left_at(last, 11.2) == pytest.approx(17.2)
+    assert sent_at(last, 11.2) == pytest.approx(17.2)
     slow = rate.reserve(20.0, 1)
     rate.set(20.0, 1)
     assert rate.delay_s(30.0, slow) == CopyRate.POLL_INTERVAL_S
     rate.set(30.0, 0)
     assert rate.delay_s(30.0, slow) == 0.0
     rate.set(40.0, 1_000)
-    assert [left_at(rate.reserve(41.0, 900), 41.0) for _ in range(2)] == [41.0, 41.0], "a second's worth is free"
-    assert left_at(rate.reserve(41.0, 900), 41.0) == pytest.approx(41.8)
+    assert [sent_at(rate.reserve(41.0, 900), 41.0) for _ in range(2)] == [41.0, 41.0], "a second's worth is free"
+    assert sent_at(rate.reserve(41.0, 900), 41.0) == pytest.approx(41.8)
 
 
-def test_small_copies_count_as_what_they_weigh() -> None:
-    """What is booked is the most that a chunk may have; what it has not is given back, however low the rate is."""
+def test_small_chunks_count_at_their_real_size() -> None:
+    """A chunk reserves the maximum size, and the unused part is refunded."""
     rate, now_s = CopyRate(), 10.0
     rate.set(now_s, 1_000)
     for _ in range(100):
-        endpoint = rate.reserve(now_s, 500_000)
-        while delay_s := rate.delay_s(now_s, endpoint):
+        offset = rate.reserve(now_s, 500_000)
+        while delay_s := rate.delay_s(now_s, offset):
             now_s += delay_s
         rate.refund(500_000 - 100)
     assert now_s == pytest.approx(10.0 + 99 * 100 / 1_000, abs=1.0)
