@@ -7,7 +7,8 @@ Invariants
    clock drift. As in Gray and Cheriton (1989), the holder counts from its request and the grantor from its response.
 2. A new leader does not know its predecessor's grants, so it assumes that every worker received one when it took over.
    It suspects a worker that has not connected after `2 * suspect_s`: one interval to find the new leader, plus the
-   usual timeout.
+   usual timeout. A large fleet needs longer, so the leader also waits until no worker has reconnected for `suspect_s`,
+   but never longer than under damping.
 3. A leader stall is not a worker failure. If this controller wakes more than `suspect_s / 4` late, heartbeats may be
    waiting unread, so it suspends failure detection for `suspect_s / 2`.
 4. Discovery gates admission but never evicts. With Consul, a JOINING worker waits until Consul is reachable and reports
@@ -94,6 +95,8 @@ class Membership:
         self._leader_id = leader_id
         self._term = term
         self._elected_at = now
+        self._last_reconnect_at = now
+        """When a process that an earlier leader registered last opened its first session with this leader."""
         self._healthy: frozenset[str] | None = None
         self._liveness: dict[str, LivenessRecord] = {}
         self._welcomed: list[SessionOpened] = []
@@ -232,6 +235,8 @@ class Membership:
             # The expiry may already be in the log, so keep the flag until the outcome is known.
             is_expiring=older is not None and same_process and older.is_expiring,
         )
+        if older is None and self._liveness[node_id].is_record_of(self._state.nodes.get(node_id)):
+            self._last_reconnect_at = now
         return actions + self._reconcile(now, node_id)
 
     def _on_heartbeat(self, now: Monotonic, event: HeartbeatReceived) -> list[Action]:
@@ -385,7 +390,9 @@ class Membership:
     ) -> tuple[Monotonic, Monotonic]:
         """Return the times at which a worker that stays silent becomes suspect and expires."""
         settings = self._settings.for_worker(record.is_stateless)
-        suspect_at = self._elected_at + 2 * slowdown * settings.suspect_s
+        grace_s = 2 * settings.suspect_s
+        reconnecting_until = min(self._last_reconnect_at + settings.suspect_s, self._elected_at + SLOWDOWN * grace_s)
+        suspect_at = max(self._elected_at + slowdown * grace_s, reconnecting_until)
         leased_at: float = self._elected_at
         if liveness is not None:
             if liveness.is_record_of(record):

@@ -7,6 +7,7 @@ import pytest
 from coordinator.api.v1 import command_pb2, types_pb2
 from coordinator.config.settings import MoveSettings, SessionSettings
 from coordinator.control.assignment import AssignmentIndex
+from coordinator.control.damping import SLOWDOWN
 from coordinator.control.interface import (
     Action,
     CloseSession,
@@ -222,6 +223,46 @@ def test_a_new_leader_gives_unheard_workers_time_and_a_whole_lease() -> None:
     scene.settle(step)
     assert operations(scene.advance_until_proposal()) == ["expire_node"]
     assert began + LEASE_S <= scene.now < began + LEASE_S + 0.2
+
+
+def reconnect_slowly(scene: Scene, names: list[str], interval_s: float) -> list[str]:
+    """Connect workers one at a time while the connected ones send heartbeats. Return the proposed operations."""
+    actions: list[Action] = []
+    for count, name in enumerate(names, start=1):
+        actions += scene.advance(interval_s)
+        actions += scene.tell(SessionOpened(count, hello(name)))
+        for session, connected in enumerate(names[:count], start=1):
+            actions += scene.tell(heartbeat(session, connected, count))
+    return operations(actions)
+
+
+def test_a_new_leader_waits_while_workers_are_still_reconnecting() -> None:
+    """Too few workers miss the grace period to start damping. Only the one that never connects is suspected."""
+    names = [f"w{number}" for number in range(20)]
+    scene = Scene(workers=(*names, "dead"))
+    assert reconnect_slowly(scene, names, 2 * SETTINGS.suspect_s / 18.5) == []
+    actions: list[Action] = []
+    for sequence in range(21, 25):
+        actions += scene.advance(SETTINGS.suspect_s / 3.9)
+        for session, name in enumerate(names, start=1):
+            actions += scene.tell(heartbeat(session, name, sequence))
+    [proposal] = only(actions, Propose)
+    assert proposal.command.suspect_node.node_id == "dead"
+
+
+def test_slow_reconnections_delay_a_failover_no_longer_than_damping() -> None:
+    """The wait is bounded however long workers keep arriving."""
+    names = [f"w{number}" for number in range(41)]
+    scene = Scene(workers=(*names, "dead", "also-dead"))
+    assert "suspect_node" in reconnect_slowly(scene, names, 2 * SLOWDOWN * SETTINGS.suspect_s / 40)
+
+
+def test_new_workers_do_not_delay_a_failover() -> None:
+    """Only workers that the previous leader knew extend the wait."""
+    scene = Scene(workers=("dead",))
+    scene.advance(2 * SETTINGS.suspect_s - 0.1)
+    scene.join(1, "new")
+    assert operations(scene.advance(0.2)) == ["suspect_node"]
 
 
 def test_a_worker_heard_by_a_new_leader_keeps_the_old_leaders_lease() -> None:
