@@ -64,10 +64,28 @@ class Scenario:
 
     def ctl(self, command: str, status: int = 0) -> str:
         """Run clusterctl and return its output on one line."""
-        result = cli_main.run(["--config", str(self.cluster.config_path), *command.split()])
-        output = " ".join("".join(self._capsys.readouterr()).split())
+        result, output = self._run(command)
         assert result == status, output
         return output
+
+    def recover_from_b(self, options: str = "", status: int = 0) -> str:
+        """Run `shards recover` with the copy on `b`, and retry as the error advises while that copy is unlisted.
+
+        A returning primary makes `b` join briefly, and a report that `b` sends while it opens or closes its store omits
+        the copy.
+        """
+
+        def attempt() -> tuple[int, str] | None:
+            result, output = self._run(f"shards recover 1 --from {self.b} {options}")
+            return None if "retry in a few seconds" in output else (result, output)
+
+        result, output = wait_until(attempt, 30.0, "the copy is listed")
+        assert result == status, output
+        return output
+
+    def _run(self, command: str) -> tuple[int, str]:
+        result = cli_main.run(["--config", str(self.cluster.config_path), *command.split()])
+        return result, " ".join("".join(self._capsys.readouterr()).split())
 
     def wait_for_problem(self, text: str) -> str:
         return wait_until(
@@ -124,10 +142,10 @@ def test_an_operator_recovers_a_shard_from_a_stale_copy(start: Start) -> None:
     scenario.wait_for_problem("shard 1 is lost")
     wait_until(lambda: f"{scenario.b} at sequence 1" in scenario.ctl("shards show 1"), 30.0, "the copy is listed")
     assert "no complete copy" in scenario.ctl(f"shards recover 1 --from {scenario.a} --accept-data-loss", 1)
-    assert "--accept-data-loss" in scenario.ctl(f"shards recover 1 --from {scenario.b}", 1)
-    assert "would recover" in scenario.ctl(f"shards recover 1 --from {scenario.b} --dry-run")
+    assert "--accept-data-loss" in scenario.recover_from_b(status=1)
+    assert "would recover" in scenario.recover_from_b("--dry-run")
     assert "served no" in scenario.ctl("shards show 1")
-    scenario.ctl(f"shards recover 1 --from {scenario.b} --accept-data-loss")
+    scenario.recover_from_b("--accept-data-loss")
     assert scenario.get() == b"first"
     scenario.wait_until_healthy()
     assert "is served" in scenario.ctl("shards recover 1 --empty --accept-data-loss", 1)

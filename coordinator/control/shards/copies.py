@@ -149,7 +149,8 @@ class CopyControl:
         command.copies.extend(_covering(shard, usable))
         if not command.copies:
             raise precondition(
-                f"worker {node_id} has no complete copy of shard {shard.id}; see `clusterctl shards show {shard.id}`"
+                f"worker {node_id} has no complete copy of shard {shard.id}; see `clusterctl shards show {shard.id}`, "
+                "or retry in a few seconds if a worker has just restarted"
             )
         command.is_lossless = self._is_eligible(shard, command.copies[0])
         return command
