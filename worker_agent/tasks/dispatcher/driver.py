@@ -114,6 +114,7 @@ class Dispatcher:
         self._user_weight = user_weight
         self._inbox: deque[_Event] = deque()
         self._applying: list[_Event] = []
+        self._committing = Turn()
         self._turn_ms = 0
         self._wake = asyncio.Event()
         self._started = asyncio.Event()
@@ -211,6 +212,10 @@ class Dispatcher:
                 self._listeners[task_id].remove(listener)
                 if not self._listeners[task_id]:
                     del self._listeners[task_id]
+
+    def uncommitted(self) -> dict[str, Task]:
+        """Return the tasks, by id, whose state in memory is ahead of storage."""
+        return self._committing.changed | self.machine.table.turn.changed
 
     def stats(self) -> task_pb2.PartitionStats:
         """Return the partition's statistics."""
@@ -369,7 +374,9 @@ class Dispatcher:
             await self._supply([entry.id for entry in missing])
         turn = machine.table.take_turn()
         if turn.changed or turn.removed_dead:
+            self._committing = turn
             await self.records.commit(turn, self._turn_ms)
+            self._committing = Turn()
         elif events:  # A deposed dispatcher must not renew leases. A commit would have been fenced.
             await self._home.confirm()
         self._perform(turn)

@@ -8,6 +8,7 @@ from bisect import bisect_right
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from itertools import islice
 from operator import attrgetter
+from typing import TypeVar
 
 from coordinator.api.v1 import task_pb2
 from coordinator.api.v1.task_pb2 import ListTasksRequest, Task, TaskOutput
@@ -18,6 +19,8 @@ from worker_agent.tasks.dispatcher import lifecycle
 from worker_agent.tasks.dispatcher.driver import Dispatcher
 from worker_agent.tasks.dispatcher.queues import Entry
 from worker_agent.tasks.dispatcher.records import FINISHED_INDEX, FORWARDED_INDEX, PAGE_ROWS
+
+Item = TypeVar("Item", Entry, Task)
 
 
 async def get_task(dispatcher: Dispatcher, task_id: str) -> Task:
@@ -114,10 +117,15 @@ async def list_tasks(dispatcher: Dispatcher, request: ListTasksRequest) -> task_
         )
 
     dead, table = dead_letter_ids(dispatcher, queue), dispatcher.machine.table
+    # Memory does not tell whether an uncommitted task matches, so each of them is looked up in storage.
+    uncommitted = dispatcher.uncommitted()
     # The entries are nearly in order, so sorting them is cheaper than calling `matches` on each.
-    entries = table.entries.values() if states - model.FINAL_STATES else ()
-    unfinished = islice(filter(matches, sorted(entries, key=attrgetter("sequence"), reverse=True)), limit + 1)
-    sources = [[entry.id for entry in unfinished], dead[::-1] if lifecycle.FAILED in states else []]
+    entries = _newest_first(table.entries.values()) if states - model.FINAL_STATES else []
+    sources = [
+        [task.id for task in _newest_first(uncommitted.values())],
+        list(islice((entry.id for entry in entries if matches(entry) and entry.id not in uncommitted), limit + 1)),
+        dead[::-1] if lifecycle.FAILED in states else [],
+    ]
     for index, indexed_states in (
         (FINISHED_INDEX, {lifecycle.SUCCEEDED, lifecycle.CANCELLED, lifecycle.EXPIRED}),
         (FORWARDED_INDEX, {lifecycle.FORWARDED}),
@@ -141,6 +149,10 @@ async def list_tasks(dispatcher: Dispatcher, request: ListTasksRequest) -> task_
 async def _find(dispatcher: Dispatcher, task_ids: Sequence[str]) -> dict[str, Task]:
     dispatcher.check_running()
     return await dispatcher.read(dispatcher.records.find(task_ids))
+
+
+def _newest_first(items: Iterable[Item]) -> list[Item]:
+    return sorted(items, key=attrgetter("sequence"), reverse=True)
 
 
 def _position(output: TaskOutput) -> tuple[int, int, int]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -20,7 +21,7 @@ from tests.support.dispatcher import CATALOG, PARTITION, LocalPool, submission
 from worker_agent.state import bulk, writes
 from worker_agent.tasks.backends.embedded import EmbeddedStore
 from worker_agent.tasks.dispatcher import queries
-from worker_agent.tasks.dispatcher.lifecycle import CANCELLED, FAILED, SUCCEEDED, WAITING
+from worker_agent.tasks.dispatcher.lifecycle import CANCELLED, FAILED, RUNNING, SUCCEEDED, WAITING
 
 pytestmark = pytest.mark.timeout(20)
 
@@ -87,6 +88,37 @@ async def test_dead_letters_are_listed_replayed_and_dropped(pool: LocalPool) -> 
     assert [attempt.number for attempt in (await pool.wait(first)).attempts] == [1, 2]
     await pool.restart()
     assert await listed(pool) == await listed(pool, states=[SUCCEEDED]) == [first]
+
+
+def hold_next_commit(pool: LocalPool) -> asyncio.Event:
+    """Keep the next commit from becoming durable, and return an event that is set once it has started."""
+    pool.shard.is_held = True
+    pool.shard.has_submitted.clear()
+    return pool.shard.has_submitted
+
+
+@pytest.mark.parametrize("outcome", ["SUCCEEDED", "FAILED"])
+async def test_a_task_stays_listed_while_its_result_is_committed(pool: LocalPool, outcome: str) -> None:
+    """Until the commit is durable, it is listed in its previous state."""
+    executor = pool.executor()
+    task = await pool.submit(submission(attempts_max=1))
+    assignment = await executor.take()
+    has_started = hold_next_commit(pool)
+    executor.finish(assignment, outcome)
+    await has_started.wait()
+    assert await listed(pool) == await listed(pool, states=[RUNNING]) == [task.id]
+    assert await listed(pool, states=[SUCCEEDED, FAILED]) == []
+
+
+async def test_uncommitted_submissions_do_not_displace_listed_tasks(pool: LocalPool) -> None:
+    """They are not listed yet, so they must not count against the limit."""
+    task = await pool.submit(submission())
+    has_started = hold_next_commit(pool)
+    submitting = asyncio.create_task((await pool.dispatcher()).submit([submission(), submission()], CATALOG))
+    await has_started.wait()
+    assert await listed(pool, limit=1) == [task.id]
+    pool.shard.apply_next()
+    await submitting
 
 
 async def test_output_is_streamed_once_and_can_be_resumed(pool: LocalPool) -> None:
