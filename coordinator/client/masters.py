@@ -25,12 +25,13 @@ from coordinator.client.channels import FAILED_IDLE_S, channel_options, release_
 from coordinator.client.digests import LeaderDigests
 from coordinator.client.errors import CLOSED, translate_rpc_errors
 from coordinator.client.forks import check_not_forked
-from coordinator.client.retry import WAIT_S_FIRST, WAIT_S_MAX, RetryBudget, may_retry
+from coordinator.client.retry import WAIT_S_FIRST, WAIT_S_MAX, RetryBudget, can_wait, may_retry
 from coordinator.model.errors import (
     CoordinatorError,
     Expired,
     IndefiniteError,
     InvalidRequest,
+    NoLeader,
     NotLeader,
     Overloaded,
     TimedOut,
@@ -219,6 +220,8 @@ class CallAttempts:
         """The leader address from the last response."""
         self._best_error: CoordinatorError | None = None
         """The most informative error so far, or None if no master has been reached."""
+        self._cause: CoordinatorError | None = None
+        """The latest error in which a master said why it cannot serve the call."""
 
     def time_left_s(self, now_s: float) -> float:
         """Return the seconds until the deadline, or 0 after it."""
@@ -251,7 +254,7 @@ class CallAttempts:
         if isinstance(error, Overloaded) and error.retry_after_s:
             # Wait even if other masters are untried: they would pass most calls on to the same leader.
             wait_s = error.retry_after_s + self._backoff.next_s()
-            if wait_s >= self.time_left_s(loop.time()):
+            if not self._can_wait(wait_s, loop.time()):
                 raise self._final()
             await asyncio.sleep(wait_s)
             return
@@ -260,14 +263,19 @@ class CallAttempts:
         if self._best_error is None and loop.time() - self._started_at_s >= UNREACHABLE_AFTER_S:
             raise self._final()
         wait_s = self._backoff.next_s()
-        if wait_s >= self.time_left_s(loop.time()) or not self._masters.take_retry(loop.time()):
+        if not self._can_wait(wait_s, loop.time()) or not self._masters.take_retry(loop.time()):
             raise self._final()
         await asyncio.sleep(wait_s)
+
+    def _can_wait(self, wait_s: float, now_s: float) -> bool:
+        return can_wait(wait_s, self.time_left_s(now_s), self._timeout_s)
 
     def _remember(self, error: CoordinatorError) -> None:
         """Record an error. A write's indefinite outcome is never replaced by a later error."""
         if isinstance(error, Expired) and self._best_error is not None:
             return  # The last attempt often has too little time left. An earlier error names the cause.
+        if isinstance(error, NoLeader | Overloaded):
+            self._cause = error
         is_indefinite = self._is_mutation and self._best_error is not None and not self._best_error.DEFINITE
         if not isinstance(error, Unreachable) and not is_indefinite:
             self._best_error = error
@@ -276,6 +284,9 @@ class CallAttempts:
         tried = ", ".join(self._masters.addresses)
         if self._best_error is None:
             return Unreachable(f"no master is reachable; tried {tried}")
-        if isinstance(self._best_error, TimedOut):
-            return TimedOut(f"timed out after {self._timeout_s:g} s; tried {tried}")
-        return self._best_error
+        if not isinstance(self._best_error, TimedOut):
+            return self._best_error
+        if self._cause is not None and not self._is_mutation:
+            return self._cause
+        cause = f"; another attempt failed: {self._cause}" if self._cause else ""
+        return TimedOut(f"timed out after {self._timeout_s:g} s; tried {tried}{cause}")

@@ -14,6 +14,7 @@ WAIT_S_MAX = 1.0
 BUDGET_TOKENS = 20.0
 BUDGET_TOKENS_PER_S = 2.0
 """A retry costs one token: bursts of 20, and 2 per second sustained."""
+RETRY_RESERVE_S = 0.25
 
 
 def may_retry(error: CoordinatorError) -> bool:
@@ -34,6 +35,14 @@ def may_retry(error: CoordinatorError) -> bool:
         | errors.OutcomeUnknown
         | errors.TimedOut,
     )
+
+
+def can_wait(wait_s: float, left_s: float, timeout_s: float) -> bool:
+    """Return whether a call that has `left_s` of its `timeout_s` can wait and still finish a retry.
+
+    A retry just before the deadline would time out, and so turn a write's definite failure into an unknown outcome.
+    """
+    return wait_s + min(RETRY_RESERVE_S, timeout_s / 4) < left_s
 
 
 class RetryBudget:

@@ -27,7 +27,7 @@ from typing import Any, TypeVar
 from coordinator.api.v1 import state_pb2
 from coordinator.client.errors import translate_rpc_errors
 from coordinator.client.masters import Masters
-from coordinator.client.retry import WAIT_S_FIRST, RetryBudget, may_retry
+from coordinator.client.retry import WAIT_S_FIRST, RetryBudget, can_wait, may_retry
 from coordinator.client.shard_map import ShardMap, ShardTable, Target
 from coordinator.client.state_types import Message
 from coordinator.client.windows import Windows
@@ -126,6 +126,7 @@ class Deadline:
     def __init__(self, timeout_s: float, rng: random.Random) -> None:
         self._loop = asyncio.get_running_loop()
         self._deadline_s = self._loop.time() + timeout_s
+        self._timeout_s = timeout_s
         self._reserve_s = timeout_s * (1 - QUEUE_SHARE_MAX)
         self._backoff = Backoff(WAIT_S_FIRST, WAIT_S_MAX, rng)
 
@@ -152,11 +153,11 @@ class Deadline:
         wait_s = 0.0 if at_once else self._backoff.next_s()
         while not is_free and not budget.take(self._loop.time()):
             wait_s = max(wait_s, self._backoff.next_s())
-            if wait_s >= self.left_s():
+            if not can_wait(wait_s, self.left_s(), self._timeout_s):
                 return False
             await asyncio.sleep(wait_s)
             wait_s = 0.0
-        if wait_s >= self.left_s():
+        if not self.left_s() or (wait_s and not can_wait(wait_s, self.left_s(), self._timeout_s)):
             return False
         await asyncio.sleep(wait_s)
         return True

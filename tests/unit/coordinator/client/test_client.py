@@ -148,7 +148,7 @@ async def test_the_deadline_holds_and_says_who_was_asked() -> None:
 async def test_no_leader_for_long_is_told_as_that() -> None:
     """The caller gets the masters' last error, not a timeout."""
     async with masters(always(NoLeader("no master leads"))) as (master,):
-        async with AsyncClusterClient([master.address], timeout_s=0.5) as client:
+        async with AsyncClusterClient([master.address], timeout_s=2.0) as client:
             with pytest.raises(NoLeader, match="no master leads"):
                 await client.status()
 
@@ -156,9 +156,27 @@ async def test_no_leader_for_long_is_told_as_that() -> None:
 async def test_what_a_master_says_counts_more_than_that_others_are_away() -> None:
     """With one master left, which knows no leader, the answer is that there is no leader, not that nobody answers."""
     async with masters(always(NoLeader("no master leads"))) as (alive,):
-        async with AsyncClusterClient([alive.address, dead_address()], timeout_s=1.0) as client:
+        async with AsyncClusterClient([alive.address, dead_address()], timeout_s=2.0) as client:
             with pytest.raises(NoLeader, match="no master leads"):
                 await client.status()
+
+
+async def test_a_timeout_does_not_hide_an_earlier_error() -> None:
+    """A read raises the master's error. A change may have been applied, so its timeout only quotes that error."""
+    for expected, is_change in ((NoLeader, False), (TimedOut, True)):
+        async with masters(in_turn(NoLeader("no master leads"), None)) as (master,):
+            async with AsyncClusterClient([master.address], timeout_s=2.0) as client:
+                with pytest.raises(expected, match="no master leads"):
+                    await (client.nodes.remove("w1") if is_change else client.nodes.list())
+
+
+async def test_no_retry_is_scheduled_just_before_the_deadline() -> None:
+    """It would time out, and the caller could no longer be sure that the change was not applied."""
+    async with masters(in_turn(Overloaded("busy", retry_after_s=9.8), None)) as (master,):
+        async with AsyncClusterClient([master.address], timeout_s=10.0) as client:
+            with pytest.raises(Overloaded):
+                await client.nodes.remove("w1")
+    assert len(master.requests) == 1
 
 
 async def test_a_change_in_doubt_stays_in_doubt() -> None:
@@ -169,7 +187,7 @@ async def test_a_change_in_doubt_stays_in_doubt() -> None:
     said = (OutcomeUnknown("the answer was lost"), *[NoLeader("no master leads")] * 100)
     for wanted, change in ((OutcomeUnknown, True), (NoLeader, False)):
         async with masters(in_turn(*said)) as (master,):
-            async with AsyncClusterClient([master.address], timeout_s=0.5) as client:
+            async with AsyncClusterClient([master.address], timeout_s=2.0) as client:
                 with pytest.raises(wanted):
                     await (client.nodes.remove("w1") if change else client.nodes.list())
 
@@ -310,7 +328,7 @@ def test_what_may_be_retried(error: errors.CoordinatorError, expected: bool) -> 
 async def test_an_unknown_outcome_is_kept_when_the_last_attempt_is_definite(first: errors.IndefiniteError) -> None:
     """A change whose first attempt may have been applied never ends with a definite error."""
     async with masters(in_turn(first, *[NoLeader("none")] * 100)) as (master,):
-        async with AsyncClusterClient([master.address], timeout_s=0.4) as client:
+        async with AsyncClusterClient([master.address], timeout_s=2.0) as client:
             with pytest.raises(errors.IndefiniteError):
                 await client.nodes.remove("w1")
 
@@ -318,6 +336,6 @@ async def test_an_unknown_outcome_is_kept_when_the_last_attempt_is_definite(firs
 async def test_a_read_ends_with_the_reason_of_its_last_attempt() -> None:
     """A read changes nothing, so what came before does not matter."""
     async with masters(in_turn(OutcomeUnknown("the leader changed"), *[NoLeader("none")] * 100)) as (master,):
-        async with AsyncClusterClient([master.address], timeout_s=0.4) as client:
+        async with AsyncClusterClient([master.address], timeout_s=2.0) as client:
             with pytest.raises(NoLeader):
                 await client.status()

@@ -6,6 +6,7 @@ import ast
 import asyncio
 import doctest
 import inspect
+import random
 import socket
 from typing import Any
 
@@ -27,8 +28,9 @@ from coordinator.client import (
     shard_map,
     state_calls,
 )
+from coordinator.client.retry import RetryBudget
 from coordinator.client.shard_map import ShardTable
-from coordinator.client.state_calls import Attempts
+from coordinator.client.state_calls import Attempts, Deadline
 from coordinator.client.state_types import Entries, Page
 from coordinator.config.settings import StateSettings
 from coordinator.model import HASH_SPACE, errors, key_hash
@@ -351,6 +353,15 @@ async def test_the_budget_delays_retries_and_fails_none(monkeypatch: pytest.Monk
         await c.workers[0].stop()
         promote(c, to=1)
         assert all(await asyncio.gather(*(c.client.get(ANN, "a") for _ in range(10))))
+
+
+async def test_only_a_redirect_is_followed_just_before_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A retry after a backoff would time out, which would leave a write's outcome unknown."""
+    loop = asyncio.get_running_loop()
+    deadline, real_time = Deadline(60.0, random.Random(1)), loop.time
+    monkeypatch.setattr(loop, "time", lambda: real_time() + 59.75)
+    assert await deadline.pause(RetryBudget(), at_once=True)
+    assert not await deadline.pause(RetryBudget(), at_once=False)
 
 
 def test_an_older_table_never_replaces_a_newer_one() -> None:
