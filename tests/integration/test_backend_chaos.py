@@ -23,9 +23,11 @@ from coordinator.model.errors import BackendUnavailable
 from coordinator.tasks.client import TaskHandle
 from coordinator.tasks.model import DEFAULT_SLOTS
 from coordinator.tasks.settings import PoolSettings, TaskSettings
-from tests.support.brokers import Broker
+from tests.support.brokers import START_TIMEOUT_S, Broker
 
 TIMEOUT_S = 45.0
+OUTAGE_TIMEOUT_S = START_TIMEOUT_S + TIMEOUT_S
+"""For waits that can include the restart of a broker."""
 PRIORITIES = ("P0", "P2", "P4", "P6")
 """One class of each queue."""
 
@@ -51,13 +53,13 @@ class Workload:
             lambda: self.client.tasks.submit(
                 "append", arguments, user=user, priority=priority, idempotency_key=message
             ),
-            TIMEOUT_S,
+            OUTAGE_TIMEOUT_S,
             f"{message} is accepted",
         )
 
     def collect(self, handles: list[TaskHandle]) -> None:
         for handle in handles:
-            task = handle.wait(TIMEOUT_S)
+            task = handle.wait(OUTAGE_TIMEOUT_S)
             self._finished[json.loads(task.arguments)["message"]] = task
 
     def converse(self, user: str) -> None:

@@ -12,7 +12,7 @@ import aiohttp
 import pytest
 
 from coordinator.cli.drain import DrainMonitor
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import READY_TIMEOUT_S, LocalCluster, wait_until
 from coordinator.security.certificates import Role, leaf_files
 from tests.support.consul import eventually
 from tests.support.gateway import gateway_address, gateway_cluster
@@ -22,6 +22,8 @@ from tests.support.proxies import HAPROXY, NGINX, TRAEFIK, Proxy
 pytestmark = [pytest.mark.full, pytest.mark.timeout(400)]  # The first run downloads the proxies.
 
 USERS_PER_PROXY = 3
+REACH_TIMEOUT_S = READY_TIMEOUT_S + 20
+"""The wait can include the start of a worker."""
 
 
 @pytest.fixture(scope="module")
@@ -70,7 +72,7 @@ class Traffic:
     async def reaches(self, proxies: list[Proxy], *worker_ids: str) -> None:
         """Wait until each proxy has sent several more requests to each of the workers."""
         wanted = self.served + Counter({(proxy.name, worker): 3 for proxy in proxies for worker in worker_ids})
-        await eventually(f"traffic reaches {worker_ids}", lambda: self.served >= wanted)
+        await eventually(f"traffic reaches {worker_ids}", lambda: self.served >= wanted, REACH_TIMEOUT_S)
 
     async def _chat(self, proxy: Proxy, stop: asyncio.Event) -> None:
         url, sent = f"{self._scheme}://{proxy.address}/v1/tasks/chat?wait_s=45&user={uuid4()}", 0

@@ -20,7 +20,7 @@ from coordinator.api.v1 import session_pb2, types_pb2
 from coordinator.client.channels import channel_options
 from coordinator.config.settings import ClusterConfig, SecuritySettings
 from coordinator.dev.daemons import program
-from coordinator.dev.local_cluster import LocalCluster, wait_until
+from coordinator.dev.local_cluster import READY_TIMEOUT_S, LocalCluster, wait_until
 from coordinator.security import tls
 from coordinator.security.authorization import allowed_roles, is_allowed
 from coordinator.security.certificates import (
@@ -326,13 +326,13 @@ def test_a_daemon_without_its_certificate_says_what_it_needs(tmp_path: Path) -> 
         cluster.start()
         for daemon, words in (("m1", "no such certificate"), ("w1", "operator/admin; issue a certificate for")):
             process = cluster.process(daemon)
-            assert process.wait(TIMEOUT_S)
+            assert process.wait(READY_TIMEOUT_S)
             assert process.exit_status == 1
             (line,) = [line for line in process.log.read_text().splitlines() if "Traceback" in line or daemon in line]
             assert words in line
         issue(cluster.certificates, Identity("local", Role.MASTER, "m1"), NOW - datetime.timedelta(days=9), 3)
         cluster.start(["m1"])
-        assert cluster.process("m1").wait(TIMEOUT_S)
+        assert cluster.process("m1").wait(READY_TIMEOUT_S)
         assert "expired on" in cluster.process("m1").last_log_line()
         assert "certs issue --role master --id m1" in cluster.process("m1").last_log_line()
 
