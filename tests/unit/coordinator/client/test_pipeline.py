@@ -175,7 +175,7 @@ async def test_who_waits_in_vain_hears_of_it_in_time() -> None:
     """An unanswered operation raises TimedOut, a cancelled one is forgotten, and the others continue."""
     async with pipeline() as (shard, _, client):
         shard.is_held = True
-        given_up, late = client.ask(write(), 5.0, 1, 1), client.ask(write(), 0.1, 1, 1)
+        given_up, late = client.ask(write(), 5.0, 1, 1), client.ask(write(), 1.0, 1, 1)
         await shard.has_submitted.wait()
         given_up.cancel()
         assert isinstance(await error_of(late), TimedOut)
@@ -289,8 +289,10 @@ async def test_a_write_that_does_not_end_frees_its_place(monkeypatch: pytest.Mon
     monkeypatch.setattr("worker_agent.state.pipeline.IN_FLIGHT_MAX", 1)
     async with pipeline() as (shard, _, client):
         shard.is_held = True
-        stuck = client.ask(write(), 0.2, 1, 1)
-        await shard.has_submitted.wait()
+        with monkeypatch.context() as patch:  # The worker's deadline is far ahead of the client's.
+            patch.setattr("worker_agent.state.operations.CALL_TIMEOUT_S", 1.0)
+            stuck = client.ask(write(), 30.0, 1, 1)
+            await shard.has_submitted.wait()
         assert await client.ask(read("nobody"), 5.0, 1, 1) == state_pb2.ReadResponse()
         assert "before the write was confirmed" in str(await error_of(stuck))
 

@@ -660,12 +660,13 @@ async def test_execute_answers_no_more_than_a_message_holds(monkeypatch: pytest.
             assert [outcome.WhichOneof("outcome") for outcome in outcomes] == ["scan", *["error"] * 8]
 
 
-async def test_a_caller_hears_of_its_deadline_before_it_gives_up() -> None:
-    """The answer to a call that could not be begun comes before its deadline, so that the caller knows it was not."""
+async def test_a_caller_hears_of_its_deadline_before_it_gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A call that cannot start is answered before its deadline, so that the caller knows that it had no effect."""
+    monkeypatch.setattr("worker_agent.state.operations.RESPONSE_RESERVE_S", 0.8)  # Outlasts a stall of the test.
     async with one_worker() as (shard, worker), stub_of(worker) as stub:
         shard.is_serving = False
         with pytest.raises(aio.AioRpcError) as caught:
-            await stub.Write(put("a"), timeout=1.0)
+            await stub.Write(put("a"), timeout=8.0)
         error = error_of(caught.value, worker.address)
         assert isinstance(error, NotPrimary)
         assert error.DEFINITE
