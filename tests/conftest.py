@@ -1,7 +1,7 @@
-"""Settings of every test.
+"""Settings shared by all tests.
 
-Continuous integration draws the same examples every time, so that what lands does not depend on luck; a developer's run
-draws new ones, and what it finds becomes a test or a fix.
+With CI set, property tests draw the same examples in every run, so that a failure can be reproduced. Other runs draw
+new examples.
 """
 
 from __future__ import annotations
@@ -9,16 +9,18 @@ from __future__ import annotations
 import os
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
 from coordinator.dev import ports
 from tests.tiers import mark_full_tier, mark_windows_tier
 
 collect_ignore = [] if os.name == "nt" else ["windows"]
 
-settings.register_profile("integration", derandomize=True)
-if os.environ.get("CI"):
-    settings.load_profile("integration")
+# By default Hypothesis fails an example that takes 200 ms, which any example can on a busy machine.
+settings.register_profile(
+    "untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=bool(os.environ.get("CI"))
+)
+settings.load_profile("untimed")
 
 # A port looks free until its daemon binds it, so parallel test processes must not draw from the same range.
 if worker := os.environ.get("PYTEST_XDIST_WORKER"):

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from coordinator.autoscaling.limits import Fleet
@@ -15,7 +15,6 @@ METRICS = st.dictionaries(
 EVENTS = st.sampled_from(["", "failover", "pause", "hanging starts", "failing starts"])
 
 
-@settings(deadline=None)
 @given(
     policy=st.sampled_from(["tracking", "rules"]),
     size=st.integers(0, 80),

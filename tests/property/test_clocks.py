@@ -58,7 +58,7 @@ class Fleet:
         ]
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=300)
 @given(fleets, st.lists(messages, max_size=40))
 def test_the_truth_is_within_the_interval(fleet: list[float], event_log: list[tuple[int, int, float, bool]]) -> None:
     """A master's interval for another's clock offset, direct or relayed, contains the true offset for any delays."""
@@ -72,7 +72,7 @@ def test_the_truth_is_within_the_interval(fleet: list[float], event_log: list[tu
             assert interval.low_s - tolerance_s <= truth_s <= interval.high_s + tolerance_s
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=300)
 @given(fleets, st.lists(messages, max_size=20), st.lists(st.floats(0.0, 0.1), min_size=60, max_size=60))
 def test_somebody_may_lead(
     fleet: list[float], event_log: list[tuple[int, int, float, bool]], delays_s: list[float]
@@ -93,7 +93,7 @@ def test_somebody_may_lead(
     assert len(played.refusing()) < len(fleet)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=300)
 @given(st.lists(st.floats(-MAX_S / 2 + 0.1, MAX_S / 2 - 0.1), min_size=1, max_size=5), st.lists(messages, max_size=60))
 def test_a_slow_network_makes_nobody_refuse(fleet: list[float], event_log: list[tuple[int, int, float, bool]]) -> None:
     """Masters with close clocks never refuse to lead, for any delays and any pattern of messages."""

@@ -123,7 +123,7 @@ def content(assignment: session_pb2.Assignment) -> bytes:
     return copy.SerializeToString(deterministic=True)
 
 
-@settings(deadline=None, max_examples=150)
+@settings(max_examples=150)
 @given(st.lists(commands, max_size=40))
 def test_the_index_equals_a_full_scan_and_nobody_is_left_untold(steps: list[tuple[str, object]]) -> None:
     """After every command, the index matches a full scan and reports every worker whose assignment changed."""

@@ -140,7 +140,7 @@ def _settle(harness: CronHarness) -> None:
         harness.release()
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 @given(
     seed=st.integers(0, 1 << 32),
     overlap=st.sampled_from(OverlapPolicy),

@@ -144,4 +144,4 @@ class DispatcherHistory(RuleBasedStateMachine):
 
 
 TestDispatcherHistory = DispatcherHistory.TestCase
-TestDispatcherHistory.settings = settings(max_examples=60, stateful_step_count=60, deadline=None)
+TestDispatcherHistory.settings = settings(max_examples=60, stateful_step_count=60)

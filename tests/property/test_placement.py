@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from math import ceil, floor
 
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordinator.config.settings import PlacementSettings
@@ -32,7 +32,7 @@ from tests.support.placement_cluster import (
 )
 
 SETTINGS = PlacementSettings(tokens_per_weight=64)
-MANY = settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+MANY = settings(max_examples=60)
 
 weights = st.sampled_from([0.25, 0.5, 1.0, 1.0, 1.0, 2.0, 4.0])
 zones = st.sampled_from(["", "a", "b", "c"])

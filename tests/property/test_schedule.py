@@ -89,7 +89,7 @@ def _first_moment(local: datetime, zone: ZoneInfo) -> int:
         local += timedelta(minutes=1)
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=150)
 @given(cases())
 def test_agrees_with_looking_at_every_minute(case: tuple[str, str, int, list[int], list[int]]) -> None:
     """Around every clock change, each due minute is returned exactly once and no others are."""
@@ -99,7 +99,7 @@ def test_agrees_with_looking_at_every_minute(case: tuple[str, str, int, list[int
     assert [moment // 1_000 for moment in found] == _expected(expression, zone, start_s, end_s, minutes, hours)
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=100)
 @given(cases(), st.integers(0, 59_999), st.integers(1, 30))
 def test_between_is_next_after_repeated(
     case: tuple[str, str, int, list[int], list[int]], offset_ms: int, limit: int
@@ -123,7 +123,7 @@ def test_between_is_next_after_repeated(
         assert following is None or following > until_ms
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=50)
 @given(cases(), st.integers(1, 200), st.integers(1, 40))
 def test_latest_is_the_end_of_between(
     case: tuple[str, str, int, list[int], list[int]], hours_back: int, count: int

@@ -271,5 +271,5 @@ class Stores(RuleBasedStateMachine):
             pair.compare()
 
 
-Stores.TestCase.settings = settings(max_examples=100, stateful_step_count=40, deadline=None)
+Stores.TestCase.settings = settings(max_examples=100, stateful_step_count=40)
 TestStores = Stores.TestCase

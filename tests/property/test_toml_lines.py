@@ -6,7 +6,7 @@ import json
 import tomllib
 from typing import Any
 
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from coordinator.config.toml import KeyPath, key_lines
@@ -100,7 +100,6 @@ def paths_of(value: Any, path: KeyPath = ()) -> set[KeyPath]:
     return found
 
 
-@settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(documents())
 def test_every_key_has_a_line_and_no_other_has(text: str) -> None:
     """The scanner finds exactly tomllib's keys and elements, on valid lines and never before their parents."""
@@ -111,7 +110,6 @@ def test_every_key_has_a_line_and_no_other_has(text: str) -> None:
     assert all(lines[path[:-1]] <= line for path, line in lines.items() if len(path) > 1)
 
 
-@settings(deadline=None)
 @given(st.lists(written_value(), min_size=1, max_size=6))
 def test_the_line_is_where_the_key_is(values: list[str]) -> None:
     """A key's line number is correct whatever the preceding values contain."""

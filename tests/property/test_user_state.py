@@ -141,7 +141,7 @@ class Primary:
         return evaluate(request, self.rows, self.overlay, SETTINGS)
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=200)
 @given(STEPS)
 def test_judging_over_pending_writes_equals_a_dict(steps: list[Step]) -> None:
     """Random writes, evaluated while others are pending and applied late or never, match the dict model."""
@@ -159,7 +159,7 @@ def test_judging_over_pending_writes_equals_a_dict(steps: list[Step]) -> None:
         assert primary.overlay.of(user) == ()
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=100)
 @given(st.sets(st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=4), max_size=20), st.data())
 def test_pages_are_the_sorted_keys(keys: set[str], data: st.DataObject) -> None:
     """For any page size, start key and prefix, the pages concatenate to the matching keys in byte order."""

@@ -219,7 +219,7 @@ def test_a_removed_channel_is_forgotten_after_a_day(notified: Fleet) -> None:
     assert not GROUPS.of(notified.state)
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=25)
 @given(st.lists(st.tuples(st.sampled_from([10, 90, 99]), st.integers(0, 6), st.booleans()), max_size=12))
 def test_every_incident_is_closed(steps: list[tuple[int, int, bool]]) -> None:
     """Wherever leaders stop and channels fail, each channel's last message about a cleared alert is resolved."""

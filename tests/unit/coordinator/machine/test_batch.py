@@ -105,7 +105,7 @@ def test_what_is_no_batch_is_refused_whole(batch: command_pb2.Batch, request_id:
     assert not driver.state.results
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=100)
 @given(st.lists(commands(), min_size=1, max_size=40))
 def test_a_batch_is_its_commands_one_after_another(entries: list[command_pb2.Command]) -> None:
     """A batch of random commands gives the same state, results, changes and event log as applying them one by one."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from coordinator.api.v1 import session_pb2, types_pb2
@@ -180,7 +180,6 @@ def test_the_file_round_trips() -> None:
     assert decode(encode(stored), "assignment.bin") == stored
 
 
-@settings(deadline=None)
 @given(st.data())
 def test_any_corruption_to_the_file_is_found(data: st.DataObject) -> None:
     """A changed byte or a cut file is refused with the file's name and the way out."""
@@ -204,7 +203,6 @@ ENTRIES = st.lists(
 )
 
 
-@settings(deadline=None)
 @given(st.lists(st.one_of(ENTRIES, st.just("write"), st.just("restart")), max_size=40))
 def test_epochs_never_go_back_and_are_on_disk_before_they_are_in_force(
     steps: list[list[session_pb2.ShardAssignment] | str],

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from coordinator.api.v1 import session_pb2, types_pb2
@@ -598,7 +598,6 @@ STEPS = st.one_of(
 )
 
 
-@settings(deadline=None)
 @given(st.lists(STEPS, max_size=60))
 def test_whatever_happens_the_invariants_hold_and_the_machine_never_sleeps(steps: list[tuple[str, object]]) -> None:
     """Random events: the state stays valid, a lease never outlasts the last heartbeat, and a wake-up is always set."""
